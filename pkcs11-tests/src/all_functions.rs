@@ -1,7 +1,10 @@
 //! Drives the module from C_Initialize to C_Finalize, and records each function's return code.
 
+pub mod messages;
+pub mod operations;
+
+use crate::{Module, PIN, RW, SO_PIN, call};
 use cryptoki_sys::*;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +22,7 @@ pub struct CallRecorder {
 #[macro_export]
 macro_rules! shown {
     ($life:expr, $name:ident $(, $argument:expr)* $(,)?) => {{
-        let code = pkcs11_tests::call!($life.module, $name $(, $argument)*);
+        let code = $crate::call!($life.module, $name $(, $argument)*);
         $life.record(stringify!($name), code);
     }};
 }

@@ -1,10 +1,7 @@
 //! A fixture for CLI tests: a token in a temporary directory, with helpers that run `strongroom`, `openssl` and
 //! `pkcs11-tool` there.
 
-// Each test uses only a part of this.
-#![allow(dead_code)]
-
-use pkcs11_tests::{module_path, tool_path};
+use crate::{module_path, tool_path};
 use serde_json::Value as Json;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -19,6 +16,12 @@ fn stdout_of_success(what: &str, ran: Output) -> Vec<u8> {
     let output = [&ran.stdout[..], &ran.stderr].concat();
     assert!(ran.status.success(), "{what}: {}", String::from_utf8_lossy(&output));
     ran.stdout
+}
+
+impl Default for CliFixture {
+    fn default() -> CliFixture {
+        CliFixture::new()
+    }
 }
 
 impl CliFixture {

@@ -6,6 +6,7 @@
 
 mod certificates;
 mod connection;
+pub mod key_store;
 mod proxy;
 mod request;
 

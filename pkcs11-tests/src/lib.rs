@@ -1,12 +1,14 @@
 //! The test harness: a PKCS#11 client that loads the built `.so` like any application, and returns the module's
 //! results.
 //!
-//! A process has only one instance of the module, so each test file runs as a separate process with its own token: see
-//! [`fixture`].
+//! A process has only one instance of the module, so each top-level module of a test program runs as a separate
+//! process with its own token: see [`isolation`] and [`fixture`].
 
 // `call!` puts its callers' expressions into an unsafe block, which saves this client much repetition.
 #![allow(clippy::macro_metavars_in_unsafe)]
 
+pub mod all_functions;
+pub mod cli;
 pub mod clock;
 pub mod cloudhsm;
 pub mod derivation;
@@ -16,6 +18,7 @@ pub mod exclusive;
 pub mod fault_proxy;
 pub mod forked;
 pub mod ike;
+pub mod isolation;
 pub mod keys;
 pub mod kms;
 pub mod links;
@@ -27,6 +30,7 @@ pub mod role;
 pub mod seeded_rng;
 pub mod service;
 pub mod steps;
+pub mod targets;
 pub mod tls;
 pub mod vectors;
 

@@ -1,4 +1,4 @@
-//! A valid parameter for each mechanism. A mechanism that is missing here fails the matrix (`tests/matrix.rs`).
+//! A valid parameter for each mechanism. A mechanism that is missing here fails the suite `mechanism_matrix`.
 
 use crate::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_EDDSA, CLOUDHSM_KDF, CLOUDHSM_ML_DSA_PAIR, CLOUDHSM_WRAP_NO_PAD,

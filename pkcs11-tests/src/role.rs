@@ -5,6 +5,23 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+/// Returns the arguments that make this test program run the ignored test `name`. The name is relative to the running
+/// top-level module, unless it starts with `crate::`.
+pub fn arguments(name: &str) -> [String; 5] {
+    let path = match (name.strip_prefix("crate::"), crate::isolation::running_module()) {
+        (None, Some(module)) => format!("{module}::{name}"),
+        (absolute, _) => absolute.unwrap_or(name).to_owned(),
+    };
+    ["--exact", &path, "--ignored", "--nocapture", "--test-threads=1"].map(str::to_owned)
+}
+
+/// Builds a command that runs the ignored test `name` in a subprocess. See [`arguments`].
+pub fn command(name: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    command.args(arguments(name));
+    command
+}
+
 /// A helper subprocess. It is killed on drop if it is still running.
 pub struct Role {
     child: Child,
@@ -30,8 +47,7 @@ impl Role {
 
     /// Like [`Role::start`], with these environment variables.
     pub fn start_with(config: &Path, name: &str, environment: &[(String, String)]) -> Role {
-        let mut child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"])
+        let mut child = command(name)
             .env("STRONGROOM_CONFIG", config)
             .envs(environment.iter().cloned())
             .stdin(Stdio::piped())

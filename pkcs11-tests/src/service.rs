@@ -1,5 +1,5 @@
 //! Runs `strongroom serve` for a test's token. If the environment variable `THROUGH_SERVICE` is set, the suites that do
-//! not need the token's files access it through the service (`ci/suites service`).
+//! not need the token's files access it through the service (`ci/black-box service`).
 
 use crate::module_path;
 use crate::network::{self, Host};

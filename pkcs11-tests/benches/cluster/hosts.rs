@@ -3,9 +3,9 @@
 //! their load.
 
 use crate::bare::EtcdBaseline;
-use crate::promises::{ResourceUsage, resource_usage_of};
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, USER};
+use pkcs11_tests::targets::{ResourceUsage, resource_usage_of};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

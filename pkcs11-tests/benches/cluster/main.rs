@@ -4,17 +4,12 @@
 //!
 //! Usage: `cluster MODULE.so [RECORDS]`. The `strongroom` executable must be in the same directory as the module.
 
-#[path = "cluster/bare.rs"]
 mod bare;
-#[path = "cluster/hosts.rs"]
 mod hosts;
-#[path = "cluster/promises.rs"]
-mod promises;
-#[path = "cluster/work.rs"]
 mod work;
 
 use hosts::Hosts;
-use promises::{PerformanceTargets, load_average};
+use pkcs11_tests::targets::{PerformanceTargets, load_average};
 
 fn main() {
     let mut arguments = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));

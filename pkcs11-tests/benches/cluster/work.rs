@@ -2,11 +2,11 @@
 //! replication. Each is compared with its baseline or target.
 
 use crate::hosts::{A, B, C, Hosts, wait_for};
-use crate::promises::{PerformanceTargets, ResourceUsage, percentile_ms};
 use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::targets::{PerformanceTargets, ResourceUsage, percentile_ms};
 use std::time::{Duration, Instant};
 
 /// The number of keys created one at a time for the latency measurement.

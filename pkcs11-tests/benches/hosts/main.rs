@@ -5,18 +5,13 @@
 //! directory. The two sides of a ratio alternate, and the median of these rounds is reported, because the machine's
 //! background load varies.
 
-#[path = "hosts/crowd.rs"]
 mod crowd;
-#[allow(dead_code)]
-#[path = "cluster/promises.rs"]
-mod promises;
-#[path = "hosts/site.rs"]
 mod site;
 
 use crowd::WorkerGroup;
 use pkcs11_tests::Module;
 use pkcs11_tests::network::{Host, load_client_module};
-use promises::{PerformanceTargets, milliseconds, percentile_ms, resource_usage_of};
+use pkcs11_tests::targets::{PerformanceTargets, milliseconds, percentile_ms, resource_usage_of};
 use site::{Deployment, EC, RSA, Signer};
 use std::time::{Duration, Instant};
 
@@ -172,13 +167,16 @@ fn main() {
         false => RunSettings { rounds: 5, time: Duration::from_secs(2), failures: 15 },
     };
     let mut promises = PerformanceTargets::default();
-    println!("Hosts and their clients on one machine; load before: {}", promises::load_average());
+    println!(
+        "Hosts and their clients on one machine; load before: {}",
+        pkcs11_tests::targets::load_average()
+    );
     let site = Deployment::new();
     measure_second_host(&site, settings, &mut promises);
     tls(&site, settings, &mut promises);
     deaths(&site, settings, &mut promises);
     measure_connection_burst(&site, &mut promises);
-    println!("\nload after: {}; {} promises broken", promises::load_average(), promises.missed);
+    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), promises.missed);
     drop(site);
     std::process::exit(i32::from(promises.missed > 0));
 }

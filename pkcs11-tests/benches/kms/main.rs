@@ -5,21 +5,14 @@
 //! directory. Background load on the machine can only add latency, so the 99th percentile is taken from the best
 //! ten-second window.
 
-#[path = "../tests/keystore/mod.rs"]
-mod keystore;
-#[path = "kms/load.rs"]
 mod load;
-#[path = "kms/neighbours.rs"]
 mod neighbours;
-#[allow(dead_code)]
-#[path = "cluster/promises.rs"]
-mod promises;
 
-use keystore::KeyStore;
 use load::Load;
 use neighbours::BackgroundLoad;
+use pkcs11_tests::kms::key_store::KeyStore;
 use pkcs11_tests::kms::{Proxy, Request};
-use promises::{PerformanceTargets, percentile_ms, resource_usage_of};
+use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, resource_usage_of};
 use std::time::{Duration, Instant};
 
 /// The maximum requests per second that KMS sends to a key store, unless AWS raises the quota.
@@ -54,7 +47,7 @@ fn main() {
     let quick = std::env::args().any(|argument| argument == "--quick");
     let (times, rounds, keys) = if quick { (4_000, 1, 500) } else { (40_000, 6, 10_000) };
     let mut promises = PerformanceTargets::default();
-    println!("KMS and its key store on one machine; load before: {}", promises::load_average());
+    println!("KMS and its key store on one machine; load before: {}", pkcs11_tests::targets::load_average());
     let key_store = KeyStore::new();
     let neighbours = BackgroundLoad::new(&key_store.vault, keys);
     let proxy = key_store.serve();
@@ -92,7 +85,7 @@ fn main() {
     promises.at_most("99 of 100 after ms, the best time", quietest, 5.0);
     promises.at_most("all after ms", longest, KMS_TIMEOUT_MS);
 
-    println!("\nload after: {}; {} promises broken", promises::load_average(), promises.missed);
+    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), promises.missed);
     drop(proxy);
     std::process::exit(i32::from(promises.missed > 0));
 }

@@ -1,8 +1,8 @@
 //! Background load on the token during the KMS benchmark: a program that generates keys, and an officer who creates
 //! backups.
 
-use crate::keystore::vault::CliFixture;
 use cryptoki_sys::*;
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::{Module, RW};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,31 +5,18 @@
 //! time, because wall-clock times on shared machines are noisy; rely on the ratios. To add a benchmark, add a row to
 //! `BENCHMARKS`.
 
-#[path = "ratios/calls.rs"]
 mod calls;
-#[path = "ratios/objects.rs"]
 mod objects;
-#[path = "ratios/openssl.rs"]
 mod openssl;
-#[path = "ratios/operation.rs"]
 mod operation;
-#[path = "ratios/people.rs"]
 mod people;
-#[path = "ratios/raw.rs"]
 mod raw;
-#[path = "ratios/report.rs"]
 mod report;
-#[path = "ratios/rustcrypto.rs"]
 mod rustcrypto;
-#[path = "ratios/scale.rs"]
 mod scale;
-#[path = "ratios/service.rs"]
 mod service;
-#[path = "ratios/subject.rs"]
 mod subject;
-#[path = "ratios/task.rs"]
 mod task;
-#[path = "ratios/trip.rs"]
 mod trip;
 
 use cryptoki_sys::{CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_HKDF_DERIVE, CKM_SP800_108_COUNTER_KDF};

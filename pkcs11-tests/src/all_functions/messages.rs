@@ -1,10 +1,10 @@
 //! Calls each message-based encryption and signature function once.
 
-use crate::life::{CallRecorder, pointer_and_length};
+use super::operations::{DATA, TestKeys};
+use super::{CallRecorder, pointer_and_length};
+use crate::params::mechanism;
 use crate::shown;
-use crate::work::{DATA, TestKeys};
 use cryptoki_sys::*;
-use pkcs11_tests::params::mechanism;
 use std::ptr::{from_mut, null_mut};
 
 const PARAMS_SIZE: CK_ULONG = size_of::<CK_GCM_MESSAGE_PARAMS>() as CK_ULONG;

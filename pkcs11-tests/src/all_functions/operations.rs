@@ -1,12 +1,12 @@
 //! Calls each object, key management and cryptographic function once.
 
-use crate::life::{CallRecorder, pointer_and_length};
+use super::{CallRecorder, pointer_and_length};
+use crate::call;
+use crate::derivation::kdf;
+use crate::keys::{KeyPairHandles, bytes, no, number, template, yes};
+use crate::params::{mechanism, with};
 use crate::shown;
 use cryptoki_sys::*;
-use pkcs11_tests::call;
-use pkcs11_tests::derivation::kdf;
-use pkcs11_tests::keys::{KeyPairHandles, bytes, no, number, template, yes};
-use pkcs11_tests::params::{mechanism, with};
 use std::ptr::null_mut;
 
 pub const DATA: &[u8] = &[7; 32];

@@ -1,15 +1,9 @@
 //! Fixture for the AWS KMS tests: a token with an external key store, created with the CLI, and the proxy that serves
 //! it.
 
-// Each test uses only a part of this.
-#![allow(dead_code)]
-
-#[path = "../vault/mod.rs"]
-pub mod vault;
-
-use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, Request};
+use crate::cli::CliFixture;
+use crate::kms::{Certificates, ExternalKeyStore, Proxy, Request};
 use std::process::Command;
-use vault::CliFixture;
 
 pub const REGION: &str = "eu-central-1";
 
@@ -18,6 +12,12 @@ pub struct KeyStore {
     pub vault: CliFixture,
     pub certificates: Certificates,
     pub pay: ExternalKeyStore,
+}
+
+impl Default for KeyStore {
+    fn default() -> KeyStore {
+        KeyStore::new()
+    }
 }
 
 impl KeyStore {

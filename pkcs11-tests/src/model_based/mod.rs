@@ -1,5 +1,5 @@
 //! Model-based test of key access control. Random sequences of owners' commands run against both real tokens and a
-//! small reference model, and the results are compared (`tests/promises.rs`).
+//! small reference model, and the results are compared (`tests/security/access_model.rs`).
 //!
 //! * `model` is the reference model, with `statements` for restrictions set concurrently on several hosts, and `rules`
 //!   for the rules that a test can disable.

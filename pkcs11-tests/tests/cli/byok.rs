@@ -1,9 +1,7 @@
 //! Bring-your-own-key (BYOK) tests against openssl: RSA-OAEP with padded AES key wrap in both directions, and the
 //! inputs that must be rejected.
 
-mod vault;
-
-use vault::CliFixture;
+use pkcs11_tests::cli::CliFixture;
 
 const KEY_TYPES: [(&str, &str, &str, &str); 3] = [
     ("rsa-private", "RSA -pkeyopt rsa_keygen_bits:2048", "sha256-rsa-pkcs", "rsa"),

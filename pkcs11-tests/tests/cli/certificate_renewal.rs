@@ -1,11 +1,9 @@
 //! Tests certificate renewal, and how keys and certificates are matched automatically, without the user managing
 //! `CKA_ID`.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::clock::SHIFTED;
 use pkcs11_tests::service::Service;
-use vault::CliFixture;
 
 fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")

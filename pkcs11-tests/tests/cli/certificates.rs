@@ -1,17 +1,12 @@
 //! `strongroom certificate request` and `self-sign`: openssl verifies what the token's keys signed, and makes
 //! certificates from the requests.
 
-#[path = "certificates/expiry.rs"]
 mod expiry;
-#[path = "certificates/lifecycle.rs"]
 mod lifecycle;
-#[path = "certificates/names.rs"]
 mod names;
-#[path = "certificates/requests.rs"]
 mod requests;
-mod vault;
 
-use vault::CliFixture;
+use pkcs11_tests::cli::CliFixture;
 
 const KINDS: [&str; 7] = ["P-256", "P-384", "P-521", "RSA-2048", "Ed25519", "EC:secp256r1", "rsa:3072"];
 

@@ -1,10 +1,8 @@
 //! Tests the early warnings of `strongroom doctor`.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::clock::shifted_clock_env;
 use serde_json::Value as Json;
-use vault::CliFixture;
 
 /// Runs a command with a shifted clock and returns its JSON output. The command may fail.
 fn run_with_clock_shift(vault: &CliFixture, shift: &str, words: &[&str]) -> Json {

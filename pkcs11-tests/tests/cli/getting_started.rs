@@ -1,14 +1,12 @@
 //! Tests a new user's first steps: one-step token creation, commands without `--user`, hand-written paths and
 //! configurations, and informative messages.
 
-#[path = "first_day/commands.rs"]
 mod commands;
-mod vault;
 
+use pkcs11_tests::cli::CliFixture;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use vault::CliFixture;
 
 fn output_text(ran: &Output) -> String {
     String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()

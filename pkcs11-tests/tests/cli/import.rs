@@ -1,14 +1,12 @@
 //! Tests `strongroom key import` and `certificate import` with files from OpenSSL: every format, the errors for invalid
 //! files, bulk imports, full disks and `kill -9`.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Command;
-use vault::CliFixture;
 
 /// Makes a key pair with openssl: NAME.pem and NAME.pub.
 fn generate_key_pair(vault: &CliFixture, name: &str, algorithm: &str) {

@@ -1,9 +1,7 @@
 //! Tests format detection in `strongroom key import FILE`, with files from ssh-keygen, openssl and keytool. For an
 //! unsupported file, the error message gives a command that converts it.
 
-mod vault;
-
-use vault::CliFixture;
+use pkcs11_tests::cli::CliFixture;
 
 fn ssh_keygen(vault: &CliFixture, name: &str, words: &str) {
     let words = [&["-q", "-C", "me@here", "-f", name][..], &words.split(' ').collect::<Vec<_>>()].concat();

@@ -1,12 +1,10 @@
 //! Tests `strongroom key import FILE` with keys from NSS, PuTTY, Kubernetes and other programs, and checks that the
 //! error for an unsupported format names that format.
 
-mod vault;
-
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use pkcs11_tests::cli::CliFixture;
 use serde_json::json;
-use vault::CliFixture;
 
 /// Writes `NAME.pem` with a new private key, and `NAME.crt`.
 fn generate_key_and_certificate(vault: &CliFixture, name: &str, algorithm: &str) {

@@ -1,15 +1,13 @@
 //! Tests that `strongroom crypto` streams files larger than its memory, both in process and through a service, and
 //! handles a lack of disk space.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::service::Service;
 use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
-use vault::CliFixture;
 
 /// The size of the test files, in MiB. The debug build takes about a second per gigabyte.
 const FILE_SIZE_MIB: usize = 80;

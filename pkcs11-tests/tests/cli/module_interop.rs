@@ -1,9 +1,8 @@
 //! Tests the `strongroom` command alongside an application that has the module loaded: both use the same keys, and
 //! users are deleted while logged in.
 
-mod vault;
-
 use cryptoki_sys::*;
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::steps;
 use pkcs11_tests::{Fixture, PIN, RW, SO_PIN, call, check, fixture, tool_path};
@@ -11,7 +10,6 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
-use vault::CliFixture;
 
 /// Runs the command on the fixture's token, with the passwords of its officer and its user.
 fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
@@ -224,9 +222,7 @@ fn state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
 fn a_deleted_user_is_out_of_a_running_program() {
     let fixture = fixture();
     run_ok(fixture, &["user", "create", "alice"], b"");
-    let program = std::env::current_exe().expect("this test");
-    let mut program = Command::new(program)
-        .args(["--ignored", "--exact", "works_as_alice", "--nocapture"])
+    let mut program = pkcs11_tests::role::command("works_as_alice")
         .env("ALICE_CONFIG", &fixture.config)
         .stdout(Stdio::piped())
         .spawn()

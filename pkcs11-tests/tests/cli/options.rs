@@ -4,15 +4,10 @@
 //! `options/cases.txt` has a case for each command and option, and explains its notation. A new command or option
 //! without a case fails [`every_command_and_option_has_a_case`].
 
-#[path = "options/advice.rs"]
 mod advice;
-#[path = "options/cases.rs"]
 mod cases;
-#[path = "options/round_trips.rs"]
 mod round_trips;
-#[path = "options/sandbox.rs"]
 mod sandbox;
-#[path = "options/tree.rs"]
 mod tree;
 
 use cases::{Case, Expectation, OptionTrial, Requirement};

@@ -1,13 +1,11 @@
 //! Tests migration from SoftHSM2: `strongroom key import pkcs11` imports keys and certificates from a real SoftHSM2
 //! token.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::{module_path, softhsm2};
 use serde_json::Value as Json;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use vault::CliFixture;
 
 const IV: &str = "00112233445566778899aabbccddeeff";
 

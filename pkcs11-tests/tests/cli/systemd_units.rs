@@ -1,8 +1,7 @@
 //! Tests the generated systemd unit files: they preserve the options that they were generated with, systemd accepts
 //! them, and their commands start.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::network::{address, wait_until};
 use pkcs11_tests::{copy_tool, module_path};
 use regex::Regex;
@@ -14,7 +13,6 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use vault::CliFixture;
 
 /// Each command that prints a service unit, and the option that makes it do so.
 const SERVICES: [(&str, &str); 3] =

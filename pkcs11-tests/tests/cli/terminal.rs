@@ -1,10 +1,8 @@
 //! Tests the CLI's terminal features: persistent logins (`strongroom login`), and tab completion of key and user names.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use vault::CliFixture;
 
 /// Runs a shell command line in a new process session, as a terminal would, with no password in the environment.
 fn run_in_terminal(vault: &CliFixture, line: &str) -> Output {

@@ -3,7 +3,7 @@
 //!
 //! Each page gets its own directory, home and token. Bash runs each `$ …` line of its `console` blocks; an `export`
 //! lasts until the end of the page. The line is followed by its standard output and error, and by `? N` if its exit
-//! code N is not 0. `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test transcripts` regenerates the pages.
+//! code N is not 0. `SNAPSHOTS=overwrite cargo test --workspace --test cli transcripts` regenerates the pages.
 //!
 //! The pages of each released build, in `released/COMMIT/transcripts/`, run too: scripts that were written for it must
 //! keep working. `released/differences.txt` lists each exception with its reason.
@@ -148,12 +148,6 @@ fn pages(directory: &Path) -> Vec<PathBuf> {
     pages
 }
 
-/// Starts a new process session. `strongroom login` needs to see its session leader, which may be outside a container.
-/// `setsid` fails only for a process group leader, whose session is then local.
-fn start_session() {
-    let _ = rustix::process::setsid();
-}
-
 /// Placeholders for what differs from run to run.
 fn redactions() -> Redactions {
     let mut redactions = Redactions::new();
@@ -183,7 +177,6 @@ fn redactions() -> Redactions {
 
 #[test]
 fn transcripts_match_the_current_output() {
-    start_session();
     let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions()).normalize_paths(false);
     for path in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts")) {
         let page = Data::read_from(&path, None);
@@ -213,7 +206,6 @@ fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(S
 
 #[test]
 fn scripts_of_released_builds_keep_working() {
-    start_session();
     let (directory, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
     let releases: Vec<_> = sorted_entries(&directory).into_iter().filter(|path| path.is_dir()).collect();
     assert!(releases.len() >= 3, "only these released builds: {releases:?}");

@@ -1,13 +1,9 @@
 //! Model-based test that owners' changes to their keys take effect on all hosts of a cluster, including across a
-//! partition. `promises.rs` does the same for one token and its clone, and explains how to use this test.
+//! partition. `security::access_model` does the same for one token and its clone, and explains how to use this test.
 //!
 //! It also checks that locking a user ends the logins of idle applications on other hosts.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code)]
-mod hosts;
-
-use hosts::{A, C, TestCluster, poll_until_some};
+use crate::support::{A, C, TestCluster, poll_until_some};
 use pkcs11_tests::model_based::commands::Command;
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
 use pkcs11_tests::model_based::environment::{SECRETS, TestEnvironment, Variables, format_date};

@@ -1,11 +1,7 @@
 //! Tests that the token file is self-contained, with no changes left in the WAL, after the replication agent has
 //! stopped.
 
-#[allow(dead_code, reason = "shared by several tests")]
-#[path = "cluster/hosts.rs"]
-mod hosts;
-
-use hosts::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::call;
 use std::ptr::null_mut;
 

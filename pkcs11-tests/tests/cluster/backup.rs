@@ -1,21 +1,15 @@
 //! Tests of backups and clones of a three-host cluster. A merged backup replicates to all hosts. Destroyed records stay
 //! destroyed unless an officer restores them by name. Clones use another etcd, and receive keys and users from the
-//! cluster. The tests share one cluster (`cluster/shared.rs`), so each must use unique names.
+//! cluster. The tests share one cluster (`support/shared.rs`), so each must use unique names.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code, reason = "shared by several tests")]
-mod hosts;
-#[path = "cluster/shared.rs"]
-mod shared;
-
+use crate::support::shared::hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::{PIN, SO_PIN, tool_path};
 use serde_json::Value;
-use shared::hosts;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

@@ -1,12 +1,8 @@
 //! Tests the etcd maintenance that an operator must do, and the hosts' warnings when it is neglected. `ci/test` runs
 //! this with Debian's etcd, and with the newest release.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code, reason = "shared by several tests")]
-mod hosts;
-
+use crate::support::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use cryptoki_sys::CKR_OK;
-use hosts::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use serde_json::Value;
 
 /// The number of status updates that a host publishes in a day.

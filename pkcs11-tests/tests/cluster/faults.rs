@@ -2,29 +2,17 @@
 //! slow, rolled back, misconfigured or malicious. After each fault the hosts must converge, with all acknowledged
 //! changes present and no destroyed record resurrected.
 
-#[path = "cluster_faults/concurrent_writers.rs"]
 mod concurrent_writers;
-#[path = "cluster_faults/conflicts.rs"]
 mod conflicts;
-#[path = "cluster_faults/crashes.rs"]
 mod crashes;
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code)]
-mod hosts;
-#[path = "cluster_faults/invalid_input.rs"]
 mod invalid_input;
-#[path = "cluster_faults/members.rs"]
 mod members;
-#[path = "cluster_faults/out_of_band.rs"]
 mod out_of_band;
-#[path = "cluster_faults/partitions.rs"]
 mod partitions;
-#[path = "cluster_faults/power.rs"]
 mod power;
-#[path = "cluster_faults/writers.rs"]
 mod writers;
 
-use hosts::{A, TestCluster};
+use crate::support::{A, TestCluster};
 use std::time::Instant;
 
 /// A fault's name, and the function that causes it.

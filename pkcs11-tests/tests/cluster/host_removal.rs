@@ -2,12 +2,8 @@
 //! rejected, and it keeps serving its existing keys. The other hosts re-encrypt everything, including a member that was
 //! offline for two epochs, a deletion and an etcd compaction.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code, reason = "shared by several tests")]
-mod hosts;
-
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use serde_json::Value;
 

@@ -1,16 +1,10 @@
 //! Tests which process replicates for a host: an agent (which has precedence), a background thread in an application
 //! that loaded the module, or the caller of a single write. The applications are separate processes on host B, which
-//! fork, are killed, and exit in various ways. The tests share one cluster (`cluster/shared.rs`), so each must use
+//! fork, are killed, and exit in various ways. The tests share one cluster (`support/shared.rs`), so each must use
 //! unique names.
 
-#[allow(dead_code)]
-#[path = "cluster/hosts.rs"]
-mod hosts;
-#[path = "cluster/shared.rs"]
-mod shared;
-
+use crate::support::{A, B, TestCluster, WAIT_TIMEOUT, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, TestCluster, WAIT_TIMEOUT, poll_until_some};
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::role::{Role, serve_requests};

@@ -3,14 +3,10 @@
 //!
 //! Here etcd issues signed login tokens (JWT), which every change to its users invalidates.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code, reason = "shared by several tests")]
-mod hosts;
-#[path = "cluster_repeats/interrupted.rs"]
 mod interrupted;
 
+use crate::support::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, PendingJoin, TestCluster, poll_until_some};
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;

@@ -1,12 +1,8 @@
 //! Tests of remote clients that use the hosts of a cluster, where each host has its own token file and may lag behind
 //! the others.
 
-#[allow(dead_code)]
-#[path = "cluster/hosts.rs"]
-mod hosts;
-
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, TestCluster, poll_until_some};
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
 use pkcs11_tests::network::{
     Host, RecordingProxy, enroll, load_client_module, run_expecting_failure, run_for_json, strongroom,

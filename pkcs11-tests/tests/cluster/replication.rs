@@ -1,24 +1,17 @@
 //! Replication tests on a cluster of three hosts and three etcd members, through the module and the `strongroom`
 //! command. Each host is a slot of one configuration, with its own token file, agent and etcd connections. The tests
-//! share one cluster (`cluster/shared.rs`), so each must use unique names and leave all hosts connected.
+//! share one cluster (`support/shared.rs`), so each must use unique names and leave all hosts connected.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code, reason = "shared by several tests")]
-mod hosts;
-#[path = "cluster/links.rs"]
 mod links;
-#[path = "cluster/observability.rs"]
 mod observability;
-#[path = "cluster/shared.rs"]
-mod shared;
 
+use crate::support::shared::hosts;
+use crate::support::{A, B, C, WAIT_TIMEOUT, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, WAIT_TIMEOUT, poll_until_some};
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{RW, call};
-use shared::hosts;
 use std::collections::HashSet;
 use std::ptr::null_mut;
 use std::sync::Mutex;

@@ -2,12 +2,8 @@
 //! etcd members are partitioned, slowed, frozen and killed at random. `ci/soak` runs it for minutes. `SOAK_SECONDS`
 //! sets the duration, and `SOAK_SEED` the random seed.
 
-#[path = "cluster/hosts.rs"]
-#[allow(dead_code)]
-mod hosts;
-
+use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
 use cryptoki_sys::*;
-use hosts::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};

@@ -1,13 +1,14 @@
 //! A test cluster of three hosts. Each is a slot of one configuration, and has its own agent.
 
+mod client;
 mod contents;
-mod programs;
+pub mod shared;
 
+pub use client::Pkcs11Client;
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::{PIN, RW, Result, SO_PIN, call, check, tool_path};
-pub use programs::Pkcs11Client;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

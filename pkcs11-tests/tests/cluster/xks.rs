@@ -1,10 +1,6 @@
 //! Tests AWS KMS against a cluster: every host serves the same key stores, and reports the cluster's health.
 
-#[allow(dead_code)]
-#[path = "cluster/hosts.rs"]
-mod hosts;
-
-use hosts::{A, B, TestCluster};
+use crate::support::{A, B, TestCluster};
 use pkcs11_tests::PIN;
 use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, bytes, poll_until_some};
 

@@ -1,15 +1,8 @@
 //! Smoke test that calls every PKCS#11 3.2 function with valid arguments. The test fails if a listed function is not
 //! called, or a called one is not listed.
 
-#[path = "functions/life.rs"]
-mod life;
-#[path = "functions/messages.rs"]
-mod messages;
-#[path = "functions/work.rs"]
-mod work;
-
 use cryptoki_sys::*;
-use life::CallRecorder;
+use pkcs11_tests::all_functions::{CallRecorder, messages, operations};
 use pkcs11_tests::cheap_config;
 
 /// In the order of the function tables.
@@ -48,13 +41,13 @@ const NON_OK_RESULTS: [(&str, CK_RV); 6] = [
 fn every_function_returns_the_expected_code() {
     let life = CallRecorder::new(cheap_config());
     life.begin();
-    work::call_object_functions(&life);
-    let keys = work::call_key_functions(&life);
-    work::call_cipher_functions(&life, &keys);
-    work::call_digest_functions(&life, &keys);
-    work::call_signature_functions(&life, &keys);
-    work::call_recover_functions(&life, &keys);
-    work::call_dual_functions(&life, &keys);
+    operations::call_object_functions(&life);
+    let keys = operations::call_key_functions(&life);
+    operations::call_cipher_functions(&life, &keys);
+    operations::call_digest_functions(&life, &keys);
+    operations::call_signature_functions(&life, &keys);
+    operations::call_recover_functions(&life, &keys);
+    operations::call_dual_functions(&life, &keys);
     messages::call_cipher_functions(&life, &keys);
     messages::call_signature_functions(&life, &keys);
     life.end();

@@ -3,11 +3,8 @@
 //! without the setting is also rejected with it. The values are compared with the real SoftHSM2, and with the tables in
 //! the AWS CloudHSM user guide.
 
-#[path = "defaults/cloudhsm.rs"]
 mod cloudhsm;
-#[path = "defaults/programs.rs"]
 mod programs;
-#[path = "defaults/softhsm2.rs"]
 mod softhsm2;
 
 use cryptoki_sys::*;

@@ -128,7 +128,7 @@ impl CipherFixture {
         if needed > 1 {
             let mut short = 1;
             assert_eq!(self.finish(encrypt, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));
-            // Removing the padding may leave less than the queried length (`plaintexts.rs`).
+            // Removing the padding may leave less than the queried length (`plaintext_lengths`).
             assert!((2..=needed).contains(&short), "{kind:#x}: {short}");
         }
         let mut length = needed + 1;

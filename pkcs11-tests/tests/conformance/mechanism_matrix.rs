@@ -2,13 +2,11 @@
 //! Length queries, retries after CKR_BUFFER_TOO_SMALL and in-place operation work. A wrong key, parameter or state is
 //! rejected, and the session stays usable.
 
-mod matrix {
-    pub mod derivation;
-    pub mod generation;
-    pub mod ike;
-    pub mod signatures;
-    pub mod tls;
-}
+mod derivation;
+mod generation;
+mod ike;
+mod signatures;
+mod tls;
 
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
@@ -139,7 +137,7 @@ impl MatrixFixture {
         self.one_shot(what, input, null_mut(), &mut length).expect("length query");
         let mut out = vec![0; length as usize];
         if length > 0 {
-            // Because of padding, a plaintext may be shorter than the length query reported (`plaintexts.rs`).
+            // Because of padding, a plaintext may be shorter than the length query reported (`plaintext_lengths`).
             let least = if what == "decrypt" { 1 } else { length };
             let mut short = least - 1;
             assert_eq!(self.one_shot(what, input, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));

@@ -1,9 +1,7 @@
 //! Tests the message-based functions: agreement with the ordinary functions, detached tags, token-generated nonces,
 //! single-part and multi-part messages, and which calls end which operation.
 
-#[path = "messages/calls.rs"]
 mod calls;
-#[path = "messages/signatures.rs"]
 mod signatures;
 
 use calls::{

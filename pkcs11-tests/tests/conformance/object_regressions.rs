@@ -1,4 +1,4 @@
-//! Regression tests for known problems with other tokens, concerning objects, keys and parameters. `pains_logins.rs`
+//! Regression tests for known problems with other tokens, concerning objects, keys and parameters. `login_regressions`
 //! covers logins, slots and initialisation.
 
 use cryptoki_sys::*;

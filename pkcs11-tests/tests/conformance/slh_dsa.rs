@@ -1,5 +1,5 @@
 //! Tests SLH-DSA through the C interface: every parameter set against an independent implementation (`fips205`), NIST's
-//! key vectors, import, wrapping, and the CLI. Slow without optimisation (see `ci/suites`).
+//! key vectors, import, wrapping, and the CLI. Slow without optimisation (see `ci/black-box`).
 
 use cryptoki_sys::*;
 use fips205::traits::{SerDes, Verifier};

@@ -85,7 +85,7 @@ fn jdk_short_ecdsa_signatures() {
 /// come from its configuration.
 #[test]
 fn jdk_generic_secrets_derive_and_sign() {
-    let (at, text) = (fixture(), include_str!("../../examples/java/strongroom.cfg"));
+    let (at, text) = (fixture(), include_str!("../../../examples/java/strongroom.cfg"));
     let (_, part) =
         text.split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {").expect("the part");
     let (part, _) = part.split_once('}').expect("its end");

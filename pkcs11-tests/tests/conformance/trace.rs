@@ -4,6 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -21,8 +22,8 @@ fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
 
 /// Runs `role_client` in a child process.
 fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", "role_client", "--ignored", "--nocapture"]).env("STRONGROOM_CONFIG", config);
+    let mut command = role::command("role_client");
+    command.env("STRONGROOM_CONFIG", config);
     command.env_remove("STRONGROOM_TRACE");
     if let Some(trace) = trace {
         command.env("STRONGROOM_TRACE", trace);

@@ -124,7 +124,8 @@ fn measure() -> Vec<u64> {
     };
     let this = std::env::current_exe().expect("this program");
     let to = format!("--callgrind-out-file={}", out.display());
-    let role = ["--exact", "work", "--ignored", "--test-threads=1"];
+    let role = pkcs11_tests::role::arguments("work");
+    let role = role.each_ref().map(String::as_str);
     let counts = "--toggle-collect=while_counting";
     run("valgrind", &[&["--tool=callgrind", counts, &to, this.to_str().expect("path")][..], &role].concat());
     let list =

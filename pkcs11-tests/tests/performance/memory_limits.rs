@@ -4,6 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, RW, Result, call, cheap_config, check, resident_bytes};
 use std::path::Path;
 use std::process::Command;
@@ -163,10 +164,7 @@ fn memory_use_is_bounded_and_exhaustion_is_recoverable() {
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
     check_million_sessions(&module);
     check_million_objects(&module);
-    let small = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--exact", "role_of_a_small_process", "--ignored", "--nocapture", "--test-threads=1"])
-        .output()
-        .expect("a process");
+    let small = role::command("role_of_a_small_process").output().expect("a process");
     let output = String::from_utf8_lossy(&small.stdout);
     println!("{output}");
     assert!(small.status.success(), "{output}{}", String::from_utf8_lossy(&small.stderr));

@@ -9,6 +9,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, module_path, tool_path};
 use std::collections::HashSet;
@@ -216,7 +217,7 @@ fn role_search() {
     let mut found = vec![0; 20_000];
     for attributes in [&few[..], &few, &[], &[]] {
         let (mut attributes, mut count) = (template(attributes), 0);
-        while_counting(&mut || count = search(&module, session, &mut attributes, &mut found));
+        while_counting_search(&mut || count = search(&module, session, &mut attributes, &mut found));
         assert!(
             if attributes.is_empty() { count > 1000 } else { count == SHARED_ID_KEY_COUNT },
             "{count} results"
@@ -227,7 +228,7 @@ fn role_search() {
 /// Callgrind counts only what runs in here, and writes one file for each call.
 #[inline(never)]
 #[unsafe(no_mangle)]
-fn while_counting(work: &mut dyn FnMut()) {
+fn while_counting_search(work: &mut dyn FnMut()) {
     work();
 }
 
@@ -236,10 +237,14 @@ fn count_instructions(config: &Path) -> [u64; 4] {
     let directory = tempfile::tempdir().expect("temporary folder");
     let out = directory.path().join("counts");
     let mut valgrind = Command::new("valgrind");
-    valgrind.args(["--tool=callgrind", "--toggle-collect=while_counting", "--dump-after=while_counting"]);
+    valgrind.args([
+        "--tool=callgrind",
+        "--toggle-collect=while_counting_search",
+        "--dump-after=while_counting_search",
+    ]);
     valgrind.arg(format!("--callgrind-out-file={}", out.display()));
     valgrind.arg(std::env::current_exe().expect("this program"));
-    valgrind.args(["--exact", "role_search", "--ignored", "--test-threads=1"]);
+    valgrind.args(role::arguments("role_search"));
     let ran = valgrind.env("STRONGROOM_CONFIG", config).output().expect("valgrind");
     assert!(ran.status.success(), "{ran:?}");
     [1, 2, 3, 4].map(|part| {

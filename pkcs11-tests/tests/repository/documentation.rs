@@ -1,6 +1,5 @@
 //! Tests of the documentation: links and references resolve, examples are safe to run, and the threat model and
 //! assumptions are covered by tests.
-#![allow(clippy::expect_used)]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -78,7 +77,7 @@ fn pages_referenced_in_code_exist() {
             let begin = text[..end].rfind(|c| !is_path_char(c)).map_or(0, |before| before + 1);
             let (name, rest) = (&text[begin..end + 3], &text[end + 3..]);
             let known = name.starts_with("docs/") || ["README.md", "ARCHITECTURE.md"].contains(&name);
-            if !known || file.ends_with("tests/pages.rs") {
+            if !known || file.ends_with("repository/documentation.rs") {
                 continue;
             }
             named += 1;
@@ -154,7 +153,7 @@ fn each_row_of_the_threat_model_has_a_test() {
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
     for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| files(ending)) {
-        for line in text.lines().filter(|_| !file.ends_with("tests/pages.rs")) {
+        for line in text.lines().filter(|_| !file.ends_with("repository/documentation.rs")) {
             let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
             let Some((section, cell)) = comment.strip_prefix(mark).and_then(|row| row.split_once("\": "))
             else {

@@ -1,7 +1,6 @@
 //! Tests of a slot with `approved_only`. Every advertised mechanism works, and all others are rejected, as are
 //! parameters and keys that FIPS 140-3 does not approve.
 
-#[path = "approved/operations.rs"]
 mod operations;
 
 use cryptoki_sys::*;

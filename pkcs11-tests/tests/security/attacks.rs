@@ -4,17 +4,11 @@
 //!
 //! The module has one slot for each switch: slot 0 is strict, slot n has the n-th switch on.
 
-#[path = "attacks/double_unwrap.rs"]
 mod double_unwrap;
-#[path = "attacks/key_separation.rs"]
 mod key_separation;
-#[path = "attacks/oracles.rs"]
 mod oracles;
-#[path = "attacks/points.rs"]
 mod points;
-#[path = "attacks/templates.rs"]
 mod templates;
-#[path = "attacks/wrapping.rs"]
 mod wrapping;
 
 use cryptoki_sys::*;

@@ -1,13 +1,9 @@
 //! End-to-end tests of the audit log: calls through the `.so`, the `strongroom` command, and an external auditor who
 //! has only an export, the public key and openssl.
 
-#[path = "audit/hashes.rs"]
 mod hashes;
-#[path = "audit/output.rs"]
 mod output;
-#[path = "audit/reset_policy.rs"]
 mod reset_policy;
-mod vault;
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};

@@ -5,6 +5,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::forked::ForkedChild;
+use pkcs11_tests::role;
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
 use std::collections::BTreeMap;
@@ -21,8 +22,7 @@ fn many_right_pins_at_once_lock_nobody_out() {
     let at = ExclusiveFixture::with_token();
     let workers: Vec<_> = (0..PROCESSES)
         .map(|_| {
-            Command::new(std::env::current_exe().expect("this program"))
-                .args(["--exact", "role_worker", "--ignored", "--nocapture", "--test-threads=1"])
+            role::command("role_worker")
                 .env("STRONGROOM_CONFIG", &at.config)
                 .stdout(Stdio::null())
                 .stderr(Stdio::piped())

@@ -7,6 +7,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, check};
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -247,8 +248,7 @@ fn report_leaks(module: &Module, secrets: &[MaskedSecret]) {
 #[test]
 fn a_dump_holds_no_secret() {
     let (_directory, config) = cheap_config();
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", "role_host", "--ignored", "--nocapture", "--test-threads=1"]);
+    let mut command = role::command("role_host");
     let ran = command.env("STRONGROOM_CONFIG", config).output().expect("run");
     let text = String::from_utf8_lossy(&ran.stdout).into_owned();
     assert!(

@@ -4,6 +4,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::{
     Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user, tool_path,
 };
@@ -63,8 +64,7 @@ fn unlock(module: &Module, session: CK_SESSION_HANDLE) {
 
 /// Builds a command that runs one of this file's `role_…` tests as a child process.
 fn child_command(name: &str, config: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]);
+    let mut command = role::command(name);
     command.env("STRONGROOM_CONFIG", config).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }

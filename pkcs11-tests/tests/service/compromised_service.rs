@@ -2,26 +2,16 @@
 //! writes to every address that it knows, and with oversized lengths. The client's memory may change only where PKCS#11
 //! defines an output.
 //!
-//! `functions/` makes the calls, through a proxy that forwards them to a real service. Before each call is forwarded, a
+//! `all_functions` makes the calls, through a proxy that forwards them to a real service. Before each call is forwarded, a
 //! second copy of the module replays it with the same memory against the malicious mock.
 
-#[path = "functions/life.rs"]
-mod life;
-#[path = "service_taken_over/memory.rs"]
 mod memory;
-#[path = "functions/messages.rs"]
-mod messages;
-#[path = "service_taken_over/outputs.rs"]
 mod outputs;
-#[path = "service_taken_over/parameters.rs"]
 mod parameters;
-#[path = "service_taken_over/victim.rs"]
 mod victim;
-#[path = "functions/work.rs"]
-mod work;
 
 use cryptoki_sys::{CK_FLAGS, CK_MECHANISM_INFO, CK_MECHANISM_TYPE, CKR_DEVICE_REMOVED, CKR_OK};
-use life::CallRecorder;
+use pkcs11_tests::all_functions::{CallRecorder, messages, operations};
 use pkcs11_tests::native::{Call, GREETING_LENGTH, forward_to, start_mock_service};
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, call, cheap_config};
@@ -92,13 +82,13 @@ fn compromised_service_can_write_only_to_output_buffers() {
 
     let life = CallRecorder::new((directory, config));
     life.begin();
-    work::call_object_functions(&life);
-    let keys = work::call_key_functions(&life);
-    work::call_cipher_functions(&life, &keys);
-    work::call_digest_functions(&life, &keys);
-    work::call_signature_functions(&life, &keys);
-    work::call_recover_functions(&life, &keys);
-    work::call_dual_functions(&life, &keys);
+    operations::call_object_functions(&life);
+    let keys = operations::call_key_functions(&life);
+    operations::call_cipher_functions(&life, &keys);
+    operations::call_digest_functions(&life, &keys);
+    operations::call_signature_functions(&life, &keys);
+    operations::call_recover_functions(&life, &keys);
+    operations::call_dual_functions(&life, &keys);
     messages::call_cipher_functions(&life, &keys);
     messages::call_signature_functions(&life, &keys);
     let calls = parameters::calls(&mechanism_flags(&life.module));

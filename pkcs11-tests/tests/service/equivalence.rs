@@ -16,29 +16,17 @@
 //! | `EQUIVALENCE_SHRINK_SECONDS=N` | the time limit for shrinking each failure; default 60 |
 //! | `EQUIVALENCE_SCENARIOS=FILE` | replays the sequences in this file instead of `scenarios.txt` |
 
-#[path = "remote_equivalence/allowed.rs"]
 mod allowed;
-#[path = "remote_equivalence/comparison.rs"]
 mod comparison;
-#[path = "remote_equivalence/generator.rs"]
 mod generator;
-#[path = "remote_equivalence/model.rs"]
 mod model;
-#[path = "remote_equivalence/objects.rs"]
 mod objects;
-#[path = "remote_equivalence/operations.rs"]
 mod operations;
-#[path = "remote_equivalence/program.rs"]
 mod program;
-#[path = "remote_equivalence/requests.rs"]
 mod requests;
-#[path = "remote_equivalence/shrink.rs"]
 mod shrink;
-#[path = "remote_equivalence/step.rs"]
 mod step;
-#[path = "remote_equivalence/target.rs"]
 mod target;
-#[path = "remote_equivalence/workloads.rs"]
 mod workloads;
 
 use comparison::{Comparison, ComparisonResult, Coverage, replay};
@@ -91,7 +79,7 @@ fn random_calls_have_the_same_outcomes_through_a_service() {
 #[test]
 fn fixed_scenarios_have_the_same_outcomes_through_a_service() {
     let text = std::env::var("EQUIVALENCE_SCENARIOS").map_or_else(
-        |_| include_str!("remote_equivalence/scenarios.txt").to_owned(),
+        |_| include_str!("equivalence/scenarios.txt").to_owned(),
         |path| std::fs::read_to_string(path).expect("the scenarios"),
     );
     let (mut targets, mut failures) = (chosen_targets(), String::new());
@@ -219,7 +207,7 @@ fn repeat_command(seed: u64) -> String {
     let variables = ["STRONGROOM_MODULE", "EQUIVALENCE_TARGETS", "EQUIVALENCE_WITHOUT"];
     let set = variables.iter().filter_map(|name| Some(format!("{name}={} ", std::env::var(name).ok()?)));
     let set: String = set.collect();
-    format!("{set}EQUIVALENCE_SEED={seed} cargo test --workspace --test remote_equivalence random_calls")
+    format!("{set}EQUIVALENCE_SEED={seed} cargo test --workspace --test service equivalence::random_calls")
 }
 
 fn print_coverage(coverage: &Coverage) {

@@ -1,5 +1,5 @@
 //! Tests programs that use a token through a service (`strongroom serve`): key isolation, and what happens when the
-//! service stops or other clients misbehave. `ci/suites service` lists the other suites that also run through a
+//! service stops or other clients misbehave. `ci/black-box service` runs the other suites that also run through a
 //! service.
 
 use cryptoki_sys::*;

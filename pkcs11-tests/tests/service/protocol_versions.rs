@@ -2,12 +2,10 @@
 //! recorded requests and responses of each version. The current service must respond to an older library as that
 //! library's own service did, and the current library must work without the newer requests.
 //!
-//! `SNAPSHOTS=overwrite cargo test -p pkcs11-tests --test service_versions` records the conversation of the current
+//! `SNAPSHOTS=overwrite cargo test --workspace --test service protocol_versions` records the conversation of the current
 //! version.
 
-#[path = "service_versions/conversation.rs"]
 mod conversation;
-#[path = "service_versions/program.rs"]
 mod program;
 
 use conversation::{Exchange, HandleMap, parse, text};

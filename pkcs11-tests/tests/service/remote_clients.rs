@@ -1,7 +1,6 @@
 //! Tests remote clients: enrolment, revocation, mutual authentication and failover. Where a test has several hosts,
-//! they are services that share one token file; `cluster_hosts` tests the hosts of a cluster.
+//! they are services that share one token file; `cluster::remote_clients` tests the hosts of a cluster.
 
-#[path = "hosts/enrolment.rs"]
 mod enrolment;
 
 use cryptoki_sys::*;

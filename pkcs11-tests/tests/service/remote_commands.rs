@@ -1,8 +1,7 @@
 //! Tests the `strongroom` command on a remote slot: each command gives the same output through a service as on the
 //! token file, and a client gets no more access than it is allowed.
 
-mod vault;
-
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{module_path, tool_path};
 use regex::Regex;
@@ -11,7 +10,6 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Command, Output, Stdio};
-use vault::CliFixture;
 
 /// The commands that run, in order, on both tokens. Arguments are separated by spaces. Some commands are meant to fail.
 const COMMANDS: &str = "

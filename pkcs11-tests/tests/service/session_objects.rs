@@ -1,5 +1,5 @@
 //! Session objects survive a restart, a failover and a fork, because the client keeps sealed (encrypted and
-//! authenticated) copies of them. `remote_equivalence` compares their behaviour with a local token's. These tests check
+//! authenticated) copies of them. `equivalence` compares their behaviour with a local token's. These tests check
 //! what a client can and cannot do with such a copy.
 
 use cryptoki_sys::*;

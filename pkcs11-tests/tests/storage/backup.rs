@@ -1,7 +1,6 @@
 //! Disaster recovery tests: keys are generated through the `.so` and backed up, the host is lost, and another host
 //! restores everything. Also checks the error messages for wrong secrets, damaged files and outdated backups.
 
-#[path = "backup/later_changes.rs"]
 mod later_changes;
 
 use cryptoki_sys::*;

@@ -6,6 +6,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{P256, bytes, no, number, template, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::steps::{self, arm, disarm};
 use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, tool_path};
 use std::fmt::Write;
@@ -262,8 +263,7 @@ impl CrashFixture {
     }
 
     fn child_command(&self, child_command: &str, directory: &Path) -> Command {
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--exact", child_command, "--ignored", "--nocapture", "--test-threads=1"]);
+        let mut command = role::command(child_command);
         command.env("STRONGROOM_CONFIG", directory.join("config.toml"));
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command

@@ -3,6 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, tool_path};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -287,8 +288,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
         chown(fixture.folder.path(), Some(65534), Some(65534)).expect("chown");
     }
     mode(fixture.folder.path(), directory);
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", "role_reader", "--ignored", "--nocapture", "--test-threads=1"]);
+    let mut command = role::command("role_reader");
     let ran = command.env("STRONGROOM_CONFIG", &fixture.config).output().expect("run");
     mode(fixture.folder.path(), 0o700);
     let words = String::from_utf8_lossy(&ran.stderr);

@@ -3,6 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, c_program, call, cheap_config, module_path, tool_path};
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -40,8 +41,7 @@ fn headers_compile_as_cplusplus() {
 
 /// Builds a command that runs this test binary as a child process, executing only the ignored test `role`.
 fn child_command(role: &str, config: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", role, "--ignored", "--nocapture", "--test-threads=1"]);
+    let mut command = role::command(role);
     command.env("STRONGROOM_CONFIG", config).stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }

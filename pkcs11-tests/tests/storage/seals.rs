@@ -2,17 +2,15 @@
 //! seals on one token, each kind of seal, rotation under load, a crash at every step of a rotation, and rejected
 //! commands.
 
-#[path = "seal/place.rs"]
-mod place;
-#[path = "seal/steps.rs"]
+mod fixture;
 mod steps;
 
 use cryptoki_sys::*;
+use fixture::{SealFixture, stdout_of_success};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::kms::poll_until_some;
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, RW, SO_PIN, call, check, copy_tool};
-use place::{SealFixture, stdout_of_success};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;

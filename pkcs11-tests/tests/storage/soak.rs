@@ -5,6 +5,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
 use std::collections::BTreeSet;
@@ -64,8 +65,7 @@ fn role_worker() {
 
 /// Starts a worker process. Its output lines are sent to the channel, including those written just before it is killed.
 fn spawn_worker(config: &Path, sender: &Sender<String>) -> Child {
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--exact", "role_worker", "--ignored", "--nocapture", "--test-threads=1"])
+    let mut child = role::command("role_worker")
         .env("STRONGROOM_CONFIG", config)
         .stdout(Stdio::piped())
         .spawn()

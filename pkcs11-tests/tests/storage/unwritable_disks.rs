@@ -3,6 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::collections::HashMap;
@@ -213,7 +214,7 @@ fn run_in_mount_namespace(name: &str) {
     let ran = Command::new("unshare")
         .arg("--mount")
         .arg(std::env::current_exe().expect("this program"))
-        .args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"])
+        .args(role::arguments(name))
         .output()
         .expect("unshare");
     let words = [ran.stdout, ran.stderr].concat();

@@ -1,9 +1,8 @@
 //! Tests that `strongroom kms serve` conforms to the AWS KMS external key store (XKS) proxy API, version 1: every path,
 //! every field and the required sizes.
 
-mod keystore;
-
-use keystore::{KeyStore, REGION};
+use pkcs11_tests::kms::key_store;
+use pkcs11_tests::kms::key_store::{KeyStore, REGION};
 use pkcs11_tests::kms::{
     Certificates, Connection, ExternalKeyStore, KmsConnector, Request, base64, bytes, integrity,
     poll_until_some,
@@ -223,7 +222,7 @@ fn each_request_is_logged_without_secrets() {
     let mut kms = proxy.connect();
     let plaintext = b"This is a data key, and secret.";
     let encrypted = kms
-        .request(&keystore::with_request_id(fixture.pay.encrypt("orders", plaintext, None), "one"))
+        .request(&key_store::with_request_id(fixture.pay.encrypt("orders", plaintext, None), "one"))
         .expect_ok();
     let line = proxy.log_line_for("one");
     for (name, expected) in [
@@ -240,9 +239,9 @@ fn each_request_is_logged_without_secrets() {
         line["time"].is_string() && line["microseconds"].is_u64() && line.get("error").is_none(),
         "{line}"
     );
-    kms.request(&keystore::with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "two"))
+    kms.request(&key_store::with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "two"))
         .expect_ok();
-    kms.request(&keystore::with_request_id(fixture.pay.metadata("other"), "three")).error();
+    kms.request(&key_store::with_request_id(fixture.pay.metadata("other"), "three")).error();
     let line = proxy.log_line_for("three");
     assert_eq!((&line["status"], &line["error"]), (&json!(404), &json!("KeyNotFoundException")));
     poll_until_some("three lines", || (proxy.lines().len() >= 3).then_some(()));

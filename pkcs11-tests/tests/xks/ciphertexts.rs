@@ -1,11 +1,9 @@
 //! Tests that the ciphertexts of `strongroom kms serve` are plain AES-GCM, as the XKS proxy API specifies: an
 //! application with the key can decrypt them through PKCS#11, and vice versa.
 
-mod keystore;
-
 use cryptoki_sys::*;
-use keystore::{KeyStore, create_store};
 use pkcs11_tests::keys::{bytes as value, number};
+use pkcs11_tests::kms::key_store::{KeyStore, create_store};
 use pkcs11_tests::kms::{ExternalKeyStore, base64, bytes, gcm_aad};
 use pkcs11_tests::params::with;
 use pkcs11_tests::{Module, RW, call, check};

@@ -1,13 +1,11 @@
 //! Tests that the `strongroom kms` commands accept only what AWS KMS supports: names within the API's limits, and
 //! suitable keys.
 
-mod keystore;
-
 use cryptoki_sys::*;
-use keystore::vault::CliFixture;
-use keystore::{KeyStore, REGION, create_store, with_request_id};
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::kms::ExternalKeyStore;
+use pkcs11_tests::kms::key_store::{KeyStore, REGION, create_store, with_request_id};
 use pkcs11_tests::{Module, RW};
 
 /// The longest `XksProxyUriPath` that KMS takes.

@@ -1,8 +1,6 @@
 //! Tests that `strongroom kms serve` responds to each invalid request with the error that the XKS proxy API specifies.
 
-mod keystore;
-
-use keystore::{KeyStore, create_store};
+use pkcs11_tests::kms::key_store::{KeyStore, create_store};
 use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, base64, bytes};
 use serde_json::{Value, json};
 use std::time::{Duration, SystemTime};

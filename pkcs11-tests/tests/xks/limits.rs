@@ -1,8 +1,6 @@
 //! Tests that `strongroom kms serve` keeps serving KMS while other clients are idle, slow or send malformed data.
 
-mod keystore;
-
-use keystore::KeyStore;
+use pkcs11_tests::kms::key_store::KeyStore;
 use pkcs11_tests::kms::{Connection, Proxy, Request};
 use pkcs11_tests::service::{is_memory_readable, unprivileged};
 use std::io::{ErrorKind, Read, Write};

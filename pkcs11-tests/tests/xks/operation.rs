@@ -1,9 +1,8 @@
 //! Tests the operation of `strongroom kms serve`: passwords, client authentication, logging and shutdown.
 
-mod keystore;
-
-use keystore::{KeyStore, with_request_id};
 use pkcs11_tests::clock::shifted_clock_env;
+use pkcs11_tests::kms::key_store;
+use pkcs11_tests::kms::key_store::{KeyStore, with_request_id};
 use pkcs11_tests::kms::{Certificates, KmsConnector, Proxy, Request, bytes, poll_until_some};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -95,8 +94,8 @@ fn the_password_is_a_credential_of_systemd() {
 #[test]
 fn a_prefix_that_two_users_have_is_served_for_neither() {
     let fixture = KeyStore::new();
-    let his = keystore::create_store(&fixture.vault, "his", &["--prefix", "pay", "--user", "bob"]);
-    let other = keystore::create_store(&fixture.vault, "other", &["--user", "bob"]);
+    let his = key_store::create_store(&fixture.vault, "his", &["--prefix", "pay", "--user", "bob"]);
+    let other = key_store::create_store(&fixture.vault, "other", &["--user", "bob"]);
     fixture.vault.write("password", "battery-staple");
     set_mode(&fixture, "password", 0o600);
     for name in ["bob", "user"] {

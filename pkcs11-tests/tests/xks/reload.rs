@@ -1,8 +1,6 @@
 //! Tests that `strongroom kms serve` picks up changed keys, credentials and certificates without a restart.
 
-mod keystore;
-
-use keystore::{KeyStore, REGION};
+use pkcs11_tests::kms::key_store::{KeyStore, REGION};
 use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, bytes, poll_until_some};
 use serde_json::Value;
 use std::sync::atomic::{AtomicBool, Ordering};

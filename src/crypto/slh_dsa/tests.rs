@@ -1,5 +1,5 @@
 //! Tests SLH-DSA against a NIST vector whose randomness cannot be set through PKCS#11, and against another
-//! implementation (`fips205`). In pkcs11-tests, `slh_dsa.rs` covers every parameter set, and `vectors.rs` all other
+//! implementation (`fips205`). In pkcs11-tests, `slh_dsa.rs` covers every parameter set, and `vectors/` all other
 //! vectors.
 
 use super::*;

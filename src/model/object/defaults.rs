@@ -2,7 +2,7 @@
 //! omits, on slots that are configured to emulate such a token.
 //!
 //! CloudHSM's values come from its user guide. SoftHSM2's are those that version 2.6.1 returns, which
-//! `pkcs11-tests/tests/defaults.rs` checks. Key types that the other token lacks are not listed here, and keep the
+//! the suite `attribute_defaults` checks. Key types that the other token lacks are not listed here, and keep the
 //! defaults of `rules/rows.rs`. `token/policy/defaults/tests.rs` checks the tables in the guides for these tokens
 //! against this file.
 //!

@@ -2,7 +2,7 @@
 //! `operation.rs` and `running.rs` implement that life cycle once for all mechanisms. `key_check.rs` ends operations
 //! whose key may no longer be used.
 //!
-//! The files are layered, and each uses only lower ones (`pkcs11-tests/tests/architecture.rs` has the order). At the
+//! The files are layered, and each uses only lower ones (the suite `architecture` has the order). At the
 //! bottom are `slot.rs`, `table.rs` and `running.rs`; above them `state.rs`, with the state of an open session, and
 //! `library.rs`.
 //!

@@ -1,7 +1,7 @@
 //! Checks that every command line suggested in help texts and messages parses, and repeats no option.
 
-use crate::sandbox::{Sandbox, shell_quote};
-use crate::tree::tree;
+use super::sandbox::{Sandbox, shell_quote};
+use super::tree::tree;
 use regex::Regex;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -115,7 +115,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
         }
     }
     assert!(lines.len() > 80, "too few lines were found: {lines:?}");
-    crate::assert_no_failures(&parse_failures(&lines));
+    super::assert_no_failures(&parse_failures(&lines));
 }
 
 #[test]

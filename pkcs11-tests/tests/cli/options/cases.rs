@@ -1,6 +1,6 @@
 //! Parser for the CLI option test cases in `cases.txt`. That file explains its own notation.
 
-use crate::tree::tree;
+use super::tree::tree;
 
 /// What a command needs to run, which determines the global options that it uses.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
@@ -101,7 +101,7 @@ impl Case {
 
 pub fn all() -> Vec<Case> {
     let mut cases = Vec::new();
-    let table = crate::sandbox::data_file("cases.txt");
+    let table = super::sandbox::data_file("cases.txt");
     for block in table.split("\n\n") {
         let rows = block.lines().filter(|row| !row.starts_with('#'));
         let (lines, details): (Vec<_>, Vec<_>) = rows.partition(|row| row.starts_with("$ "));

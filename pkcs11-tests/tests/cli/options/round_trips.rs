@@ -1,7 +1,7 @@
 //! Tests that values which commands print are accepted, with the same meaning, by the options that take such values.
 
-use crate::advice;
-use crate::sandbox::{Sandbox, fixture, shell_quote};
+use super::advice;
+use super::sandbox::{Sandbox, fixture, shell_quote};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -83,7 +83,7 @@ fn key_types_curves_and_attributes_round_trip() {
         "{types:?}"
     );
     let parses = types.iter().map(|name| format!("key create k --type {name}")).collect();
-    crate::assert_no_failures(&advice::parse_failures(&parses));
+    super::assert_no_failures(&advice::parse_failures(&parses));
     // Large RSA keys take seconds.
     types.retain(|name| !name.starts_with("RSA"));
     let pair = |label: &str, kind: &str| {
@@ -138,7 +138,7 @@ fn key_types_curves_and_attributes_round_trip() {
         ];
         assert_eq!(run_batch(&sandbox, &lines)[1]["curve"], curve);
     }
-    crate::assert_no_failures(&advice::parse_failures(
+    super::assert_no_failures(&advice::parse_failures(
         &remade.iter().map(|name| format!("key create k --type {name}")).collect(),
     ));
 }
@@ -200,7 +200,7 @@ fn audit_events_times_and_objects_round_trip() {
         list("--json").lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let events: BTreeSet<_> = entries.iter().map(|entry| text(&entry["event"])).collect();
     let parses = events.iter().map(|event| format!("audit list --event {event}")).collect();
-    crate::assert_no_failures(&advice::parse_failures(&parses));
+    super::assert_no_failures(&advice::parse_failures(&parses));
     let key = sandbox.json("key versions aes");
     let (id, made_at) = (&column(&key, "id")[0], &column(&key, "made_at")[0]);
     let entry = list(&format!("--object {id} --event generate"));

@@ -124,9 +124,9 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Reads a file from `tests/options`. It is read at run time, so that a new case needs no rebuild.
+/// Reads a file from `tests/cli/options`. It is read at run time, so that a new case needs no rebuild.
 pub fn data_file(name: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/options").join(name))
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/options").join(name))
         .expect(name)
 }
 

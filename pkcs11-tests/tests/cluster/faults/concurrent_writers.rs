@@ -1,6 +1,6 @@
 //! Runs writers in the background while a fault is injected into the cluster.
 
-use crate::hosts::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,7 @@
 //! Conflicting changes on hosts that are partitioned or have skewed clocks.
 
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::keys::{bytes, no, yes};

@@ -1,10 +1,11 @@
 //! Injects SIGKILL or a full disk at every step of a write, in the writing application and in the agents.
 
-use crate::hosts::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::bytes;
+use pkcs11_tests::role;
 use pkcs11_tests::steps;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -29,8 +30,7 @@ pub fn fault_injection_env(
 /// every host or on none.
 pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
     let write = |mode: &str, step: usize, label: &str| {
-        let mut role = Command::new(std::env::current_exe().expect("this program"));
-        role.args(["--exact", "writers::role_struck", "--ignored", "--nocapture", "--test-threads=1"]);
+        let mut role = role::command("writers::role_struck");
         role.env("STRONGROOM_CONFIG", &hosts.config).stdin(Stdio::null());
         let preload = fault_injection_env(hosts, A, mode, step);
         let preload = preload.into_iter().filter(|(name, _)| !["STEPS_MODE", "STEPS_AT"].contains(&&**name));
@@ -44,7 +44,7 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
     let (code, count) = write("count", 0, "struck-count").expect("it ran");
     assert!(code == CKR_OK && count > 1, "{count} steps");
     let mut confirmed = vec!["struck-count".to_owned()];
-    // `crash.rs` covers the token itself at each step. This test checks what reaches the other members.
+    // `crash_consistency` covers the token itself at each step. This test checks what reaches the other members.
     let faults: Vec<(usize, &str)> = (1..=count).flat_map(|step| [(step, "kill"), (step, "full")]).collect();
     for (step, mode) in faults.iter().copied() {
         let label = format!("struck-{mode}-{step}");

@@ -1,8 +1,8 @@
 //! Invalid configuration and input: wrong certificates, passwords, prefixes, clusters, epochs and join requests. Each
 //! is rejected with its reason, and the token keeps working.
 
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use std::path::Path;
 use std::process::Command;

@@ -1,9 +1,9 @@
 //! Faults among the etcd members: links are cut, one-way or flapping; members are killed at each message of a write, or
 //! run out of disk space.
 
-use crate::concurrent_writers::with_concurrent_writers;
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::concurrent_writers::with_concurrent_writers;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::links::MEMBERS;
 use std::time::Duration;

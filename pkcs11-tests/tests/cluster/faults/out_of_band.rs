@@ -1,8 +1,8 @@
 //! Out-of-band changes to etcd and to token files: records are compacted, rolled back or deleted, or etcd runs out of
 //! space.
 
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::bytes;
 use std::path::Path;

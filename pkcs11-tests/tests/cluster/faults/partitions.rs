@@ -1,7 +1,7 @@
 //! Network faults between a host and etcd: one-way partitions, flapping connections and latency.
 
-use crate::concurrent_writers::with_concurrent_writers;
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
+use super::concurrent_writers::with_concurrent_writers;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 //! SQLite's WAL holds the pages of each commit in order, and every durable commit syncs it. After a power failure it
 //! may end anywhere after the last sync: between two commits, or in the middle of a page.
 
-use crate::crashes::fault_injection_env;
-use crate::hosts::{A, B, C, TestCluster, poll_until_some};
-use crate::partitions::assert_keys_on_all_hosts;
+use super::crashes::fault_injection_env;
+use super::partitions::assert_keys_on_all_hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::steps::first_step_and_stride;

@@ -1,7 +1,7 @@
 //! Writing applications on host A: twenty in parallel, one that forks, and one that is killed or finds the disk full at
 //! a chosen step.
 
-use crate::hosts::{A, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, C, Pkcs11Client, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::{PIN, RW, Result, call, check, steps};

@@ -1,6 +1,6 @@
 //! Kills cluster commands at their file operations with SIGKILL, and then reruns them.
 
-use crate::hosts::{A, B, C, PendingJoin, TestCluster, approval_code, poll_until_some};
+use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code, poll_until_some};
 use pkcs11_tests::steps::{self, first_step_and_stride};
 use pkcs11_tests::tool_path;
 use serde_json::Value;

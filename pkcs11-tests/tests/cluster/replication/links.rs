@@ -1,7 +1,7 @@
 //! Network problems between a host and etcd: a slow link, and unresponsive DNS servers.
 
-use super::hosts::{A, B, TestCluster, poll_until_some};
-use super::shared::hosts;
+use crate::support::shared::hosts;
+use crate::support::{A, B, TestCluster, poll_until_some};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::{steps, tool_path};

@@ -1,8 +1,8 @@
 //! Tests of cluster observability: the agent's metrics and log, `cluster status` with `--check` and `--watch`,
 //! record-by-record comparison with `cluster verify`, and the detection of a diverged host.
 
-use super::hosts::{A, B, C, TestCluster, poll_until_some};
-use super::shared::hosts;
+use crate::support::shared::hosts;
+use crate::support::{A, B, C, TestCluster, poll_until_some};
 use cryptoki_sys::{CKA_LABEL, CKR_OK};
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::tool_path;

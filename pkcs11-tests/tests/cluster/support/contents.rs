@@ -2,6 +2,7 @@
 //! the file, because opening and closing it in this process would release the module's POSIX locks.
 
 use super::{TestCluster, WAIT_TIMEOUT, in_parallel};
+use pkcs11_tests::role;
 use rusqlite::Connection;
 use std::process::Command;
 use std::time::Instant;
@@ -32,14 +33,7 @@ fn role_contents() {
 impl TestCluster {
     /// A line for each record, wrapped key and index entry of a host.
     pub fn contents(&self, host: usize) -> Vec<String> {
-        let output = Command::new(std::env::current_exe().expect("this program"))
-            .args([
-                "--exact",
-                "hosts::contents::role_contents",
-                "--ignored",
-                "--nocapture",
-                "--test-threads=1",
-            ])
+        let output = role::command("crate::support::contents::role_contents")
             .env("FILE", self.file(host))
             .output()
             .expect("a process");

@@ -1,7 +1,7 @@
-//! A cluster that the tests of one binary share, one at a time, because creating a cluster takes longer than most
+//! A cluster that the tests of one module share, one at a time, because creating a cluster takes longer than most
 //! tests.
 
-use super::hosts::TestCluster;
+use super::TestCluster;
 use pkcs11_tests::call;
 use std::ops::{Deref, DerefMut};
 use std::ptr::null_mut;

@@ -1,7 +1,7 @@
 //! Tests against the attribute tables of AWS CloudHSM. Templates may specify the same attributes in Strongroom. In a
 //! slot with CloudHSM's defaults, omitted attributes get the same values as in CloudHSM.
 
-use crate::{UserSession, key_template, shared_fixture};
+use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
 

@@ -1,6 +1,6 @@
 //! Tests that applications with minimal key templates work under each `defaults` setting.
 
-use crate::{UserSession, key_template, shared_fixture};
+use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{HKDF, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};

@@ -1,6 +1,6 @@
 //! Differential test: passes the same minimal templates to SoftHSM2 and to a slot with SoftHSM2's defaults.
 
-use crate::{UserSession, key_template, shared_fixture};
+use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{ecdh, with_string_data};
 use pkcs11_tests::keys::{Attribute, P256, RSA_PARTS, bytes, no, number, yes};

@@ -1,7 +1,7 @@
 //! Key derivation checks of the mechanism matrix: the same input gives the same key, a different input gives a
 //! different key, and invalid inputs are rejected.
 
-use crate::MatrixFixture;
+use super::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_KDF;
 use pkcs11_tests::derivation::{ecdh, kdf, with_string_data};

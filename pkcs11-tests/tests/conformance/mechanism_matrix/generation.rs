@@ -1,6 +1,6 @@
 //! Key generation checks of the mechanism matrix: secret keys, key pairs and encapsulation.
 
-use crate::MatrixFixture;
+use super::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_ML_DSA_PAIR;
 use pkcs11_tests::keys::{bytes, no, number, yes};

@@ -1,6 +1,6 @@
 //! IKE key derivation checks of the mechanism matrix: each key must equal an HMAC, or a chain of HMACs.
 
-use crate::MatrixFixture;
+use super::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::ike::{ike, ike_prf, ike1_extended, ike1_prf, ike2_prf_plus};
 use pkcs11_tests::keys::{bytes, no, number, yes};

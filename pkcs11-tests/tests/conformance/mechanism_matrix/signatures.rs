@@ -1,7 +1,7 @@
 //! Signature checks of the mechanism matrix: single-part and multi-part signing and verification, and verify-only
 //! mechanisms.
 
-use crate::MatrixFixture;
+use super::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number};
 use pkcs11_tests::params::{ML_DSA_MU, mechanism};

@@ -1,6 +1,6 @@
 //! TLS 1.2 key derivation checks of the mechanism matrix.
 
-use crate::MatrixFixture;
+use super::MatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with_invalid_parameter};

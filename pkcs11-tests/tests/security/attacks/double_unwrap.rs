@@ -1,8 +1,8 @@
 //! Attacks that unwrap the same wrapped key twice, giving the second copy a usage that reveals what the first one
 //! protects.
 
-use crate::key_separation::{HKDF, expand};
-use crate::{AttackSession, FIRST_OFFICER_SLOT, fails_unless};
+use super::key_separation::{HKDF, expand};
+use super::{AttackSession, FIRST_OFFICER_SLOT, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::Result;
 use pkcs11_tests::keys::{Attribute, nested, no, number, template, yes};

@@ -1,7 +1,7 @@
 //! Key separation attacks: a wrapping or derivation key has a second usage, whose MACs, raw signatures or derivations
 //! reveal the keys that it protects.
 
-use crate::{AttackSession, fails_unless};
+use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 pub use pkcs11_tests::derivation::HKDF;

@@ -1,7 +1,7 @@
 //! Padding oracle attacks: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and Bardou et al. 2012, who used
 //! C_UnwrapKey as the oracle. (`ci/timing` measures timing, for Marvin.)
 
-use crate::{AttackSession, fails_unless};
+use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::keys::{KeyPairHandles, bytes, number, yes};

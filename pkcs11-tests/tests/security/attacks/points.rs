@@ -1,6 +1,6 @@
 //! Attacks with invalid keys: points off the curve, mismatched key pairs, and deliberately weak RSA keys.
 
-use crate::{AttackSession, fails_unless};
+use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh;
 use pkcs11_tests::keys::{Attribute, ED448, ED25519, P256, RSA_PARTS, X448, X25519, bytes, no, number, yes};

@@ -1,6 +1,6 @@
 //! Attacks that create a less protected copy of a key, or extract a key piece by piece.
 
-use crate::{AttackSession, fails_unless};
+use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{kdf, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};

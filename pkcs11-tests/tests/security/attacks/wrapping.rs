@@ -1,6 +1,6 @@
 //! Attacks that extract a key by wrapping it.
 
-use crate::{AttackSession, fails_unless};
+use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
 use pkcs11_tests::Result;
 use pkcs11_tests::derivation::{ecdh, leak_copy};
@@ -327,7 +327,7 @@ fn non_extractable_key_is_unreadable_even_if_not_sensitive() {
 /// the attribute when unwrapped.
 #[test]
 fn only_officer_can_mark_key_trusted() {
-    let at = AttackSession::slot(crate::FIRST_OFFICER_SLOT);
+    let at = AttackSession::slot(super::FIRST_OFFICER_SLOT);
     let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), yes(CKA_TOKEN), no(CKA_PRIVATE)];
     let trusted = at.aes(32, &own).expect("a key");
     assert_eq!(at.set(trusted, CKA_TRUSTED, true), Err(CKR_ATTRIBUTE_READ_ONLY));

@@ -1,8 +1,8 @@
 //! The hashes by which an auditor matches entries with public keys and certificates.
 
-use crate::vault::CliFixture;
-use crate::{AUDIT_USE, aes, cmac, entries_during, events, serial_guard};
+use super::{AUDIT_USE, aes, cmac, entries_during, events, serial_guard};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Fixture, call, check, fixture};

@@ -1,7 +1,7 @@
 //! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
-use crate::text;
-use crate::vault::CliFixture;
+use super::text;
+use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::kms::poll_until_some;
 use pkcs11_tests::module_path;
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! Tests of the reset policy: how `init` prompts for it, and how `doctor` reports it.
 
-use crate::vault::CliFixture;
-use crate::{serial_guard, text};
+use super::{serial_guard, text};
+use pkcs11_tests::cli::CliFixture;
 
 /// A Python script that runs a command in a pseudo-terminal. It types a password at each password prompt, and its next
 /// argument at each other prompt.

@@ -1,8 +1,8 @@
 //! The permitted differences between a local and a remote slot, as listed in the table "Through a service" of
 //! `docs/differences.md`. Nothing else in the test tolerates a difference.
 
-use crate::model::{Model, Operation};
-use crate::step::{Outcome, Step};
+use super::model::{Model, Operation};
+use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
 pub const ROWS: [(&str, &str); 12] = [
@@ -30,7 +30,7 @@ const KEY_ERRORS: [&str; 3] =
 
 /// The identifiers in the manual's table.
 pub fn documented_identifiers() -> Vec<&'static str> {
-    let manual = include_str!("../../../docs/differences.md");
+    let manual = include_str!("../../../../docs/differences.md");
     let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
     let rows =
         section.lines().take_while(|line| !line.starts_with("## ")).filter(|line| line.starts_with('|'));

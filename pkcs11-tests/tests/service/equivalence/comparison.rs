@@ -1,10 +1,10 @@
 //! Runs one sequence in all slots, step by step, and compares each outcome with that of the first slot, which is local.
 
-use crate::allowed::{self, LOST_KEY};
-use crate::model::Model;
-use crate::operations::INVALID_SIGNATURE;
-use crate::step::{Outcome, Purpose, Step, step};
-use crate::target::{Process, Target};
+use super::allowed::{self, LOST_KEY};
+use super::model::Model;
+use super::operations::INVALID_SIGNATURE;
+use super::step::{Outcome, Purpose, Step, step};
+use super::target::{Process, Target};
 use std::collections::BTreeMap;
 
 /// How often each function, return code, pair of both and tolerated difference occurred.

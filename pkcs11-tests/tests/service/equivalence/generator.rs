@@ -1,9 +1,9 @@
 //! Generates random test steps. Each action plans a few related steps; the plans are then interleaved, and occasionally
 //! a step is made invalid. Choices depend only on the seed and on the model.
 
-use crate::model::{Model, Object};
-use crate::step::{Outcome, Purpose, Step, step};
-use crate::workloads::Workload;
+use super::model::{Model, Object};
+use super::step::{Outcome, Purpose, Step, step};
+use super::workloads::Workload;
 use cryptoki_sys::CKF_FIND_OBJECTS;
 use pkcs11_tests::seeded_rng::SeededRng;
 use std::collections::{BTreeMap, VecDeque};

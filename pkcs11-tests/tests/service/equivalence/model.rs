@@ -2,7 +2,7 @@
 //! it to choose calls that succeed, and `allowed.rs` to check preconditions. It never predicts an outcome: the local
 //! slot is the oracle.
 
-use crate::step::{Outcome, Purpose, Step};
+use super::step::{Outcome, Purpose, Step};
 use std::collections::BTreeMap;
 
 /// The per-call overhead, in bytes, that the manual counts towards the size of an operation.

@@ -1,8 +1,8 @@
 //! Executes the steps that create, modify, read and find objects, in the program under test.
 
-use crate::operations::fingerprint;
-use crate::program::Program;
-use crate::step::Step;
+use super::operations::fingerprint;
+use super::program::Program;
+use super::step::Step;
 use cryptoki_sys::*;
 use p256::ecdsa::VerifyingKey;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};

@@ -1,8 +1,8 @@
 //! Executes the cryptographic steps, in the program under test. Deterministic outputs are reported by their bytes. An
 //! ECDSA signature is verified here, without the module, against the data for which the module returned `CKR_OK`.
 
-use crate::program::Program;
-use crate::step::{Step, step};
+use super::program::Program;
+use super::step::{Step, step};
 use cryptoki_sys::*;
 use p256::ecdsa::Signature;
 use p256::ecdsa::signature::hazmat::PrehashVerifier;

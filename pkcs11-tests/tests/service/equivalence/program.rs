@@ -1,9 +1,9 @@
 //! The program under test: a process that loads the module, executes each step that it receives, and reports the
 //! outcome. It knows nothing about the kind of its slot. This file has sessions, logins, threads and forks.
 
-use crate::operations::Signing;
-use crate::requests;
-use crate::step::{Step, code_name};
+use super::operations::Signing;
+use super::requests;
+use super::step::{Step, code_name};
 use cryptoki_sys::*;
 use p256::ecdsa::VerifyingKey;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call};

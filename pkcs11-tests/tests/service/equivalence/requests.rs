@@ -1,8 +1,8 @@
 //! Background load for the program under test: threads that open one session for each request, and the token setup that
 //! they need.
 
-use crate::objects::secret_key;
-use crate::step::code_name;
+use super::objects::secret_key;
+use super::step::code_name;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::params::mechanism;
@@ -66,7 +66,7 @@ fn sign_with_both_keys(module: &Module, session: CK_SESSION_HANDLE) -> Result<St
     let signature = sign(module, session, key)?;
     check(call!(module, C_VerifyInit, session, &mut mechanism(CKM_SHA256_HMAC), own))?;
     check(call!(module, C_Verify, session, [1; 8].as_mut_ptr(), 8, mac.as_mut_ptr(), 32))?;
-    Ok(format!("signed {}", crate::operations::fingerprint(&signature)))
+    Ok(format!("signed {}", super::operations::fingerprint(&signature)))
 }
 
 fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 32]> {

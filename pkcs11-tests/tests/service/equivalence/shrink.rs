@@ -1,8 +1,8 @@
 //! Reduces a failing sequence by delta debugging, and prints it.
 
-use crate::comparison::{Difference, replay};
-use crate::step::{Outcome, Step};
-use crate::target::Target;
+use super::comparison::{Difference, replay};
+use super::step::{Outcome, Step};
+use super::target::Target;
 use std::fmt;
 use std::time::{Duration, Instant};
 

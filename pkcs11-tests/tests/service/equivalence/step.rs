@@ -12,7 +12,7 @@ pub struct Step(pub String);
 
 /// Formats a [`Step`].
 macro_rules! step {
-    ($($text:tt)*) => { $crate::step::Step(format!($($text)*)) };
+    ($($text:tt)*) => { $crate::equivalence::step::Step(format!($($text)*)) };
 }
 pub(crate) use step;
 

@@ -1,7 +1,8 @@
 //! The slots that are compared: each has its own token, its services, and a program for each sequence.
 
-use crate::step::{Outcome, Step};
+use super::step::{Outcome, Step};
 use pkcs11_tests::network::{Host, enroll, run_for_json};
+use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::{ALLOW_SWITCHES, PIN, allow, create_crypto_user};
 use std::io::{BufRead, BufReader, Write};
@@ -76,8 +77,7 @@ impl Target {
         self.start_services();
         let (ours, theirs) = UnixStream::pair().expect("a socket pair");
         ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
-        let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "program_under_test", "--ignored", "--nocapture", "--test-threads=1"])
+        let child = role::command("program_under_test")
             .env("EQUIVALENCE_TOKEN_CONFIG", &self.token_config)
             .env("EQUIVALENCE_PROGRAM_CONFIG", &self.program_config)
             .stdin(OwnedFd::from(theirs))

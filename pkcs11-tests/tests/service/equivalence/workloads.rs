@@ -1,8 +1,8 @@
 //! The generator's plans for cryptographic operations.
 
-use crate::generator::Generator;
-use crate::model::{Model, Object};
-use crate::step::{Purpose, Step, step};
+use super::generator::Generator;
+use super::model::{Model, Object};
+use super::step::{Purpose, Step, step};
 
 /// One operation from its Init to its result.
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::role;
 use pkcs11_tests::{Module, PIN, SO_PIN, call, tool_path};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -103,8 +104,7 @@ impl SealFixture {
 
     /// Opens the token through the module in a child process. Returns the reported result and the module's log.
     pub fn open_in_child_process(&self, config: &Path, credentials: Option<&Path>) -> (String, String) {
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--exact", "role_use", "--ignored", "--nocapture", "--test-threads=1"]);
+        let mut command = role::command("role_use");
         command.env("STRONGROOM_CONFIG", config).env_remove("CREDENTIALS_DIRECTORY");
         credentials.map(|directory| command.env("CREDENTIALS_DIRECTORY", directory));
         let output = command.output().expect("run");

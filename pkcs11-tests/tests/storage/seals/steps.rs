@@ -1,7 +1,7 @@
 //! Fault injection for seal rotation: a kill, a torn write or a full disk at each file system operation.
 
 use super::MODULE_LOCK;
-use super::place::{SealFixture, stdout_of_success};
+use super::fixture::{SealFixture, stdout_of_success};
 use pkcs11_tests::steps;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -61,7 +61,7 @@ fn check_recovery_from_fault(
 }
 
 /// Injects faults at the steps of one command that `steps::select_faults` selects, in three threads, and returns their number.
-/// `crash.rs` covers the officer's login, which precedes these steps.
+/// `crash_consistency` covers the officer's login, which precedes these steps.
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");

@@ -1,4 +1,4 @@
-//! Tests of the heap. `pkcs11-tests/tests/memory.rs` tests that no core dump of a program contains a key.
+//! Tests of the heap. `pkcs11-tests/tests/security/core_dumps.rs` tests that no core dump of a program contains a key.
 
 use super::*;
 use std::alloc::{alloc, dealloc, realloc};

@@ -1,5 +1,5 @@
 //! Tests of SLH-DSA: contexts, hedging, pre-hashed input, and import validation. In pkcs11-tests, `slh_dsa.rs` covers
-//! all parameter sets and `vectors.rs` the vectors.
+//! all parameter sets and `vectors/` the vectors.
 
 use super::*;
 use strongroom_crypto::Hash;

@@ -1,0 +1,21 @@
+//! Tests of the `strongroom` command.
+
+mod byok;
+mod certificate_renewal;
+mod certificates;
+mod doctor;
+mod getting_started;
+mod import;
+mod import_formats;
+mod import_third_party;
+mod key_pair_rotation;
+mod key_versions;
+mod large_files;
+mod module_interop;
+mod options;
+mod softhsm2_migration;
+mod systemd_units;
+mod terminal;
+mod transcripts;
+
+pkcs11_tests::isolate_modules!();

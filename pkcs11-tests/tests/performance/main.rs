@@ -1,0 +1,8 @@
+//! Tests of resource usage: instruction counts, memory, scalability and leaks.
+
+mod endurance;
+mod instructions;
+mod memory_limits;
+mod scalability;
+
+pkcs11_tests::isolate_modules!();

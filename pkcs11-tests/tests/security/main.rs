@@ -1,0 +1,22 @@
+//! Tests of authentication, access control, key protection and the audit log.
+
+mod access_model;
+mod approved_only;
+mod attacks;
+mod audit_log;
+mod concurrent_logins;
+mod core_dumps;
+mod incident_response;
+mod key_sharing;
+mod key_validity;
+mod lockout;
+mod nonces;
+mod padding_timing;
+mod password_reset;
+mod permissions;
+mod revocation;
+mod secure_deletion;
+mod trusted_keys;
+mod unusual_names;
+
+pkcs11_tests::isolate_modules!();

@@ -1,0 +1,17 @@
+//! Tests of `strongroom serve` and its local and remote clients.
+
+mod account_check;
+mod compromised_service;
+mod denial_reasons;
+mod equivalence;
+mod isolation;
+mod metrics;
+mod protocol_versions;
+mod quotas;
+mod remote_clients;
+mod remote_commands;
+mod session_objects;
+mod session_recovery;
+mod transport;
+
+pkcs11_tests::isolate_modules!();

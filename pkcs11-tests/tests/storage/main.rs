@@ -1,0 +1,14 @@
+//! Tests of the token file: crash consistency, damage, concurrent access, seals and backups.
+
+mod backup;
+mod backup_concurrency;
+mod backup_crash;
+mod crash_consistency;
+mod damaged_files;
+mod file_access;
+mod multi_process;
+mod seals;
+mod soak;
+mod unwritable_disks;
+
+pkcs11_tests::isolate_modules!();
