@@ -1,7 +1,7 @@
 //! Drives the module from C_Initialize to C_Finalize, and records each function's return code.
 
-pub mod messages;
-pub mod operations;
+mod messages;
+mod operations;
 
 use crate::{Module, PIN, RW, SO_PIN, call};
 use cryptoki_sys::*;
@@ -33,6 +33,19 @@ pub fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
 }
 
 impl CallRecorder {
+    /// Calls each object, key management and cryptographic function. Must run between `begin` and `end`.
+    pub fn call_token_functions(&self) {
+        operations::call_object_functions(self);
+        let keys = operations::call_key_functions(self);
+        operations::call_cipher_functions(self, &keys);
+        operations::call_digest_functions(self, &keys);
+        operations::call_signature_functions(self, &keys);
+        operations::call_recover_functions(self, &keys);
+        operations::call_dual_functions(self, &keys);
+        messages::call_cipher_functions(self, &keys);
+        messages::call_signature_functions(self, &keys);
+    }
+
     /// Takes a configuration, and its temporary directory, which is removed on drop.
     pub fn new((directory, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
         let (session, return_codes) = (Cell::new(0), RefCell::default());

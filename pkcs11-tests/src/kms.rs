@@ -12,7 +12,7 @@ mod request;
 
 pub use certificates::Certificates;
 pub use connection::{Connection, HttpResponse, KmsConnector};
-pub use proxy::{Proxy, poll_until_some};
+pub use proxy::Proxy;
 pub use request::Request;
 
 use base64::Engine;

@@ -33,7 +33,9 @@ pub mod steps;
 pub mod targets;
 pub mod tls;
 pub mod vectors;
+pub mod wait;
 
+use cli::RunCommand;
 use cryptoki_sys::*;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -256,15 +258,13 @@ pub fn allow(config: &std::path::Path, switches: &[&str]) {
 pub fn create_crypto_user(config: &std::path::Path, name: &str, pin: &[u8]) {
     let file = config.with_file_name(format!("{name}.pin"));
     std::fs::write(&file, pin).expect("password file");
-    let made = std::process::Command::new(tool_path())
+    cli::program()
         .args(["user", "create", name, "--role", "CU", "--password-file"])
         .arg(&file)
         .arg("--config")
         .arg(config)
-        .env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"))
-        .output()
-        .expect("strongroom");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        .officer_password(SO_PIN)
+        .expect_success();
 }
 
 /// The module with a fresh token, an officer, a user, and the user logged in.

@@ -1,13 +1,13 @@
 //! Test helpers for network access: hosts that accept remote clients, and the enrolment of those clients. Each host has
 //! its own loopback address.
 
-use crate::service::{Service, command};
-use crate::{Module, PIN, SO_PIN, module_path};
+use crate::cli::run_for_json;
+use crate::service::Service;
+use crate::{Module, module_path};
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -18,38 +18,6 @@ pub fn address() -> String {
     let (count, process) = (COUNT.fetch_add(1, Ordering::Relaxed), std::process::id());
     let [_, high, middle, low] = process.to_be_bytes();
     format!("127.{}.{middle}.{low}:{}", 64 + high, 20_000 + count)
-}
-
-/// Polls until the condition holds. Panics after 30 seconds.
-pub fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    crate::kms::poll_until_some(what, || is_true().then_some(()));
-}
-
-/// Builds a `strongroom` command with this configuration and the test officer's and user's passwords.
-pub fn strongroom(config: &Path, args: &[&str]) -> Command {
-    let text = |pin| std::str::from_utf8(pin).expect("text");
-    let mut strongroom = Command::new(command());
-    strongroom.args(args).arg("--config").arg(config).env("XDG_DATA_HOME", config.with_extension("data"));
-    strongroom.env("STRONGROOM_PASSWORD", text(PIN)).env("STRONGROOM_OFFICER_PASSWORD", text(SO_PIN));
-    strongroom
-}
-
-fn combined_output(ran: &Output) -> String {
-    String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
-}
-
-/// Runs a command that must succeed, and returns the `data` field of its JSON output.
-pub fn run_for_json(config: &Path, args: &[&str]) -> Value {
-    let ran = strongroom(config, args).arg("--json").output().expect("strongroom");
-    assert!(ran.status.success(), "{args:?}: {}", combined_output(&ran));
-    serde_json::from_slice::<Value>(&ran.stdout).expect("JSON")["data"].take()
-}
-
-/// Runs a command that must fail, and returns its output.
-pub fn run_expecting_failure(config: &Path, args: &[&str]) -> String {
-    let ran = strongroom(config, args).output().expect("strongroom");
-    assert!(!ran.status.success(), "{args:?}: {}", combined_output(&ran));
-    combined_output(&ran)
 }
 
 /// A `strongroom serve --listen` process. Several may share one token file.

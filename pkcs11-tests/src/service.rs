@@ -1,8 +1,8 @@
 //! Runs `strongroom serve` for a test's token. If the environment variable `THROUGH_SERVICE` is set, the suites that do
 //! not need the token's files access it through the service (`ci/black-box service`).
 
-use crate::module_path;
 use crate::network::{self, Host};
+use crate::tool_path;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -11,11 +11,6 @@ use std::time::{Duration, Instant};
 /// Returns whether the tests should access their token through a service.
 pub fn is_requested() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some()
-}
-
-/// Returns the path of the `strongroom` binary next to the module.
-pub fn command() -> PathBuf {
-    module_path().with_file_name("strongroom")
 }
 
 /// Starts a program without capabilities, so that root is subject to the same checks as any other account.
@@ -63,13 +58,13 @@ pub fn start_hosts(config: &Path) -> PathBuf {
 fn start_until_exit(config: &Path, socket: &Path, more: &[&str]) {
     // The shell's stdin closes when this process exits for any reason, and the shell then kills the service.
     let mut shell = Command::new("sh");
-    shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(command()).arg("--config").arg(config);
+    shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(tool_path()).arg("--config").arg(config);
     shell.args(["serve", "--socket"]).arg(socket).args(more).stdin(Stdio::piped()).stderr(Stdio::null());
     std::mem::forget(shell.spawn().expect("a service"));
 }
 
 fn wait_for_port(address: &str) {
-    network::wait_until("the service listens", || std::net::TcpStream::connect(address).is_ok());
+    crate::wait::wait_until("the service listens", || std::net::TcpStream::connect(address).is_ok());
 }
 
 /// Where the service with this configuration listens.
@@ -104,7 +99,7 @@ impl Service {
 
     /// Starts the service with these environment variables.
     pub fn start_with(config: &Path, environment: &[(String, String)]) -> Service {
-        let mut command = Command::new(command());
+        let mut command = crate::cli::program();
         command.envs(environment.iter().cloned());
         Service::start_with_command(command, config, &socket(config), &[])
     }
@@ -115,7 +110,7 @@ impl Service {
         (socket, address): (&Path, &str),
         environment: &[(String, String)],
     ) -> Service {
-        let mut command = Command::new(command());
+        let mut command = crate::cli::program();
         command.envs(environment.iter().cloned());
         let service = Service::start_with_command(command, config, socket, &["--listen", address]);
         wait_for_port(address);
@@ -125,7 +120,7 @@ impl Service {
     /// Starts the service in a new PID namespace, as in a container. Needs root.
     pub fn start_in_pid_namespace(config: &Path) -> Service {
         let mut unshare = Command::new("unshare");
-        unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(command());
+        unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(tool_path());
         Service::start_with_command(unshare, config, &socket(config), &[])
     }
 

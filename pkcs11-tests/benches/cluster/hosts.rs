@@ -4,6 +4,7 @@
 
 use crate::bare::EtcdBaseline;
 use cryptoki_sys::*;
+use pkcs11_tests::cli::RunCommand;
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::targets::{ResourceUsage, resource_usage_of};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
@@ -96,13 +97,13 @@ impl Hosts {
             .arg("--config")
             .arg(self.configuration("local"))
             .args(["--slot", &host.to_string()]);
-        command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
-        command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+        command.officer_password(SO_PIN);
+        command.user_password(PIN);
         command
     }
 
     pub fn strongroom(&self, host: usize, words: &[&str]) -> String {
-        let output = self.command(host, words).output().expect("strongroom");
+        let output = self.command(host, words).run();
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }

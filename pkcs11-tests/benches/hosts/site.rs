@@ -1,8 +1,9 @@
 //! The fixture of the hosts benchmark: a token with two keys, its hosts and clients, and programs that sign.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::run_for_json;
 use pkcs11_tests::keys::{bytes, number};
-use pkcs11_tests::network::{Host, enroll, run_for_json};
+use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, create_crypto_user};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -4,6 +4,7 @@ use crate::subject::{OTHER_USER, PIN, SO_PIN, Subject};
 use crate::task::{KeyPairType, Task};
 use crate::{median_rates, thread_cpu_time};
 use cryptoki_sys::CKO_PRIVATE_KEY;
+use pkcs11_tests::cli::RunCommand;
 use pkcs11_tests::keys::KeyPairHandles as Keys;
 use std::io::Write;
 use std::path::Path;
@@ -89,7 +90,7 @@ pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
 
 /// Compares one user's P-256 signing rate with their own key and with a key that another user shares with them.
 pub fn measure_shared_key_signing(module: &mut Subject, tool: &Path, missed_targets: &mut Vec<String>) {
-    let made = strongroom(tool, &["user", "create", OTHER_USER]).output().expect("strongroom");
+    let made = strongroom(tool, &["user", "create", OTHER_USER]).run();
     assert!(made.status.success(), "{made:?}");
     module.restart(true);
     module.generate_signing_key(Some(OTHER_USER), "shared");

@@ -1,7 +1,8 @@
 //! A fixture for CLI tests: a token in a temporary directory, with helpers that run `strongroom`, `openssl` and
 //! `pkcs11-tool` there.
 
-use crate::{module_path, tool_path};
+use crate::cli::{self, RunCommand};
+use crate::module_path;
 use serde_json::Value as Json;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -53,8 +54,7 @@ impl CliFixture {
     /// Builds a `strongroom` command that runs in this directory. Its environment has the passwords of the users and of
     /// key files.
     pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
-        let mut command =
-            Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
+        let mut command = cli::program();
         command
             .args(arguments)
             .current_dir(self.folder())
@@ -68,7 +68,7 @@ impl CliFixture {
     }
 
     pub fn run(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().expect("strongroom")
+        self.command(arguments).run()
     }
 
     pub fn checked_output(&self, arguments: &[&str]) -> String {
@@ -91,7 +91,7 @@ impl CliFixture {
     /// Runs a command that must fail with this exit code, and returns its standard output and error.
     pub fn expect_failure(&self, code: i32, arguments: &[&str]) -> String {
         let ran = self.run(arguments);
-        let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+        let output = cli::combined_output(&ran);
         assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {output}");
         output
     }

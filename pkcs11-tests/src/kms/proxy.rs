@@ -1,6 +1,7 @@
 //! Runs `strongroom kms serve` as a child process of a test.
 
 use super::{Certificates, Connection, KmsConnector};
+use crate::wait::poll_until_some;
 use rustls::ALL_VERSIONS;
 use serde_json::Value;
 use std::fs::File;
@@ -9,18 +10,6 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-
-/// Polls until `poll` returns a value. Panics after 30 seconds.
-pub fn poll_until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let since = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(since.elapsed() < Duration::from_secs(30), "not in 30 seconds: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// A running proxy, which is killed on drop.
 pub struct Proxy {

@@ -5,8 +5,8 @@ use super::commands::{ArgumentNames, Step};
 use super::environment::{self, SECRETS, TestEnvironment};
 use super::model::{AccessFact, Day, KeyUse, Model, Slot, USERS, User, VersionId};
 use super::rules::Rule;
+use crate::cli::{self, RunCommand};
 use crate::role::Role;
-use crate::tool_path;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -121,11 +121,11 @@ impl<S: TestEnvironment> ModelDriver<S> {
             command.acting_user(token).map_or(Vec::new(), |user| vec!["--user".to_owned(), user.to_owned()]);
         let options = [environment::slot_options(slot), by].concat();
         let script = [&["strongroom".to_owned()], &options[..], &script].concat();
-        let mut shell = std::process::Command::new(tool_path());
+        let mut shell = cli::program();
         shell.current_dir(self.site.directory()).envs(SECRETS).envs(self.site.environment(model.today));
         shell.env("STRONGROOM_CONFIG", "config.toml");
         self.known.script.push(script.join(" "));
-        let done = shell.args(options).args(words).output().expect("strongroom");
+        let done = shell.args(options).args(words).run();
         if done.status.success() {
             Ok(())
         } else {

@@ -2,8 +2,9 @@
 
 use super::commands::Command;
 use super::model::{Day, Slot, TokenRelation, USERS};
+use crate::cli::{self, RunCommand};
 use crate::service::Service;
-use crate::{cheap_config, clock, tool_path};
+use crate::{cheap_config, clock};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
@@ -104,9 +105,9 @@ impl TemplateTokens {
                 .extend(["backup create --out first", "--slot 1 backup restore first"].map(str::to_owned));
         }
         for arguments in &commands {
-            let mut command = std::process::Command::new(tool_path());
+            let mut command = cli::program();
             command.current_dir(directory.path()).args(arguments.split(' ')).envs(SECRETS);
-            let done = command.env("STRONGROOM_CONFIG", &config).output().expect("strongroom");
+            let done = command.env("STRONGROOM_CONFIG", &config).run();
             assert!(done.status.success(), "{arguments}: {}", String::from_utf8_lossy(&done.stderr));
         }
         TemplateTokens { directory, tokens, commands }

@@ -1,7 +1,7 @@
 //! Bring-your-own-key (BYOK) tests against openssl: RSA-OAEP with padded AES key wrap in both directions, and the
 //! inputs that must be rejected.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, RunCommand};
 
 const KEY_TYPES: [(&str, &str, &str, &str); 3] = [
     ("rsa-private", "RSA -pkeyopt rsa_keygen_bits:2048", "sha256-rsa-pkcs", "rsa"),
@@ -142,8 +142,7 @@ fn wrap_for_works_without_a_token() {
         let mut command = vault.command(words);
         let ran =
             command.current_dir(customer.path()).env_remove("STRONGROOM_CONFIG").env("HOME", customer.path());
-        let ran = ran.output().expect("strongroom");
-        assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+        ran.expect_success();
     };
     std::fs::copy(vault.path("transport.pem"), customer.path().join("transport.pem")).expect("copy");
     vault.openssl(

@@ -1,13 +1,13 @@
 //! Tests the early warnings of `strongroom doctor`.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, RunCommand};
 use pkcs11_tests::clock::shifted_clock_env;
 use serde_json::Value as Json;
 
 /// Runs a command with a shifted clock and returns its JSON output. The command may fail.
 fn run_with_clock_shift(vault: &CliFixture, shift: &str, words: &[&str]) -> Json {
     let mut command = vault.command(&[words, &["--json"]].concat());
-    let output = command.envs(shifted_clock_env(shift)).output().expect("strongroom");
+    let output = command.envs(shifted_clock_env(shift)).run();
     let answer: Json = serde_json::from_slice(&output.stdout).expect("JSON");
     answer.get("shown").unwrap_or(&answer["data"]).clone()
 }
@@ -43,7 +43,7 @@ fn final_login_attempt_is_reported() {
     let vault = CliFixture::new();
     let guess = |number: u32| {
         let mut command = vault.command(&["key", "list", "--user", "alice"]);
-        command.env("STRONGROOM_PASSWORD", format!("wrong-{number}")).output().expect("strongroom");
+        command.env("STRONGROOM_PASSWORD", format!("wrong-{number}")).run();
     };
     (0..3).for_each(guess);
     assert_eq!(doctor_finding(&vault, "+0d", "slot 0: passwords"), None);

@@ -3,14 +3,10 @@
 
 mod commands;
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, combined_output};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-
-fn output_text(ran: &Output) -> String {
-    String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
-}
 
 /// Runs a shell command line with a clean environment and the given home directory.
 fn run_shell(home: &Path, line: &str) -> Output {
@@ -27,16 +23,16 @@ fn run_shell(home: &Path, line: &str) -> Output {
 fn init_creates_a_token_and_suggests_working_commands() {
     let home = tempfile::tempdir().expect("folder");
     let made = run_shell(home.path(), "strongroom init");
-    assert!(made.status.success(), "{}", output_text(&made));
-    let output = output_text(&made);
+    assert!(made.status.success(), "{}", combined_output(&made));
+    let output = combined_output(&made);
     let next: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("  strongroom ")).collect();
     assert_eq!(next.len(), 3, "{output}");
     for line in next {
         let ran = run_shell(home.path(), &format!("strongroom {line}"));
-        assert!(ran.status.success(), "{line}: {}", output_text(&ran));
+        assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
     }
     let again = run_shell(home.path(), "strongroom init");
-    assert!(output_text(&again).contains("is already initialised"), "{}", output_text(&again));
+    assert!(combined_output(&again).contains("is already initialised"), "{}", combined_output(&again));
     // A password that is too short leaves nothing behind.
     let other = tempfile::tempdir().expect("folder");
     let short = run_shell(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
@@ -49,8 +45,8 @@ fn default_user_is_chosen_without_user_option() {
     let home = tempfile::tempdir().expect("folder");
     let done = |line: &str| {
         let ran = run_shell(home.path(), line);
-        assert!(ran.status.success(), "{line}: {}", output_text(&ran));
-        output_text(&ran)
+        assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
+        combined_output(&ran)
     };
     done("strongroom cluster activate && strongroom user create alice");
     done("strongroom key create signing");
@@ -58,7 +54,7 @@ fn default_user_is_chosen_without_user_option() {
     done("STRONGROOM_PIN=12345678 strongroom key info signing");
     // The default user takes precedence. Someone who forgets `--user` gets a hint.
     done("strongroom user create user");
-    let wrong = output_text(&run_shell(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
+    let wrong = combined_output(&run_shell(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
     assert!(wrong.contains("The password of user is wrong") && wrong.contains("--user NAME"), "{wrong}");
 }
 
@@ -66,7 +62,7 @@ fn default_user_is_chosen_without_user_option() {
 #[test]
 fn messages_suggest_the_next_step() {
     let home = tempfile::tempdir().expect("folder");
-    let output = |line: &str| output_text(&run_shell(home.path(), line));
+    let output = |line: &str| combined_output(&run_shell(home.path(), line));
     output("strongroom init && strongroom user create bob && strongroom key create signing");
     let lines = [
         ("strongroom crypto sign signing --data hello --signature-format der --out s", "s"),
@@ -108,21 +104,21 @@ fn config_expands_home_paths_and_detects_encodings() {
         run_shell(home, "strongroom --config c.toml status")
     };
     for path in ["~/tokens/token.db", "$HOME/tokens/token.db", "${HOME}/tokens/token.db"] {
-        let output = output_text(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
+        let output = combined_output(&state(format!("[[slot]]\npath = \"{path}\"\n").as_bytes()));
         assert!(output.contains(&format!("no token yet at {}/tokens/token.db", home.display())), "{output}");
     }
     let text = "[[slot]]\npath = \"here.db\"\n";
     let wide: Vec<u8> =
         [0xff, 0xfe].into_iter().chain(text.encode_utf16().flat_map(u16::to_le_bytes)).collect();
-    assert!(output_text(&state(&wide)).contains("here.db"));
-    assert!(output_text(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
+    assert!(combined_output(&state(&wide)).contains("here.db"));
+    assert!(combined_output(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
     let empty = state(b"\n");
-    assert!(empty.status.success() && empty.stderr.is_empty(), "{}", output_text(&empty));
+    assert!(empty.status.success() && empty.stderr.is_empty(), "{}", combined_output(&empty));
     // If an earlier version created a directory literally named `~`, the token stays there.
     std::fs::create_dir_all(home.join("~/old")).expect("folder");
     std::fs::write(home.join("~/old/token.db"), "").expect("file");
     assert!(
-        output_text(&state(b"[[slot]]\npath = \"~/old/token.db\"\n"))
+        combined_output(&state(b"[[slot]]\npath = \"~/old/token.db\"\n"))
             .contains("no token yet at ~/old/token.db")
     );
 }
@@ -133,14 +129,18 @@ fn unwritable_log_falls_back_to_stderr() {
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = run_shell(home.path(), "strongroom --config c.toml doctor --quick");
     assert_eq!(doctor.status.code(), Some(1));
-    assert!(output_text(&doctor).contains("logging to standard error instead"), "{}", output_text(&doctor));
+    assert!(
+        combined_output(&doctor).contains("logging to standard error instead"),
+        "{}",
+        combined_output(&doctor)
+    );
     assert!(run_shell(home.path(), "strongroom init").status.success());
     let module = pkcs11_tests::module_path().canonicalize().expect("the module: build it first");
     let line = format!(
         "STRONGROOM_CONFIG=c.toml pkcs11-tool --module {} --login --pin 0000 --list-objects",
         module.display()
     );
-    let tool = output_text(&run_shell(home.path(), &line));
+    let tool = combined_output(&run_shell(home.path(), &line));
     assert!(
         tool.contains("logging to standard error instead") && tool.contains("WARN CKR_PIN_INCORRECT"),
         "{tool}"
@@ -205,7 +205,7 @@ fn as_root_a_group_shares_a_token() {
     };
     let done = |user, words: &[&str]| {
         let ran = run(user, group, words);
-        assert!(ran.status.success(), "{user} {words:?}: {}", self::output_text(&ran));
+        assert!(ran.status.success(), "{user} {words:?}: {}", combined_output(&ran));
     };
     done(0, &["init"]);
     done(0, &["slot", "share", &group.to_string()]);
@@ -224,7 +224,7 @@ fn as_root_a_group_shares_a_token() {
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("folder");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
-        let stranger = output_text(&run(64003, 64003, command));
+        let stranger = combined_output(&run(64003, 64003, command));
         for expected in ["may not read the token", "strongroom slot share", "Your own token is intact"] {
             assert!(stranger.contains(expected), "{command:?}: {stranger}");
         }
@@ -251,7 +251,7 @@ fn as_root_a_group_shares_a_token() {
     is_shared(&at("hsm"));
     // The same rule as PostgreSQL's for its keys: the group may read the file only if root owns it.
     chown(at("hsm/token.seal"), Some(first), None).expect("chown");
-    assert!(output_text(&run(first, group, &["key", "list"])).contains("may be read by others"));
+    assert!(combined_output(&run(first, group, &["key", "list"])).contains("may be read by others"));
 }
 
 /// Files that root creates for a token belong to the token's owner, who can keep using them.
@@ -275,7 +275,7 @@ fn as_root_the_owner_keeps_everything() {
         command.env("STRONGROOM_CONFIG", at("config.toml")).env("HOME", place.path());
         command.env("STRONGROOM_OFFICER_PASSWORD", "87654321").env("STRONGROOM_PASSWORD", "12345678");
         let ran = command.stdin(Stdio::null()).output().expect("setpriv");
-        assert!(ran.status.success(), "{user} {line}: {}", output_text(&ran));
+        assert!(ran.status.success(), "{user} {line}: {}", combined_output(&ran));
     };
     done(OWNER, "./strongroom init");
     std::fs::remove_file(at("token.db-reserve")).expect("reserve");

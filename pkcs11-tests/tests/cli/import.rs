@@ -1,7 +1,7 @@
 //! Tests `strongroom key import` and `certificate import` with files from OpenSSL: every format, the errors for invalid
 //! files, bulk imports, full disks and `kill -9`.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{self, CliFixture, RunCommand};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
@@ -476,9 +476,9 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
                 .env("STEPS_FOLDER", token)
                 .env("STEPS_MODE", mode)
                 .env("STEPS_AT", at.to_string());
-            let ran = command.output().expect("strongroom");
+            let ran = command.run();
             let killed = ran.status.signal() == Some(libc::SIGKILL);
-            let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+            let output = cli::combined_output(&ran);
             assert!(mode == "full" || killed || ran.status.success(), "{mode} {at}: {output}");
             cut += usize::from(!ran.status.success());
             // Each imported pair has both its private and its public key, and the token file passes verification.

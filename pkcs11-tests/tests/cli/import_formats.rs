@@ -1,7 +1,7 @@
 //! Tests format detection in `strongroom key import FILE`, with files from ssh-keygen, openssl and keytool. For an
 //! unsupported file, the error message gives a command that converts it.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, RunCommand};
 
 fn ssh_keygen(vault: &CliFixture, name: &str, words: &str) {
     let words = [&["-q", "-C", "me@here", "-f", name][..], &words.split(' ').collect::<Vec<_>>()].concat();
@@ -159,8 +159,7 @@ fn unsupported_format_suggests_a_conversion_command() {
         let new = if command.starts_with("keytool") { "new.p12" } else { "new.pem" };
         let import = ["key", "import", new, "--label", name, "--skip-existing"];
         let password = if new == "new.p12" { "secretsecret" } else { "secret" };
-        let done =
-            vault.command(&import).env("STRONGROOM_KEY_PASSWORD", password).output().expect("strongroom");
+        let done = vault.command(&import).env("STRONGROOM_KEY_PASSWORD", password).run();
         assert!(done.status.success(), "{command}: {}", String::from_utf8_lossy(&done.stderr));
         std::fs::remove_file(vault.path(new)).expect("file");
     }

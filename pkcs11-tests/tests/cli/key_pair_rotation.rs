@@ -2,9 +2,10 @@
 //! certificate.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, combined_output};
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, Result, call, cheap_config, check, create_crypto_user, tool_path};
+use pkcs11_tests::{Module, PIN, Result, call, cheap_config, check, create_crypto_user};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -51,14 +52,14 @@ impl RotationFixture {
     }
 
     fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(tool_path());
-        command.args(words).arg("--config").arg(&self.config).current_dir(self.folder.path());
-        command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+        let mut command = cli::command(&self.config, words);
+        command.current_dir(self.folder.path());
+        command.user_password(PIN);
         command
     }
 
     fn run_json(&self, words: &[&str]) -> serde_json::Value {
-        let output = self.command(words).arg("--json").output().expect("strongroom");
+        let output = self.command(words).arg("--json").run();
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{words:?}: {stdout}");
         serde_json::from_str::<serde_json::Value>(&stdout).expect("JSON")["data"].clone()
@@ -110,10 +111,6 @@ const ISSUE_CERTIFICATE_SCRIPT: &str = "
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=ca -keyout $1.ca.key -out $1.ca.crt
     openssl x509 -new -force_pubkey $1.pem -subj /CN=web -CA $1.ca.crt -CAkey $1.ca.key -out $1.crt";
 
-fn combined_output(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
-}
-
 #[test]
 fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
     let fixture = fixture("web");
@@ -151,7 +148,7 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
 fn old_key_stays_active_until_the_rotation_is_finished() {
     let fixture = fixture("file");
     let key = fixture.find_one("file", CKO_PRIVATE_KEY);
-    let early = fixture.command(&["key", "rotate", "file", "--finish"]).output().expect("strongroom");
+    let early = fixture.command(&["key", "rotate", "file", "--finish"]).run();
     assert!(
         !early.status.success() && combined_output(&early).contains("file has no pending version"),
         "{}",
@@ -161,7 +158,7 @@ fn old_key_stays_active_until_the_rotation_is_finished() {
     fixture.generate_key_pair("file.next");
     assert_eq!(fixture.run_json(&["key", "rotate", "file"])["key"], "file.next-2");
     assert_eq!((fixture.find_one("file", CKO_PRIVATE_KEY), fixture.sign(key)), (key, Ok(())));
-    let refused = fixture.command(&["key", "rotate", "file.next-2"]).output().expect("strongroom");
+    let refused = fixture.command(&["key", "rotate", "file.next-2"]).run();
     assert!(
         !refused.status.success() && combined_output(&refused).contains("is the pending version of file")
     );
@@ -194,7 +191,7 @@ fn rotate_in_terminal(fixture: &RotationFixture, answer: &str) -> Output {
     let line: Vec<_> = words.map(|word| word.to_str().expect("text")).collect();
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &line.join(" "), "/dev/null"]).current_dir(fixture.folder.path());
-    terminal.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+    terminal.user_password(PIN);
     let mut terminal =
         terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("script");
     writeln!(terminal.stdin.as_mut().expect("stdin"), "{answer}").expect("answer");

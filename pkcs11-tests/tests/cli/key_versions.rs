@@ -2,12 +2,11 @@
 //! crashes. A change by one process takes effect in all.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, ED25519, P256, bytes, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{
-    Module, PIN, RW, Result, call, cheap_config, check, create_crypto_user, steps, tool_path,
-};
+use pkcs11_tests::{Module, PIN, RW, Result, call, cheap_config, check, create_crypto_user, steps};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::ptr::null_mut;
@@ -43,14 +42,13 @@ fn open_session() -> (&'static Module, CK_SESSION_HANDLE) {
 }
 
 fn command(config: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config);
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+    let mut command = cli::command(config, arguments);
+    command.user_password(PIN);
     command
 }
 
 fn run_json(config: &Path, arguments: &[&str]) -> serde_json::Value {
-    let output = command(config, arguments).arg("--json").output().expect("strongroom");
+    let output = command(config, arguments).arg("--json").run();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{arguments:?}: {text}");
     serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["data"].clone()
@@ -340,5 +338,5 @@ fn a_killed_rotation_leaves_one_key() {
         }
     }
     assert!(killed > 0, "no rotation was killed");
-    assert!(command(&at.config, &["verify"]).output().expect("strongroom").status.success());
+    assert!(command(&at.config, &["verify"]).run().status.success());
 }

@@ -1,7 +1,7 @@
 //! Tests that `strongroom crypto` streams files larger than its memory, both in process and through a service, and
 //! handles a lack of disk space.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, RunCommand};
 use pkcs11_tests::service::Service;
 use std::fs::{File, Permissions};
 use std::io::Write;
@@ -76,11 +76,7 @@ fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
             places.run(back, &format!("crypto verify {key} --data-path long --signature-path signature"));
         }
     }
-    let digest = places
-        .command(ways[1], "crypto hash -m sha256 --data-path long")
-        .output()
-        .expect("strongroom")
-        .stdout;
+    let digest = places.command(ways[1], "crypto hash -m sha256 --data-path long").run().stdout;
     let right = Command::new("sha256sum").arg(places.vault.path("long")).output().expect("sha256sum").stdout;
     assert_eq!(digest[..64], right[..64]);
 }
@@ -137,7 +133,7 @@ fn failed_write_keeps_the_existing_output_file() {
             Ok(())
         });
     }
-    let ran = full.output().expect("strongroom");
+    let ran = full.run();
     let output = String::from_utf8_lossy(&ran.stderr).into_owned();
     assert!(!ran.status.success() && output.contains("File too large"), "{output}");
     assert_eq!(vault.read("sealed"), b"the last good copy");

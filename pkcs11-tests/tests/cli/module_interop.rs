@@ -2,24 +2,21 @@
 //! users are deleted while logged in.
 
 use cryptoki_sys::*;
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{self, CliFixture, RunCommand};
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::steps;
-use pkcs11_tests::{Fixture, PIN, RW, SO_PIN, call, check, fixture, tool_path};
+use pkcs11_tests::{Fixture, PIN, RW, SO_PIN, call, check, fixture};
 use std::io::Write;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
 
 /// Runs the command on the fixture's token, with the passwords of its officer and its user.
 fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
-    let mut child = Command::new(tool_path())
-        .args(arguments)
-        .arg("--config")
-        .arg(&fixture.config)
+    let mut child = cli::command(&fixture.config, arguments)
         .env("HOME", fixture.directory())
-        .env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"))
-        .env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"))
+        .officer_password(SO_PIN)
+        .user_password(PIN)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -302,11 +299,11 @@ fn unwritable_output_fails_without_crashing() {
     let vault = CliFixture::new();
     let full = || std::fs::File::options().write(true).open("/dev/full").expect("/dev/full");
     for words in [&["user", "list"][..], &["user", "list", "--json"]] {
-        let ran = vault.command(words).stdout(full()).output().expect("strongroom");
+        let ran = vault.command(words).stdout(full()).run();
         let output = String::from_utf8_lossy(&ran.stderr).into_owned();
         assert!(ran.status.code() == Some(1) && output.contains("not complete"), "{words:?}: {output}");
     }
-    let ran = vault.command(&["key", "info", "nothing"]).stderr(full()).output().expect("strongroom");
+    let ran = vault.command(&["key", "info", "nothing"]).stderr(full()).run();
     assert_eq!(ran.status.code(), Some(1));
 }
 

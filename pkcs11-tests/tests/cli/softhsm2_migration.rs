@@ -1,7 +1,7 @@
 //! Tests migration from SoftHSM2: `strongroom key import pkcs11` imports keys and certificates from a real SoftHSM2
 //! token.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{self, CliFixture};
 use pkcs11_tests::{module_path, softhsm2};
 use serde_json::Value as Json;
 use std::path::Path;
@@ -33,7 +33,7 @@ impl Migration {
     fn run_with_softhsm2(&self, command: &mut Command) -> (Option<i32>, String) {
         command.current_dir(self.vault.folder()).env("SOFTHSM2_CONF", "softhsm2.conf").stdin(Stdio::null());
         let ran = command.output().expect("packages softhsm2 and opensc must be installed");
-        (ran.status.code(), String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned())
+        (ran.status.code(), cli::combined_output(&ran))
     }
 
     /// Runs a tool on the SoftHSM2 token.

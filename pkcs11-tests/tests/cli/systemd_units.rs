@@ -2,7 +2,8 @@
 //! them, and their commands start.
 
 use pkcs11_tests::cli::CliFixture;
-use pkcs11_tests::network::{address, wait_until};
+use pkcs11_tests::network::address;
+use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{copy_tool, module_path};
 use regex::Regex;
 use std::fs::{self, Permissions};

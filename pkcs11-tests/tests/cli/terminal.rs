@@ -1,6 +1,6 @@
 //! Tests the CLI's terminal features: persistent logins (`strongroom login`), and tab completion of key and user names.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, combined_output};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,6 @@ fn run_in_terminal(vault: &CliFixture, line: &str) -> Output {
     shell.env("PATH", format!("{}:{path}", tool.display())).env("HOME", vault.folder());
     shell.env("STRONGROOM_CONFIG", "strongroom.toml").stdin(std::process::Stdio::null());
     shell.output().expect("setsid")
-}
-
-fn combined_output(ran: &Output) -> String {
-    String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned()
 }
 
 /// Returns a shell command that prints the tab completions for the end of this line.

@@ -3,7 +3,7 @@
 //!
 //! It also checks that locking a user ends the logins of idle applications on other hosts.
 
-use crate::support::{A, C, TestCluster, poll_until_some};
+use crate::support::{A, C, TestCluster};
 use pkcs11_tests::model_based::commands::Command;
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
 use pkcs11_tests::model_based::environment::{SECRETS, TestEnvironment, Variables, format_date};
@@ -12,6 +12,7 @@ use pkcs11_tests::model_based::model::{Day, Model, TokenRelation, USERS};
 use pkcs11_tests::model_based::rules::Rule;
 use pkcs11_tests::model_based::search::{self, search};
 use pkcs11_tests::model_based::user;
+use pkcs11_tests::wait::poll_until_some;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 

@@ -1,8 +1,9 @@
 //! Tests that the token file is self-contained, with no changes left in the WAL, after the replication agent has
 //! stopped.
 
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use pkcs11_tests::call;
+use pkcs11_tests::wait::poll_until_some;
 use std::ptr::null_mut;
 
 #[test]

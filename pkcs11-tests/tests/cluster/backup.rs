@@ -3,44 +3,37 @@
 //! cluster. The tests share one cluster (`support/shared.rs`), so each must use unique names.
 
 use crate::support::shared::hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, combined_output};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::keys::bytes;
-use pkcs11_tests::{PIN, SO_PIN, tool_path};
+use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::{PIN, SO_PIN};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 
 const PASSPHRASE: &str = "correct horse battery";
 
 /// The command with this configuration and slot. It gets the officer's password and, with `password`, the user's.
 fn command(config: &Path, slot: usize, words: &[&str], password: &str) -> Command {
-    let mut command = Command::new(tool_path());
-    command.args(words).arg("--config").arg(config).args(["--slot", &slot.to_string()]);
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
+    let mut command = cli::command(config, words);
+    command.args(["--slot", &slot.to_string()]).officer_password(SO_PIN);
     command.env("STRONGROOM_BACKUP_PASSPHRASE", PASSPHRASE);
     let password = if password.is_empty() { std::str::from_utf8(PIN).expect("text") } else { password };
     command.env("STRONGROOM_PASSWORD", password);
     command
 }
 
-fn text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
-}
-
 fn run_ok(command: &mut Command) -> String {
-    let output = command.output().expect("strongroom");
-    assert!(output.status.success(), "{command:?}: {}", text(&output));
-    String::from_utf8(output.stdout).expect("text")
+    command.expect_success()
 }
 
 fn assert_fails(command: &mut Command, why: &[&str]) {
-    let output = command.output().expect("strongroom");
-    let printed = text(&output);
-    assert!(!output.status.success(), "{command:?}: {printed}");
+    let printed = command.expect_failure();
     assert!(why.iter().all(|word| printed.contains(word)), "{why:?} in {printed}");
 }
 
@@ -251,8 +244,8 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     let fingerprint = fingerprint.skip_while(|line| !line.is_empty()).nth(1).expect("a fingerprint");
     let approve = ["cluster", "approve", &fingerprint, "--as-clone", "--json"];
     let approved = poll_until_some("the request is there", || {
-        let output = command(&hosts.config, A, &approve, "").output().expect("strongroom");
-        output.status.success().then(|| json(&text(&output)))
+        let output = command(&hosts.config, A, &approve, "").run();
+        output.status.success().then(|| json(&combined_output(&output)))
     });
     let code = approved["data"]["code"].as_str().expect("a code");
     writeln!(clone.stdin.take().expect("stdin"), "{code}").expect("the code");

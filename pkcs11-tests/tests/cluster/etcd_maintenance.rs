@@ -1,8 +1,9 @@
 //! Tests the etcd maintenance that an operator must do, and the hosts' warnings when it is neglected. `ci/test` runs
 //! this with Debian's etcd, and with the newest release.
 
-use crate::support::{A, B, C, PendingJoin, TestCluster, poll_until_some};
+use crate::support::{A, B, C, PendingJoin, TestCluster};
 use cryptoki_sys::CKR_OK;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 
 /// The number of status updates that a host publishes in a day.

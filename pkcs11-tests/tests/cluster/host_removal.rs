@@ -2,9 +2,10 @@
 //! rejected, and it keeps serving its existing keys. The other hosts re-encrypt everything, including a member that was
 //! offline for two epochs, a deletion and an etcd compaction.
 
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, no, number, yes};
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 
 /// Captures all keys and values under an etcd prefix, as an attacker might.

@@ -3,11 +3,12 @@
 //! fork, are killed, and exit in various ways. The tests share one cluster (`support/shared.rs`), so each must use
 //! unique names.
 
-use crate::support::{A, B, TestCluster, WAIT_TIMEOUT, poll_until_some};
+use crate::support::{A, B, TestCluster, shared};
 use cryptoki_sys::*;
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::role::{Role, serve_requests};
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some};
 use pkcs11_tests::{Module, PIN, RW, call};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;

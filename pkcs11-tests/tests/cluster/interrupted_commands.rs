@@ -5,8 +5,10 @@
 
 mod interrupted;
 
-use crate::support::{A, B, C, PendingJoin, TestCluster, poll_until_some};
+use crate::support::{A, B, C, PendingJoin, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -72,7 +74,7 @@ fn member_unknown_to_another_host(hosts: &mut TestCluster) {
     let user = hosts.user(B);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{why}");
     let check = hosts.try_strongroom(B, &["cluster", "status", "--check"], "");
-    let output = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    let output = cli::combined_output(&check);
     assert!(check.status.code() == Some(2) && output.contains("not known as a member by c"), "{output}");
     let doctor = hosts.try_strongroom(B, &["doctor", "--quick", "--json"], "");
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("not known as a member by c"));

@@ -1,12 +1,12 @@
 //! Tests of remote clients that use the hosts of a cluster, where each host has its own token file and may lag behind
 //! the others.
 
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{RunCommand, run_expecting_failure, run_for_json, strongroom};
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::network::{
-    Host, RecordingProxy, enroll, load_client_module, run_expecting_failure, run_for_json, strongroom,
-};
+use pkcs11_tests::network::{Host, RecordingProxy, enroll, load_client_module};
+use pkcs11_tests::wait::poll_until_some;
 use pkcs11_tests::{Module, PIN, RW, Result};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -157,7 +157,7 @@ fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
     let client = cluster.enroll("web1");
     let (module, session, home) = cluster.program(&client);
     cluster.hosts.partition(home);
-    let status = || strongroom(&client, &["serve", "status"]).output().expect("strongroom").stdout;
+    let status = || strongroom(&client, &["serve", "status"]).run().stdout;
     poll_until_some("the client hears of it", || {
         String::from_utf8_lossy(&status()).contains("cut off").then_some(())
     });

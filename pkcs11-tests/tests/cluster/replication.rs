@@ -6,11 +6,13 @@ mod links;
 mod observability;
 
 use crate::support::shared::hosts;
-use crate::support::{A, B, C, WAIT_TIMEOUT, poll_until_some};
+use crate::support::{A, B, C};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some};
 use pkcs11_tests::{RW, call};
 use std::collections::HashSet;
 use std::ptr::null_mut;
@@ -342,9 +344,9 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
 fn cluster_commands_report_that_token_has_no_cluster() {
     let (directory, config) = pkcs11_tests::cheap_config();
     let strongroom = |words: &[&str]| {
-        let mut command = std::process::Command::new(pkcs11_tests::tool_path());
-        command.args(words).arg("--config").arg(&config).env("STRONGROOM_OFFICER_PASSWORD", "officer-1");
-        let output = command.output().expect("strongroom");
+        let mut command = cli::command(&config, words);
+        command.officer_password(pkcs11_tests::SO_PIN);
+        let output = command.run();
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     assert!(strongroom(&["cluster", "activate"]).0);
@@ -359,9 +361,8 @@ fn cluster_commands_report_that_token_has_no_cluster() {
         let (done, printed) = strongroom(words);
         assert!(!done && printed.contains("member of a cluster"), "{words:?}: {printed}");
     }
-    let mut monitor = std::process::Command::new(pkcs11_tests::tool_path());
-    let output =
-        monitor.args(["cluster", "status", "--check", "--config"]).arg(&config).output().expect("strongroom");
+    let mut monitor = cli::program();
+    let output = monitor.args(["cluster", "status", "--check", "--config"]).arg(&config).run();
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.code() == Some(3) && printed.starts_with("UNKNOWN - This token is no member"),

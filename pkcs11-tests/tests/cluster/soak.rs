@@ -2,11 +2,12 @@
 //! etcd members are partitioned, slowed, frozen and killed at random. `ci/soak` runs it for minutes. `SOAK_SECONDS`
 //! sets the duration, and `SOAK_SEED` the random seed.
 
-use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, B, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
+use pkcs11_tests::wait::poll_until_some;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

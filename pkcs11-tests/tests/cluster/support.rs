@@ -6,9 +6,11 @@ pub mod shared;
 
 pub use client::Pkcs11Client;
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
-use pkcs11_tests::{PIN, RW, Result, SO_PIN, call, check, tool_path};
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some};
+use pkcs11_tests::{PIN, RW, Result, SO_PIN, call, check};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -21,21 +23,6 @@ pub const A: usize = 0;
 pub const B: usize = 1;
 /// The host with durability `local`.
 pub const C: usize = 2;
-
-/// The timeout for every wait, long enough for a heavily loaded machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Polls until `poll` returns a value. Panics after `WAIT_TIMEOUT`.
-pub fn poll_until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let since = Instant::now();
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(since.elapsed() < WAIT_TIMEOUT, "not in {WAIT_TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
 
 /// Calls `f` for each of these hosts in parallel.
 pub fn in_parallel<T: Send>(hosts: &[usize], f: impl Fn(usize) -> T + Sync) -> Vec<T> {
@@ -151,9 +138,9 @@ impl TestCluster {
     }
 
     pub fn command(&self, host: usize, args: &[&str]) -> Command {
-        let mut command = Command::new(tool_path());
-        command.args(args).arg("--config").arg(&self.config).args(["--slot", &host.to_string()]);
-        command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
+        let mut command = cli::command(&self.config, args);
+        command.args(["--slot", &host.to_string()]);
+        command.officer_password(SO_PIN);
         command.envs(self.environments[host].iter().cloned());
         command
     }
@@ -169,7 +156,7 @@ impl TestCluster {
     /// Runs a command that may fail on a host.
     pub fn try_strongroom(&self, host: usize, args: &[&str], password: &str) -> Output {
         let password = if password.is_empty() { std::str::from_utf8(PIN).expect("text") } else { password };
-        self.command(host, args).env("STRONGROOM_PASSWORD", password).output().expect("strongroom")
+        self.command(host, args).env("STRONGROOM_PASSWORD", password).run()
     }
 
     /// Runs a command that must fail on a host. Returns its error text.

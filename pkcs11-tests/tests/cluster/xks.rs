@@ -2,7 +2,9 @@
 
 use crate::support::{A, B, TestCluster};
 use pkcs11_tests::PIN;
-use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, bytes, poll_until_some};
+use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::kms::{Certificates, ExternalKeyStore, Proxy, bytes};
+use pkcs11_tests::wait::poll_until_some;
 
 const REGION: &str = "eu-central-1";
 
@@ -26,7 +28,7 @@ fn every_host_serves_the_same_key_store() {
     let certificates = Certificates::new(&directory);
     let serve = |host| {
         let mut command = hosts.command(host, &["kms", "serve"]);
-        command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+        command.user_password(PIN);
         Proxy::start(command, &certificates)
     };
     let (a, b) = (serve(A), serve(B));

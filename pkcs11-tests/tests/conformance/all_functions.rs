@@ -2,7 +2,7 @@
 //! called, or a called one is not listed.
 
 use cryptoki_sys::*;
-use pkcs11_tests::all_functions::{CallRecorder, messages, operations};
+use pkcs11_tests::all_functions::CallRecorder;
 use pkcs11_tests::cheap_config;
 
 /// In the order of the function tables.
@@ -41,15 +41,7 @@ const NON_OK_RESULTS: [(&str, CK_RV); 6] = [
 fn every_function_returns_the_expected_code() {
     let life = CallRecorder::new(cheap_config());
     life.begin();
-    operations::call_object_functions(&life);
-    let keys = operations::call_key_functions(&life);
-    operations::call_cipher_functions(&life, &keys);
-    operations::call_digest_functions(&life, &keys);
-    operations::call_signature_functions(&life, &keys);
-    operations::call_recover_functions(&life, &keys);
-    operations::call_dual_functions(&life, &keys);
-    messages::call_cipher_functions(&life, &keys);
-    messages::call_signature_functions(&life, &keys);
+    life.call_token_functions();
     life.end();
     let answers = life.return_codes();
     assert_eq!(

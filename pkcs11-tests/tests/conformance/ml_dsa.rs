@@ -1,6 +1,7 @@
 //! ML-DSA through the C interface: sizes, parameters, seeds, import, wrapping, restarts.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template, yes};
 use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
@@ -266,17 +267,15 @@ fn token_keys_work_in_another_process() {
     let (data, signature) = (at.directory().join("data"), at.directory().join("signature"));
     std::fs::write(&data, b"a text").expect("data");
     let strongroom = |work: &[&str]| {
-        let done = std::process::Command::new(pkcs11_tests::tool_path())
+        cli::program()
             .args(["crypto", work[0], "-m", "ml-dsa", "--key-label", "lasting", "--data-path"])
             .arg(&data)
             .args(&work[1..])
             .arg(&signature)
             .arg("--config")
             .arg(&at.config)
-            .env("STRONGROOM_PASSWORD", std::str::from_utf8(pkcs11_tests::PIN).expect("text"))
-            .output()
-            .expect("strongroom");
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+            .user_password(pkcs11_tests::PIN)
+            .expect_success();
     };
     strongroom(&["sign", "--out"]);
     let made = std::fs::read(&signature).expect("signature");
@@ -306,14 +305,10 @@ fn pkcs8_seed_files_are_imported() {
             .unwrap_or_else(|| panic!("{name:?}: a plain vector"));
         let (file, label) = (at.directory().join("key.der"), format!("{name:?}"));
         std::fs::write(&file, group.privkey_pkcs8.as_ref().expect("PKCS#8")).expect("key file");
-        let done = std::process::Command::new(pkcs11_tests::tool_path())
-            .args(["key", "import", "pem", "--label", &label, "--config"])
-            .arg(&at.config)
+        cli::command(&at.config, &["key", "import", "pem", "--label", &label])
             .arg(&file)
-            .env("STRONGROOM_PASSWORD", std::str::from_utf8(pkcs11_tests::PIN).expect("text"))
-            .output()
-            .expect("strongroom");
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+            .user_password(pkcs11_tests::PIN)
+            .expect_success();
         let key = |class| {
             let found = module.find(session, &[number(CKA_CLASS, class), bytes(CKA_LABEL, label.as_bytes())]);
             found.expect("find")[0]

@@ -1,6 +1,7 @@
 //! Tests ML-KEM through the C interface: sizes, shared secrets, errors, encapsulation templates and key rotation.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template, yes};
 use pkcs11_tests::{call, fixture};
 use std::ptr::null_mut;
@@ -176,13 +177,9 @@ fn retired_version_only_decapsulates() {
     let old = module.generate_pair(session, CKM_ML_KEM_KEY_PAIR_GEN, &public, &private).expect("pair");
     let (ciphertext, key) =
         module.encapsulate(session, old.public, &readable_template()).expect("encapsulate");
-    let done = std::process::Command::new(pkcs11_tests::tool_path())
-        .args(["key", "rotate", "rotating", "--retire-now", "--config"])
-        .arg(&at.config)
-        .env("STRONGROOM_PASSWORD", std::str::from_utf8(pkcs11_tests::PIN).expect("text"))
-        .output()
-        .expect("strongroom");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    cli::command(&at.config, &["key", "rotate", "rotating", "--retire-now"])
+        .user_password(pkcs11_tests::PIN)
+        .expect_success();
     let back =
         module.decapsulate(session, old.private, &readable_template(), &ciphertext).expect("decapsulate");
     assert_eq!(read_attribute(session, back, CKA_VALUE), read_attribute(session, key, CKA_VALUE));

@@ -148,13 +148,14 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     let [key, backup] =
         ["recovery.key", "backup"].map(|name| directory.path().join(name).display().to_string());
     let generated =
-        network::run_for_json(config, &["backup", "recovery-key", "generate", "--out", &key]).to_string();
+        pkcs11_tests::cli::run_for_json(config, &["backup", "recovery-key", "generate", "--out", &key])
+            .to_string();
     let public = generated.split('"').find(|word| word.starts_with("strongroom-recovery-"));
-    network::run_for_json(
+    pkcs11_tests::cli::run_for_json(
         config,
         &["backup", "create", "--recipient", public.expect("a recipient"), "--out", &backup],
     );
-    network::run_for_json(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
+    pkcs11_tests::cli::run_for_json(&restored, &["backup", "restore", &backup, "--recovery-key", &key]);
     (directory, restored)
 }
 

@@ -3,6 +3,7 @@
 
 use cryptoki_sys::*;
 use fips205::traits::{SerDes, Verifier};
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
 use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
@@ -186,14 +187,7 @@ fn cli_generates_keys_and_signs() {
     let (data, signature) = (at.directory().join("slh-data"), at.directory().join("slh-signature"));
     std::fs::write(&data, b"a message").expect("data");
     let strongroom = |words: &[&str]| {
-        let done = std::process::Command::new(pkcs11_tests::tool_path())
-            .args(words)
-            .arg("--config")
-            .arg(&at.config)
-            .env("STRONGROOM_PASSWORD", std::str::from_utf8(pkcs11_tests::PIN).expect("text"))
-            .output()
-            .expect("strongroom");
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        cli::command(&at.config, words).user_password(pkcs11_tests::PIN).expect_success();
     };
     let set = ["--parameter-set", "sha2-128f", "--public-label", "hashes", "--private-label", "hashes"];
     strongroom(&[&["key", "generate-asymmetric-pair", "slh-dsa"][..], &set].concat());

@@ -2,10 +2,10 @@
 //! calls but no secrets.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, check};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
 
 const SLOTS: [CK_SLOT_ID; 2] = [3, 70_000];
@@ -116,16 +116,10 @@ fn check_token_isolation(module: &Module) {
 
 /// Creates a second user with the CLI, and checks that each user sees only their own private objects.
 fn check_user_isolation(module: &Module, config: &Path) {
-    let target = std::env::var_os("CARGO_TARGET_DIR")
-        .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);
-    let made = Command::new(target.join("debug/strongroom"))
-        .args(["--slot", "3", "user", "create", "anna", "--config"])
-        .arg(config)
-        .env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"))
+    cli::command(config, &["--slot", "3", "user", "create", "anna"])
+        .officer_password(SO_PIN)
         .env("STRONGROOM_PASSWORD", "annas-pass")
-        .output()
-        .expect("the strongroom command");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        .expect_success();
 
     let session = open(module, SLOTS[0], RW).expect("session");
     let login = |pin: &[u8], name: &[u8]| {

@@ -1,10 +1,11 @@
 //! Tests for behaviour that only Java's SunPKCS11 provider relies on.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::derivation::HKDF;
 use pkcs11_tests::keys::{KeyPairHandles, P256, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture, tool_path};
+use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 
 const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
 
@@ -175,10 +176,9 @@ fn jdk_padded_decryption_into_exact_size_buffer() {
 
 /// The output of `strongroom key …` on the fixture's token, with its notices.
 fn key_command(at: &Fixture, words: &[&str]) -> String {
-    let mut command = std::process::Command::new(tool_path());
+    let mut command = cli::program();
     command.arg("key").args(words).arg("--config").arg(&at.config);
-    let ran =
-        command.env("STRONGROOM_PIN", std::str::from_utf8(PIN).expect("text")).output().expect("strongroom");
+    let ran = command.env("STRONGROOM_PIN", std::str::from_utf8(PIN).expect("text")).run();
     [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text")).concat()
 }
 

@@ -2,15 +2,15 @@
 //! tests active operations while the token's files are missing.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{Module, PIN, RW, call, tool_path};
+use pkcs11_tests::{Module, PIN, RW, call};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
@@ -221,13 +221,7 @@ fn active_operation_continues_while_token_files_are_missing() {
     for name in names {
         std::fs::rename(away.join(name), alone.directory().join(name)).expect(name);
     }
-    let suspended = Command::new(tool_path())
-        .args(["key", "suspend", "mac", "--config"])
-        .arg(&alone.config)
-        .env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"))
-        .output()
-        .expect("strongroom");
-    assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
+    cli::command(&alone.config, &["key", "suspend", "mac"]).user_password(PIN).expect_success();
     let refusal = std::iter::repeat_with(part).find(|answer| *answer != CKR_OK || Instant::now() > until);
     assert_eq!(refusal, Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
 }

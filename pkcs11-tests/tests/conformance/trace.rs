@@ -8,7 +8,7 @@ use pkcs11_tests::role;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::ptr::null_mut;
 
 const KEY: &[u8; 32] = b"\x01key-bytes-that-must-not-be-seen";

@@ -7,7 +7,6 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role;
 use pkcs11_tests::{Module, RW, Result, call, cheap_config, check, resident_bytes};
 use std::path::Path;
-use std::process::Command;
 use std::ptr::null_mut;
 
 const MILLION: usize = 1_000_000;

@@ -8,6 +8,7 @@
 //! counted in instructions, with callgrind.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
@@ -67,18 +68,14 @@ fn create_users(config: &Path, numbers: std::ops::Range<usize>) {
     let lines: String = numbers.map(|user| format!("user create user-{user}\n")).collect();
     let script = config.with_file_name("users");
     std::fs::write(&script, lines).expect("a script");
-    let made = command(config, &["interactive", "--no-history"])
+    command(config, &["interactive", "--no-history"])
         .stdin(std::fs::File::open(script).expect("the script"))
-        .output()
-        .expect("strongroom");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        .expect_success();
 }
 
 fn command(config: &Path, words: &[&str]) -> Command {
-    let mut command = Command::new(tool_path());
-    command.args(words).arg("--config").arg(config);
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
+    let mut command = cli::command(config, words);
+    command.user_password(PIN).officer_password(SO_PIN);
     command
 }
 
@@ -139,7 +136,7 @@ fn assert_terminal_list_is_truncated(config: &Path, keys: usize) {
     let words = format!("{} key list --config {}", tool_path().display(), config.display());
     let mut script = Command::new("script");
     script.args(["--quiet", "--return", "--command", &words, "/dev/null"]).stdin(Stdio::null());
-    let shown = script.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text")).output();
+    let shown = script.user_password(PIN).output();
     let shown = String::from_utf8(shown.expect("script, of util-linux").stdout).expect("text");
     assert!(
         shown.contains(&format!("10000 of {keys} objects were examined")),

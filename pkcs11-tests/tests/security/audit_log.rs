@@ -6,9 +6,10 @@ mod output;
 mod reset_policy;
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, template, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Fixture, RW, SO_PIN, call, check, fixture, tool_path};
+use pkcs11_tests::{Fixture, RW, SO_PIN, call, check, fixture};
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -25,9 +26,9 @@ fn serial_guard() -> MutexGuard<'static, ()> {
 }
 
 fn audit(fixture: &Fixture, args: &[&str]) -> Output {
-    let mut command = Command::new(tool_path());
+    let mut command = cli::program();
     command.arg("--config").arg(&fixture.config).arg("audit").args(args);
-    command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").output().expect("strongroom audit")
+    command.officer_password(pkcs11_tests::SO_PIN).run()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -349,9 +350,9 @@ fn token_log_must_extend_earlier_export() {
         std::fs::copy(fixture.directory().join(name), directory.path().join(name)).expect("copy");
     }
     let copy = |words: &[&str]| {
-        let mut command = Command::new(tool_path());
+        let mut command = cli::program();
         command.arg("--config").arg(directory.path().join("config.toml")).arg("audit").args(words);
-        command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").output().expect("strongroom")
+        command.officer_password(pkcs11_tests::SO_PIN).run()
     };
     assert!(copy(&["verify", "--against", &export]).status.success(), "a copy of now has it all");
     let others = directory.path().join("other.jsonl").display().to_string();
@@ -368,9 +369,9 @@ fn token_log_must_extend_earlier_export() {
 fn reading_needs_an_officer() {
     let (_alone, fixture) = (serial_guard(), fixture());
     for words in [&["list"][..], &["export"], &["follow"]] {
-        let mut command = Command::new(tool_path());
+        let mut command = cli::program();
         command.arg("--config").arg(&fixture.config).arg("audit").args(words);
-        let ran = command.env("STRONGROOM_OFFICER_PASSWORD", "no-officer").output().expect("strongroom");
+        let ran = command.env("STRONGROOM_OFFICER_PASSWORD", "no-officer").run();
         assert!(!ran.status.success() && ran.stdout.is_empty(), "{words:?}: {}", text(&ran.stdout));
         let user = [words, &["--officer", "user"]].concat();
         let ran = audit(fixture, &user);
@@ -386,9 +387,8 @@ fn reading_needs_an_officer() {
 fn follow_prints_new_entries() {
     use std::io::{BufRead, BufReader};
     let (_alone, fixture) = (serial_guard(), fixture());
-    let mut command = Command::new(tool_path());
-    command.arg("--config").arg(&fixture.config).args(["audit", "follow", "--json", "--event", "generate"]);
-    command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").stdout(std::process::Stdio::piped());
+    let mut command = cli::command(&fixture.config, &["audit", "follow", "--json", "--event", "generate"]);
+    command.officer_password(pkcs11_tests::SO_PIN).stdout(std::process::Stdio::piped());
     let mut follower = command.spawn().expect("strongroom");
     let report = BufReader::new(follower.stdout.take().expect("output"));
     let before = entries(fixture, &["--event", "generate"]).len();

@@ -2,15 +2,15 @@
 //! during a login, forks, a token file locked by another process, and a wrong clock.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, combined_output};
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::forked::ForkedChild;
-use pkcs11_tests::role;
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
 
@@ -216,14 +216,10 @@ fn role_holder() {
 }
 
 fn strongroom(config: &Path, password: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config).env("STRONGROOM_PASSWORD", password);
+    let mut command = cli::command(config, arguments);
+    command.env("STRONGROOM_PASSWORD", password);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
-}
-
-fn output_text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
 #[test]
@@ -237,7 +233,7 @@ fn stopped_writer_is_reported_and_does_not_block_valid_logins() {
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("nothing has to be written");
     let guess = guess.wait_with_output().expect("guess");
-    let text = output_text(&guess);
+    let text = combined_output(&guess);
     assert!(
         !guess.status.success() && text.contains("held the write lock on the token file for 10 s"),
         "{text}"
@@ -254,8 +250,8 @@ fn commands_work_with_a_clock_before_1970_or_after_9999() {
         let run = |arguments: &[&str]| {
             let output =
                 strongroom(&at.config, pin, arguments).envs(shifted_clock_env(shift)).output().expect("run");
-            assert!(output.status.success(), "{shift} {arguments:?}: {}", output_text(&output));
-            output_text(&output)
+            assert!(output.status.success(), "{shift} {arguments:?}: {}", combined_output(&output));
+            combined_output(&output)
         };
         let (label, user) = (format!("made{shift}"), ["--user", "user"]);
         let key = ["key", "generate-symmetric", "aes", "--key-length-bytes", "32", "--label", &label];

@@ -12,7 +12,6 @@ use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, check};
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::io::{Read, Seek, SeekFrom};
-use std::process::Command;
 use std::ptr::null_mut;
 use std::sync::mpsc;
 

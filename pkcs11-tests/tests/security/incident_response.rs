@@ -3,10 +3,10 @@
 //! TLS.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{RunCommand, assert_contains, run_expecting_failure, run_for_json, strongroom};
 use pkcs11_tests::keys::{bytes, number, sign};
-use pkcs11_tests::network::{
-    Host, enroll, load_client_module, run_expecting_failure, run_for_json, strongroom, wait_until,
-};
+use pkcs11_tests::network::{Host, enroll, load_client_module};
+use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -85,13 +85,9 @@ impl Signer {
 }
 
 fn stderr(config: &Path, words: &[&str]) -> String {
-    let output = strongroom(config, words).output().expect("strongroom");
+    let output = strongroom(config, words).run();
     assert!(output.status.success(), "{words:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-fn assert_contains(text: &str, wanted: &str) {
-    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! the other user run in separate processes.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, bytes, number, set, sign, yes};
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
@@ -80,10 +81,7 @@ fn check_sharing_through_module(module: &Module, session: CK_SESSION_HANDLE, bob
 }
 
 fn strongroom(config: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config);
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
-    command.output().expect("strongroom")
+    cli::command(config, arguments).user_password(PIN).run()
 }
 
 fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role, config: &Path) {
@@ -138,10 +136,10 @@ fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
 #[test]
 fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     let (_directory, config) = cheap_config();
-    let mut init = Command::new(tool_path());
+    let mut init = cli::program();
     init.args(["init", "--config"]).arg(&config).env("STRONGROOM_PASSWORD", "12345678");
     let officer = std::str::from_utf8(SO_PIN).expect("text");
-    assert!(init.env("STRONGROOM_OFFICER_PASSWORD", officer).output().expect("strongroom").status.success());
+    assert!(init.env("STRONGROOM_OFFICER_PASSWORD", officer).run().status.success());
     create_crypto_user(&config, "bob", b"bob-9876");
     let mut bob = Role::start(&config, "role_bob");
     assert_eq!(bob.request("make own"), "0");
@@ -158,7 +156,7 @@ fn replacing_temporary_password_lists_the_processes_it_logs_out() {
         command.args(["-c", &line]).env("PATH", path).env("STRONGROOM_CONFIG", &config).stdin(Stdio::null());
         let passwords = [("STRONGROOM_PASSWORD", "bob-9876"), ("STRONGROOM_NEW_PASSWORD", "bobs-own")];
         let output = command.envs(passwords).output().expect("sh");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let text = cli::combined_output(&output);
         assert!(text.contains(&named), "{text}");
         assert_eq!((text.contains("[yes/no]"), text.contains("is logged out")), (asks, ended), "{text}");
         let expected = if ended { CKR_USER_NOT_LOGGED_IN } else { CKR_OK };

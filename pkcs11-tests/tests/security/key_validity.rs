@@ -2,12 +2,11 @@
 //! protect new data after its end date. Every operation is tried, and running processes must notice a change.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, P256, SUSPENDED, bytes, no, number, template, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{
-    Fixture, Module, PIN, RW, call, check, create_crypto_user, relaxed_fixture as fixture, tool_path,
-};
+use pkcs11_tests::{Fixture, Module, PIN, RW, call, check, create_crypto_user, relaxed_fixture as fixture};
 use std::process::Command;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
@@ -262,10 +261,9 @@ fn suspension_by_cli_takes_effect_in_other_processes() {
     let public = [yes(CKA_TOKEN), bytes(CKA_EC_PARAMS, P256)];
     at.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own).expect("pair");
     let strongroom = |arguments: &[&str], pin: &[u8]| {
-        let mut command = Command::new(tool_path());
-        command.args(arguments).arg("--config").arg(&at.config);
-        command.env("STRONGROOM_PIN", std::str::from_utf8(pin).expect("text"));
-        command.output().expect("strongroom")
+        cli::command(&at.config, arguments)
+            .env("STRONGROOM_PIN", std::str::from_utf8(pin).expect("text"))
+            .run()
     };
     let mut bob = Role::start(&at.config, "role_bob");
     assert_eq!(bob.request_number("shared 0"), CKR_OK);

@@ -3,10 +3,11 @@
 //! processes.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::{
-    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user, tool_path,
+    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user,
 };
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
@@ -282,7 +283,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
         if root {
             command.uid(65534).gid(65534);
         }
-        let output = command.output().expect("strongroom");
+        let output = command.run();
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (wrong, right) = ([run("guess 1"), run("guess 2")], run("user-1234"));
@@ -297,10 +298,8 @@ fn read_only_token_reports_that_failures_are_not_counted() {
 /// Makes a token with its officer and its user, with the command.
 fn make_token(config: &Path) {
     for arguments in [&["cluster", "activate"][..], &["user", "create", "user"]] {
-        let mut command = Command::new(tool_path());
-        command.args(arguments).arg("--config").arg(config);
-        command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").env("STRONGROOM_NEW_PASSWORD", "user-1234");
-        let output = command.output().expect("strongroom");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let mut command = cli::command(config, arguments);
+        command.officer_password(pkcs11_tests::SO_PIN).env("STRONGROOM_NEW_PASSWORD", "user-1234");
+        command.expect_success();
     }
 }

@@ -2,10 +2,11 @@
 //! command runs in a separate process. (All other tests use the default, `keeps`, which is key escrow.)
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, stdout_of_success};
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 use std::ptr::null_mut;
 use std::sync::Mutex;
 
@@ -25,15 +26,11 @@ fn config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
 fn run_as_officer(config: &Path, name: &str, arguments: &[&str]) -> Output {
     let so = std::str::from_utf8(SO_PIN).expect("text");
     let password = if name == "so" { so.to_owned() } else { format!("pw-{name}") };
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config);
-    command.args(["--officer", name]).env("STRONGROOM_OFFICER_PASSWORD", password);
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text")).output().expect("strongroom")
-}
-
-fn assert_success(output: &Output) -> String {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    cli::command(config, arguments)
+        .args(["--officer", name])
+        .env("STRONGROOM_OFFICER_PASSWORD", password)
+        .user_password(PIN)
+        .run()
 }
 
 /// Replaces a new officer's temporary password. The value stays the same, so that the tests know it.
@@ -41,7 +38,11 @@ fn replace_temporary_password(config: &Path, name: &str) {
     let file = config.with_file_name("own");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
     let file = file.to_str().expect("path");
-    assert_success(&run_as_officer(config, name, &["user", "change-password", "--new-password-file", file]));
+    stdout_of_success(&run_as_officer(
+        config,
+        name,
+        &["user", "change-password", "--new-password-file", file],
+    ));
 }
 
 /// Creates an officer as `so`. The new officer then replaces the temporary password.
@@ -49,7 +50,7 @@ fn create_officer(config: &Path, name: &str) {
     let file = config.with_file_name("given");
     std::fs::write(&file, format!("pw-{name}")).expect("password");
     let file = file.to_str().expect("path");
-    assert_success(&run_as_officer(
+    stdout_of_success(&run_as_officer(
         config,
         "so",
         &["user", "create", name, "--role", "co", "--password-file", file],
@@ -58,8 +59,8 @@ fn create_officer(config: &Path, name: &str) {
 }
 
 fn status(config: &Path) -> String {
-    let mut command = Command::new(tool_path());
-    assert_success(&command.args(["status", "--json", "--config"]).arg(config).output().expect("strongroom"))
+    let mut command = cli::program();
+    stdout_of_success(&command.args(["status", "--json", "--config"]).arg(config).run())
 }
 
 fn generate_user_key(module: &Module, session: CK_SESSION_HANDLE) {
@@ -113,7 +114,7 @@ fn replacing_a_temporary_pin_rekeys_the_user() {
     generate_user_key(&module, session);
     let key = module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find")[0];
     let passwords = |json: &str| (json.matches("\"given\"").count(), json.matches("\"own\"").count());
-    let users = || assert_success(&run_as_officer(&config, "so", &["user", "list", "--json"]));
+    let users = || stdout_of_success(&run_as_officer(&config, "so", &["user", "list", "--json"]));
     assert_eq!(passwords(&users()), (1, 1), "the user's and the officer's");
     let (old, new) = (PIN, &b"her-own-pin"[..]);
     module.set_pin(session, old, new).expect("C_SetPIN");
@@ -151,7 +152,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     let password = config.with_file_name("pw-eve");
     std::fs::write(&password, "pw-eve").expect("password");
     let file = password.to_str().expect("path");
-    assert_success(&run_as_officer(
+    stdout_of_success(&run_as_officer(
         &config,
         "so",
         &["user", "create", "eve", "--role", "co", "--password-file", file],
@@ -171,11 +172,11 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     let alone = run_as_officer(&config, "so", &set);
     assert!(!alone.status.success());
     assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested this reset"), "{alone:?}");
-    assert_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
     assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
-    assert_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
-    let list = assert_success(&run_as_officer(&config, "eve", &["reset", "list"]));
+    stdout_of_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
+    let list = stdout_of_success(&run_as_officer(&config, "eve", &["reset", "list"]));
     assert!(list.contains("so, eve"), "{list}");
     assert!(!run_as_officer(&config, "eve", &set).status.success(), "not hers to finish");
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
@@ -184,15 +185,14 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     assert_eq!(count_user_keys(&module, session), 1, "the objects are kept");
     check(call!(module, C_Logout, session)).expect("logout");
     // The same with the command only, and eve requests it.
-    assert_success(&run_as_officer(&config, "eve", &["reset", "request", "user"]));
-    assert_success(&run_as_officer(&config, "so", &["reset", "approve", "user"]));
-    assert_success(&run_as_officer(&config, "eve", &set));
+    stdout_of_success(&run_as_officer(&config, "eve", &["reset", "request", "user"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["reset", "approve", "user"]));
+    stdout_of_success(&run_as_officer(&config, "eve", &set));
     module.login(session, CKU_USER, PIN).expect("login");
     assert_eq!(count_user_keys(&module, session), 1);
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
-    let verified =
-        Command::new(tool_path()).args(["verify", "--config"]).arg(&config).output().expect("verify");
-    assert_success(&verified);
+    let verified = cli::command(&config, &["verify"]).run();
+    stdout_of_success(&verified);
 }
 
 /// The officer `so` tries to reach a user's key, using their own password and any officers that they can create. The
@@ -223,12 +223,12 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     let puppets = ["eve", "mallory", "trudy"];
     puppets.iter().for_each(|name| create_officer(&config, name));
     for name in puppets {
-        assert_success(&run_as_officer(&config, "so", &["reset", "request", name]));
+        stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", name]));
         puppets.iter().chain(&["so"]).for_each(|by| no(by, &["reset", "approve", name]));
     }
     user_changes();
     let attack = |asks: &str, with: &[&str]| {
-        assert_success(&run_as_officer(&config, asks, &["reset", "request", "user"]));
+        stdout_of_success(&run_as_officer(&config, asks, &["reset", "request", "user"]));
         with.iter().for_each(|by| no(by, &["reset", "approve", "user"]));
         no(asks, &["user", "set-password", "user"]);
     };
@@ -238,8 +238,8 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     no("so", &["user", "set-password", "second"]);
     no("so", &["user", "delete", "third"]);
     // An honest officer approves an attacker's officer. That is not enough: three are needed.
-    assert_success(&run_as_officer(&config, "so", &["reset", "request", "eve"]));
-    assert_success(&run_as_officer(&config, "second", &["reset", "approve", "eve"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "eve"]));
+    stdout_of_success(&run_as_officer(&config, "second", &["reset", "approve", "eve"]));
     no("second", &["reset", "approve", "eve"]);
     user_changes();
     attack("eve", &["mallory", "trudy"]);
@@ -256,18 +256,18 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     }
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     check(call!(module, C_Logout, session)).expect("logout");
-    assert_success(&run_as_officer(&config, "so", &["user", "unlock", "user"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["user", "unlock", "user"]));
     // The quorum can reset the password and keep the objects. A new user with the same name inherits nothing from the
     // deleted one.
-    assert_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
     ["second", "third"]
         .iter()
-        .for_each(|by| drop(assert_success(&run_as_officer(&config, by, &["reset", "approve", "user"]))));
-    assert_success(&run_as_officer(&config, "so", &["user", "set-password", "user"]));
+        .for_each(|by| drop(stdout_of_success(&run_as_officer(&config, by, &["reset", "approve", "user"]))));
+    stdout_of_success(&run_as_officer(&config, "so", &["user", "set-password", "user"]));
     module.login(session, CKU_USER, PIN).expect("login");
     assert_eq!(count_user_keys(&module, session), 1);
     check(call!(module, C_Logout, session)).expect("logout");
-    assert_success(&run_as_officer(&config, "so", &["user", "delete", "user", "--destroy-objects"]));
+    stdout_of_success(&run_as_officer(&config, "so", &["user", "delete", "user", "--destroy-objects"]));
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");

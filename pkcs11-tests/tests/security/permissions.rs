@@ -2,12 +2,13 @@
 //! shares with one user and not with another. The roles are those of AWS CloudHSM.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::ike::{ike_prf, ike1_extended};
 use pkcs11_tests::keys::{OWNER, P256, SHARED_WITH, SUSPENDED, bytes, no, number, set, sign, template, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, allow, call, cheap_config, create_crypto_user, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, allow, call, cheap_config, create_crypto_user};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::ptr::null_mut;
 
 /// How a role logs in: the kind of user, and the PIN.
@@ -296,11 +297,11 @@ fn each_role_has_exactly_the_expected_permissions() {
 }
 
 fn command(config: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config);
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
-    command.env("STRONGROOM_NEW_PASSWORD", "another-one").output().expect("strongroom")
+    cli::command(config, arguments)
+        .officer_password(SO_PIN)
+        .user_password(PIN)
+        .env("STRONGROOM_NEW_PASSWORD", "another-one")
+        .run()
 }
 
 /// The commands that need a login.

@@ -5,10 +5,11 @@
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{SHARED_WITH, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, create_crypto_user, tool_path};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check, create_crypto_user};
 use std::ptr::{from_mut, null_mut};
 use std::time::{Duration, Instant};
 
@@ -241,11 +242,9 @@ const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
 ];
 
 fn strongroom(alone: &ExclusiveFixture, words: &[&str]) -> Vec<u8> {
-    let mut command = std::process::Command::new(tool_path());
-    command.arg("--config").arg(&alone.config).args(words);
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
-    let output = command.output().expect("strongroom");
+    let mut command = cli::command(&alone.config, words);
+    command.user_password(PIN).officer_password(SO_PIN);
+    let output = command.run();
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }

@@ -5,13 +5,14 @@
 //! token open must not do.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::role::{self, Role};
-use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
+use pkcs11_tests::{Module, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use rusqlite::Connection;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 use std::ptr::null_mut;
 use std::time::Duration;
 
@@ -58,21 +59,15 @@ fn key_id(label: &str) -> Vec<u8> {
 
 /// Creates a token with the user alice, and returns the path of its file.
 fn create_token(config: &Path) -> PathBuf {
-    let made = Command::new(tool_path())
-        .args(["cluster", "activate", "--label", "test", "--config"])
-        .arg(config)
-        .env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"))
-        .output()
-        .expect("strongroom");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    cli::command(config, &["cluster", "activate", "--label", "test"])
+        .officer_password(SO_PIN)
+        .expect_success();
     create_crypto_user(config, "alice", b"alice-9876");
     config.with_file_name("token.db")
 }
 
 fn strongroom(config: &Path, arguments: &[&str]) -> Output {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(config).env("STRONGROOM_PIN", ALICE);
-    command.output().expect("strongroom")
+    cli::command(config, arguments).env("STRONGROOM_PIN", ALICE).run()
 }
 
 fn read_database_files(file: &Path) -> Vec<u8> {

@@ -2,10 +2,11 @@
 //! permits in a running program, what it does not, and how long it lasts.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, combined_output};
 use pkcs11_tests::keys::{Attribute, bytes, number, set, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Fixture, PIN, SO_PIN, call, fixture, tool_path};
-use std::process::{Command, Output};
+use pkcs11_tests::{Fixture, PIN, SO_PIN, call, fixture};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 struct KeySession {
@@ -39,21 +40,14 @@ impl KeySession {
     /// Runs `strongroom key set-attribute KEY --name trusted`. `password` is the name and value of the environment
     /// variable.
     fn set_trusted(&self, key: &str, value: &str, password: (&str, &[u8])) -> Output {
-        Command::new(tool_path())
-            .args(["key", "set-attribute", key, "--name", "trusted", "--value", value, "--config"])
-            .arg(&self.at.config)
+        cli::command(&self.at.config, &["key", "set-attribute", key, "--name", "trusted", "--value", value])
             .env(password.0, std::str::from_utf8(password.1).expect("text"))
-            .output()
-            .expect("strongroom")
+            .run()
     }
 
     fn set_trusted_as_officer(&self, key: &str, value: &str) -> Output {
         self.set_trusted(key, value, ("STRONGROOM_OFFICER_PASSWORD", SO_PIN))
     }
-}
-
-fn combined_output(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 #[test]
@@ -121,7 +115,6 @@ fn imported_or_extractable_key_does_not_become_trusted() {
     let pair = at.at.module.ec(at.session, pkcs11_tests::keys::P256);
     let private = at.set_trusted_as_officer(&at.id(pair.private), "true");
     assert!(!private.status.success(), "a session's key is no record: {}", combined_output(&private));
-    let verified =
-        Command::new(tool_path()).arg("verify").arg("--config").arg(&at.at.config).output().expect("verify");
+    let verified = cli::command(&at.at.config, &["verify"]).run();
     assert!(verified.status.success(), "{}", combined_output(&verified));
 }

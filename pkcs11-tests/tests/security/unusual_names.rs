@@ -2,13 +2,14 @@
 //! correct, and nothing is partially stored.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{PIN, RW, SO_PIN, call, check, tool_path};
+use pkcs11_tests::{PIN, RW, SO_PIN, call, check};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 /// Names that are refused. Only ASCII letters, digits and `. _ - @` are allowed, because other characters can look
 /// like them.
@@ -36,10 +37,7 @@ const INVALID_NAMES: &[&str] = &[
 ];
 
 fn strongroom(at: &ExclusiveFixture, arguments: &[&OsStr]) -> Output {
-    let mut command = Command::new(tool_path());
-    command.args(arguments).arg("--config").arg(&at.config);
-    command.env("STRONGROOM_OFFICER_PASSWORD", OsStr::from_bytes(SO_PIN));
-    command.env("STRONGROOM_PASSWORD", OsStr::from_bytes(PIN)).output().expect("strongroom")
+    cli::command(&at.config, arguments).officer_password(SO_PIN).user_password(PIN).run()
 }
 
 fn os_strings(text: &[&str]) -> Vec<OsString> {

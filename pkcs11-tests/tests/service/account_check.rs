@@ -1,8 +1,8 @@
 //! Tests the option `service_account`: a client sends nothing to a service that runs under a different OS account.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
 use pkcs11_tests::native::{Call, GREETING_LENGTH, encode_response, start_mock_service};
-use pkcs11_tests::service::command;
 use pkcs11_tests::{Module, RW, call};
 use std::path::Path;
 use std::process::Command;
@@ -73,8 +73,7 @@ fn only_the_configured_service_account_is_trusted() {
         let why = format!("the socket's listener runs as UID {number}, but service_account is {other:?}");
         assert!(std::fs::read_to_string(&log).expect("a log").contains(&why), "{other}");
         for words in [&["doctor"][..], &["key", "list"]] {
-            let output =
-                Command::new(command()).arg("--config").arg(&config).args(words).output().expect("command");
+            let output = cli::program().arg("--config").arg(&config).args(words).output().expect("command");
             let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\n', " ");
             assert!(output.contains("is not trusted") && output.contains(&why), "{words:?}: {output}");
         }

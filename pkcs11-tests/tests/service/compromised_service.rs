@@ -11,7 +11,7 @@ mod parameters;
 mod victim;
 
 use cryptoki_sys::{CK_FLAGS, CK_MECHANISM_INFO, CK_MECHANISM_TYPE, CKR_DEVICE_REMOVED, CKR_OK};
-use pkcs11_tests::all_functions::{CallRecorder, messages, operations};
+use pkcs11_tests::all_functions::CallRecorder;
 use pkcs11_tests::native::{Call, GREETING_LENGTH, forward_to, start_mock_service};
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, call, cheap_config};
@@ -82,15 +82,7 @@ fn compromised_service_can_write_only_to_output_buffers() {
 
     let life = CallRecorder::new((directory, config));
     life.begin();
-    operations::call_object_functions(&life);
-    let keys = operations::call_key_functions(&life);
-    operations::call_cipher_functions(&life, &keys);
-    operations::call_digest_functions(&life, &keys);
-    operations::call_signature_functions(&life, &keys);
-    operations::call_recover_functions(&life, &keys);
-    operations::call_dual_functions(&life, &keys);
-    messages::call_cipher_functions(&life, &keys);
-    messages::call_signature_functions(&life, &keys);
+    life.call_token_functions();
     let calls = parameters::calls(&mechanism_flags(&life.module));
     life.end();
     let mut found = found.lock().expect("findings");

@@ -2,8 +2,9 @@
 //! client.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::run_for_json;
 use pkcs11_tests::keys::{P256, bytes, no, sign};
-use pkcs11_tests::network::{Host, enroll, load_client_module, run_for_json};
+use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use std::path::Path;
 

@@ -110,7 +110,7 @@ fn background_threads_spread_calls_over_both_hosts() {
     for step in [step!("C_OpenSession as=s1"), step!("C_Login session=s1 user=user")] {
         assert!(comparison.run(&step).is_ok());
     }
-    pkcs11_tests::network::wait_until("both hosts answer calls", || {
+    pkcs11_tests::wait::wait_until("both hosts answer calls", || {
         comparison.run(&step!("idle requests=5")).is_ok() && comparison.uses_both_hosts()
     });
 }

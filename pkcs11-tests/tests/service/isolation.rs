@@ -3,16 +3,16 @@
 //! service.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::role::{Role, serve_requests};
-use pkcs11_tests::service::{Service, command, socket};
+use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -216,9 +216,9 @@ fn calls_fail_after_a_timeout_when_the_service_stays_down() {
 fn cli_reports_the_address_of_the_service() {
     let (_directory, config, service) = start_service();
     let ask = |words: &[&str]| {
-        let output = Command::new(command()).arg("--config").arg(&service.client).args(words).output();
+        let output = cli::program().arg("--config").arg(&service.client).args(words).output();
         let output = output.expect("the command");
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+        cli::combined_output(&output)
     };
     let place = socket(&config).display().to_string();
     for (words, expected) in [

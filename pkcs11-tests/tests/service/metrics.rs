@@ -1,8 +1,9 @@
 //! Tests the OpenMetrics HTTP endpoint of `strongroom serve`.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::service::{Service, command};
+use pkcs11_tests::service::Service;
 use pkcs11_tests::{Module, call, cheap_config, check};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -36,7 +37,7 @@ fn metrics(address: &str) -> BTreeMap<String, f64> {
 }
 
 fn serve_command(config: &Path, words: &[&str]) -> Command {
-    let mut serve = Command::new(command());
+    let mut serve = cli::program();
     serve
         .arg("--config")
         .arg(config)
@@ -98,8 +99,8 @@ fn metrics_count_calls_and_connections_per_client() {
     for (request, code) in [("GET /", "404"), ("POST /metrics", "405")] {
         assert!(http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
     }
-    let public = serve_command(&config, &["--metrics", "0.0.0.0:9465"]).output().expect("strongroom");
+    let public = serve_command(&config, &["--metrics", "0.0.0.0:9465"]).run();
     assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
-    let taken = serve_command(&config, &["--metrics", &address]).output().expect("strongroom");
+    let taken = serve_command(&config, &["--metrics", &address]).run();
     assert!(String::from_utf8_lossy(&taken.stderr).contains("Metrics cannot be served"), "{taken:?}");
 }

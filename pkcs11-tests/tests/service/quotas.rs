@@ -2,17 +2,17 @@
 //! root, to run clients under two accounts.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::role::{Role, serve_requests};
-use pkcs11_tests::service::{Service, command, socket};
+use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check};
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -222,7 +222,7 @@ fn as_root_other_accounts_cannot_create_or_reset_a_token() {
 
 /// Returns the output of `serve status`, which has a line for each client.
 fn status(config: &Path) -> String {
-    let mut ask = Command::new(command());
+    let mut ask = cli::program();
     let status = ask.args(["serve", "status", "--socket"]).arg(socket(config)).output();
     String::from_utf8(status.expect("the command").stdout).expect("text")
 }

@@ -4,15 +4,14 @@
 mod enrolment;
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{assert_contains, run_expecting_failure, run_for_json, strongroom};
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, sign, yes};
-use pkcs11_tests::network::{
-    Host, RecordingProxy, address, enroll, invite, load_client_module, run_expecting_failure, run_for_json,
-    strongroom, wait_until,
-};
+use pkcs11_tests::network::{Host, RecordingProxy, address, enroll, invite, load_client_module};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::service::{Service, command};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, create_crypto_user};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -69,10 +68,6 @@ fn login_signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) 
 
 fn identity_path(client: &Path) -> PathBuf {
     client.with_file_name("client-0.pem")
-}
-
-fn assert_contains(text: &str, wanted: &str) {
-    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
 }
 
 #[test]
@@ -306,7 +301,10 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
     let (address, socket, log) =
         (address(), site.folder.path().join("socket"), site.folder.path().join("log"));
     let mut limited = Command::new("sh");
-    limited.args(["-c", r#"exec prlimit --data=100663296 "$@" 2>"$0""#]).arg(&log).arg(command());
+    limited
+        .args(["-c", r#"exec prlimit --data=100663296 "$@" 2>"$0""#])
+        .arg(&log)
+        .arg(pkcs11_tests::tool_path());
     let service = Some(Service::start_with_command(limited, &site.config, &socket, &["--listen", &address]));
     wait_until("it listens", || TcpStream::connect(&address).is_ok());
     site.hosts.push(Host { config: site.config.clone(), address: address.clone(), service });

@@ -1,9 +1,9 @@
 //! Tests the `strongroom` command on a remote slot: each command gives the same output through a service as on the
 //! token file, and a client gets no more access than it is allowed.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{self, CliFixture, RunCommand};
+use pkcs11_tests::module_path;
 use pkcs11_tests::service::{Service, socket};
-use pkcs11_tests::{module_path, tool_path};
 use regex::Regex;
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -168,7 +168,7 @@ fn normalized_output(ran: &Output) -> String {
 
 /// The names of a group's commands, as its help lists them.
 fn subcommands(group: &str) -> Vec<String> {
-    let help = Command::new(tool_path()).args([group, "-h"]).output().expect("strongroom").stdout;
+    let help = cli::program().args([group, "-h"]).run().stdout;
     let help = String::from_utf8(help).expect("text");
     let listed =
         help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
@@ -195,8 +195,8 @@ fn each_command_has_the_same_output_at_a_service() {
     let mut done = Vec::new();
     for line in COMMANDS.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words = |vault| line.split(' ').map(|one| word(vault, one)).collect::<Vec<_>>();
-        let local = local_vault.command(&words(&local_vault)).output().expect("strongroom");
-        let remote = remote_command(&remote_vault, &words(&remote_vault)).output().expect("strongroom");
+        let local = local_vault.command(&words(&local_vault)).run();
+        let remote = remote_command(&remote_vault, &words(&remote_vault)).run();
         assert_eq!(normalized_output(&remote), normalized_output(&local), "{line}");
         if local.status.success() {
             done.push(line);
@@ -253,10 +253,7 @@ fn service_errors_are_explained() {
         |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
     assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is managed by the service"));
     assert!(output(&["user", "list"]).contains("run this command as the service's account"));
-    let wrong = remote_command(&vault, &["key", "list"])
-        .env("STRONGROOM_PASSWORD", "wrong-one")
-        .output()
-        .expect("strongroom");
+    let wrong = remote_command(&vault, &["key", "list"]).env("STRONGROOM_PASSWORD", "wrong-one").run();
     assert!(
         normalized_output(&wrong).contains("The password of user is wrong; the attempt was counted."),
         "{}",
@@ -287,8 +284,7 @@ fn restricted_client_cannot_discover_other_users() {
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     vault.write("strongroom.toml", config + &client);
     let _service = Service::start(&vault.path("strongroom.toml"));
-    let output =
-        |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
+    let output = |words: &[&str]| normalized_output(&remote_command(&vault, words).run());
     let without_name = |text: String, name: &str| text.replace(name, "NAME");
     let bob = without_name(output(&["key", "list", "--user", "bob"]), "bob");
     assert_eq!(bob, without_name(output(&["key", "list", "--user", "nobody"]), "nobody"));
@@ -332,7 +328,7 @@ fn malformed_frame_closes_only_its_own_connection() {
             count += 1;
         }
         assert_eq!((answer.first(), count), (Some(&0x82), answers), "{:x?}", &sent[..sent.len().min(60)]);
-        assert!(remote_command(&vault, &["status"]).output().expect("strongroom").status.success());
+        assert!(remote_command(&vault, &["status"]).run().status.success());
     }
     drop(service);
 }
@@ -373,7 +369,7 @@ fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
                 if name == "older" {
                     scope.spawn(|| proxy_as_older_service(&listener, &socket(&config)));
                 }
-                remote_command(&vault, &["key", "rotate", &key, "--json"]).output().expect("strongroom")
+                remote_command(&vault, &["key", "rotate", &key, "--json"]).run()
             });
             let output = normalized_output(&ran);
             assert!(output.contains(&format!("\"waits\":{waits}")), "{key}: {output}");

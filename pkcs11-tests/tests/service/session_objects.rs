@@ -3,11 +3,13 @@
 //! what a client can and cannot do with such a copy.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::run_for_json;
 use pkcs11_tests::keys::{SUSPENDED, bytes, no, number, set, yes};
 use pkcs11_tests::native::{self, Call, GREETING_LENGTH, decode_response, forward_to, start_mock_service};
-use pkcs11_tests::network::{Host, enroll, load_client_module, run_for_json, wait_until};
+use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::{Service, socket};
+use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{Module, PIN, RW, call, cheap_config, check, create_crypto_user};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

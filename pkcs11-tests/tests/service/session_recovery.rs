@@ -2,16 +2,16 @@
 //! request is executed twice.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::native::{Call, GREETING_LENGTH, forward_to, greeting, receive, send, start_mock_service};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::service::{Service, command};
+use pkcs11_tests::service::Service;
 use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, check, module_path};
 use std::io::Write;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl ClientFixture {
     /// Runs `strongroom` directly on the token file, and returns its JSON output.
     fn run_cli(&self, words: &[&str]) -> serde_json::Value {
         let text = |pin| std::str::from_utf8(pin).expect("text");
-        let asked = Command::new(command())
+        let asked = cli::program()
             .args(["--json", "--config"])
             .arg(&self.config)
             .args(words)

@@ -3,10 +3,12 @@
 //! resolver `c/resolver.c`.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, run_for_json, strongroom};
 use pkcs11_tests::forked::ForkedChild;
-use pkcs11_tests::network::{Host, address, invite, run_for_json, strongroom, wait_until};
+use pkcs11_tests::network::{Host, address, invite};
 use pkcs11_tests::role::{Role, serve_requests};
-use pkcs11_tests::service::{command, socket};
+use pkcs11_tests::service::socket;
+use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{Module, call, cheap_config, steps};
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -436,7 +438,7 @@ fn client_disconnect_is_not_logged_as_a_warning() {
     }
     let (directory, config) = cheap_config();
     let (log, socket) = (directory.path().join("log"), socket(&config));
-    let mut serve = std::process::Command::new(command());
+    let mut serve = cli::program();
     serve.arg("--config").arg(&config).args(["serve", "--socket"]).arg(&socket);
     let _service =
         Running(serve.stderr(std::fs::File::create(&log).expect("a log")).spawn().expect("a service"));

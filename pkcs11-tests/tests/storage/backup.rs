@@ -4,9 +4,10 @@
 mod later_changes;
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, combined_output};
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, create_crypto_user, tool_path};
+use pkcs11_tests::{Module, PIN, SO_PIN, call, cheap_config, create_crypto_user};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -22,26 +23,18 @@ fn serial_guard() -> MutexGuard<'static, ()> {
 }
 
 fn strongroom(config: &Path, words: &[&str]) -> Output {
-    let mut command = std::process::Command::new(tool_path());
-    command.arg("--config").arg(config).args(words);
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
-    command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
-    command.output().expect("strongroom")
-}
-
-fn text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
+    cli::command(config, words).officer_password(SO_PIN).user_password(PIN).run()
 }
 
 fn run_ok(config: &Path, words: &[&str]) -> String {
     let ran = strongroom(config, words);
-    assert!(ran.status.success(), "{words:?}: {}", text(&ran));
-    text(&ran)
+    assert!(ran.status.success(), "{words:?}: {}", combined_output(&ran));
+    combined_output(&ran)
 }
 
 fn assert_fails(config: &Path, words: &[&str], why: &str) {
     let ran = strongroom(config, words);
-    let output = text(&ran);
+    let output = combined_output(&ran);
     assert_eq!(ran.status.code(), Some(1), "{words:?}: {output}");
     assert!(output.contains(why) && output.contains("What to do: "), "{words:?}: {output}");
 }
@@ -208,12 +201,12 @@ fn running_application_sees_restored_objects() {
     };
     module.destroy(session, old).expect("C_DestroyObject");
     module.create(session, &note("new")).expect("note");
-    let words = text(&restore(&[]));
+    let words = combined_output(&restore(&[]));
     assert!(words.contains("newer than this backup") && words.contains("--force"), "{words}");
     assert_eq!((count("old"), count("new")), (0, 1));
     // Restore a single object into the existing token.
     let ran = restore(&["--only-key", &id]);
-    assert!(ran.status.success(), "{}", text(&ran));
+    assert!(ran.status.success(), "{}", combined_output(&ran));
     assert_eq!((count("old"), count("new")), (1, 1));
     assert_eq!(
         module.attribute(session, find_one(module, session, "old", CKO_DATA), CKA_VALUE),
@@ -221,14 +214,14 @@ fn running_application_sees_restored_objects() {
     );
     // Restore the whole token.
     let ran = restore(&["--force"]);
-    assert!(ran.status.success(), "{}", text(&ran));
+    assert!(ran.status.success(), "{}", combined_output(&ran));
     assert_eq!((count("old"), count("new")), (1, 0));
     module.create(session, &note("after")).expect("the login is good still");
     // The user was deleted while they were logged in.
     run_ok(&site.config, &["user", "delete", "user", "--destroy-objects"]);
     assert!(module.create(session, &note("late")).is_err());
     let ran = restore(&["--only-user", "user"]);
-    assert!(ran.status.success(), "{}", text(&ran));
+    assert!(ran.status.success(), "{}", combined_output(&ran));
     site.finalize();
     module.initialize(&site.config).expect("C_Initialize");
     let session = module.user();

@@ -1,10 +1,11 @@
 //! Checks that a backup does not block other operations, by freezing one halfway and using the token meanwhile.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, stdout_of_success};
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::{Fixture, SO_PIN, call, fixture, tool_path};
+use pkcs11_tests::{Fixture, SO_PIN, call, fixture};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 
 /// Enough objects that a backup can be halted before its end.
 const OBJECT_COUNT: usize = 600;
@@ -24,14 +25,14 @@ fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
 }
 
 fn backup(fixture: &Fixture, arguments: &[&str]) -> Command {
-    let mut command = Command::new(tool_path());
+    let mut command = cli::program();
     command
         .arg("--config")
         .arg(&fixture.config)
         .arg("backup")
         .args(arguments)
         .current_dir(fixture.directory());
-    command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
+    command.officer_password(SO_PIN);
     command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words");
     command
 }
@@ -56,10 +57,6 @@ fn start_and_freeze_backup(fixture: &Fixture) -> Child {
     running
 }
 
-fn assert_success(output: &Output) {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
 #[test]
 fn backup_does_not_block_other_operations() {
     let fixture = fixture();
@@ -80,9 +77,9 @@ fn backup_does_not_block_other_operations() {
         module.login(session, CKU_USER, pkcs11_tests::PIN).expect("C_Login");
     }
     signal(&running, libc::SIGCONT);
-    assert_success(&running.wait_with_output().expect("strongroom"));
+    stdout_of_success(&running.wait_with_output().expect("strongroom"));
     // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
     let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the log has {log} bytes");
-    assert_success(&backup(fixture, &["verify", "halted.strongroom-backup"]).output().expect("strongroom"));
+    stdout_of_success(&backup(fixture, &["verify", "halted.strongroom-backup"]).run());
 }

@@ -4,7 +4,7 @@
 //! The command runs under `c/steps.c`, which counts the file operations (steps) and injects the fault at the chosen
 //! one.
 
-use pkcs11_tests::tool_path;
+use pkcs11_tests::cli::{self, RunCommand, combined_output};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -19,21 +19,16 @@ struct CrashFixture {
 }
 
 fn strongroom(directory: &Path, words: &[&str]) -> Command {
-    let mut command = Command::new(tool_path());
-    command.arg("--config").arg(directory.join("config.toml")).args(words);
-    command.env("STRONGROOM_OFFICER_PASSWORD", "officer-1").env("STRONGROOM_PASSWORD", "user-1234");
+    let mut command = cli::command(&directory.join("config.toml"), words);
+    command.officer_password(pkcs11_tests::SO_PIN).env("STRONGROOM_PASSWORD", "user-1234");
     command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words");
     command
 }
 
-fn text(output: &Output) -> String {
-    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
-}
-
 fn run_ok(directory: &Path, words: &[&str]) -> String {
-    let ran = strongroom(directory, words).output().expect("strongroom");
-    assert!(ran.status.success(), "{words:?}: {}", text(&ran));
-    text(&ran)
+    let ran = strongroom(directory, words).run();
+    assert!(ran.status.success(), "{words:?}: {}", combined_output(&ran));
+    combined_output(&ran)
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -156,7 +151,7 @@ fn run(
     let mut command = strongroom(directory, &list.iter().map(String::as_str).collect::<Vec<_>>());
     command.env("LD_PRELOAD", &place.preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
-    let output = command.output().expect("strongroom");
+    let output = command.run();
     let steps = std::fs::read_to_string(&log).expect("steps").lines().map(str::to_owned).collect();
     let _ = std::fs::remove_file(&log);
     (output, steps)
@@ -169,11 +164,11 @@ fn inject_fault(place: &CrashFixture, scenario: &Scenario, mode: &str, step: usi
     let what = format!("{:?} {mode} at step {step} ({kind})", (scenario.words)(Path::new("")));
     let done = (scenario.check)(path, &what);
     if mode == "full" {
-        let words = text(&output);
+        let words = combined_output(&output);
         assert_eq!(output.status.success(), done, "{what}: {words}");
         assert!(done || words.contains("What to do: "), "{what}: {words}");
     } else {
-        assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}: {}", text(&output));
+        assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}: {}", combined_output(&output));
     }
     // Rerun the command without faults. Backup names have a resolution of one second, so remove the output directory
     // first.
@@ -194,8 +189,8 @@ fn backup_and_restore_survive_fault_at_every_step() {
         let whole = place.fresh(scenario.base);
         assert!(!(scenario.check)(whole.path(), "before"));
         let (output, steps) = run(&place, scenario, whole.path(), "count", 0);
-        assert!(output.status.success(), "{}", text(&output));
-        assert!((scenario.check)(whole.path(), "whole"), "{}", text(&output));
+        assert!(output.status.success(), "{}", combined_output(&output));
+        assert!((scenario.check)(whole.path(), "whole"), "{}", combined_output(&output));
         for (at, step) in steps.iter().enumerate() {
             faults.push((scenario, "kill", at + 1, step.clone()));
             if step.starts_with("write") {

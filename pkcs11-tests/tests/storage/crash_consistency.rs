@@ -5,10 +5,11 @@
 //! injects the fault at the chosen one. A second process (`role_tell`) then reports the token's state.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{P256, bytes, no, number, template, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::steps::{self, arm, disarm};
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, tool_path};
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check};
 use std::fmt::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -313,8 +314,7 @@ impl CrashFixture {
         let seen = lines.filter(report).collect::<Vec<_>>().join("\n");
         if directory.join("token.db").exists() {
             let config = directory.join("config.toml");
-            let verify =
-                Command::new(tool_path()).arg("verify").arg("--config").arg(config).output().expect("verify");
+            let verify = cli::command(&config, &["verify"]).run();
             assert!(verify.status.success(), "{what}: {}", String::from_utf8_lossy(&verify.stdout));
         }
         seen

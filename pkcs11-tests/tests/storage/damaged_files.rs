@@ -2,12 +2,12 @@
 //! systems and bit flips. Return codes are clear, nothing is lost, and corrupt data is never returned.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role;
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, tool_path};
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, cheap_config, check};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -85,8 +85,8 @@ impl FaultFixture {
     }
 
     fn verify(&self) -> (bool, String) {
-        let mut command = Command::new(tool_path());
-        let ran = command.arg("verify").arg("--config").arg(&self.config).output().expect("verify");
+        let mut command = cli::program();
+        let ran = command.arg("verify").arg("--config").arg(&self.config).run();
         assert!(ran.status.code().is_some(), "strongroom verify died: {:?}", ran.status);
         let words = [ran.stdout, ran.stderr].concat();
         (ran.status.success(), String::from_utf8_lossy(&words).into_owned())

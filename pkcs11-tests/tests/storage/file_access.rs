@@ -2,6 +2,7 @@
 //! descriptors) either works as `docs/token-files.md` says or is rejected with advice. Programs run as child processes,
 //! and mounts are made in a private namespace. Needs root (through sudo if necessary) and the package bindfs.
 
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::descriptor_reuse::ApplicationFiles;
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, is_memory_readable, unprivileged};
@@ -55,7 +56,7 @@ impl TokenFixture {
             let file = place.path("password");
             std::fs::write(&file, password).expect("password");
             let mut command = place.tool(&place.config, words);
-            command.arg("--password-file").arg(file).env("STRONGROOM_OFFICER_PASSWORD", "officer-1");
+            command.arg("--password-file").arg(file).officer_password(pkcs11_tests::SO_PIN);
             assert!(run_and_capture(&mut command).0, "{words:?}");
         }
         place
@@ -66,7 +67,7 @@ impl TokenFixture {
     }
 
     fn tool(&self, config: &Path, words: &[&str]) -> Command {
-        let mut command = Command::new(tool_path());
+        let mut command = cli::program();
         command.args(words).env("STRONGROOM_CONFIG", config);
         command
     }
@@ -224,7 +225,7 @@ fn service_is_not_dumpable_and_recovers_from_deleted_wal_files() {
         Service::start_with_command(unprivileged(tool_path()), &place.config, &place.path("socket"), &[]);
     let mut client = place.program(&service.client);
     let mut ordinary = unprivileged("cat").stdin(std::process::Stdio::piped()).spawn().expect("cat");
-    pkcs11_tests::network::wait_until("another process can be read", || is_memory_readable(ordinary.id()));
+    pkcs11_tests::wait::wait_until("another process can be read", || is_memory_readable(ordinary.id()));
     ordinary.wait().expect("its end");
     assert!(!is_memory_readable(service.pid()));
     for removed in [&["token.db-shm"][..], &["token.db-wal"], &["token.db-wal", "token.db-shm"]] {

@@ -2,9 +2,10 @@
 //! varying moments.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role;
-use pkcs11_tests::{Module, c_program, call, cheap_config, module_path, tool_path};
+use pkcs11_tests::{Module, c_program, call, cheap_config, module_path};
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -94,13 +95,7 @@ fn parse_key_states(output: &str) -> Vec<(bool, String)> {
 }
 
 fn verify_token_file(config: &Path) {
-    let ran = Command::new(tool_path())
-        .arg("verify")
-        .arg("--config")
-        .arg(config)
-        .output()
-        .expect("the strongroom command");
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stdout));
+    cli::command(config, &["verify"]).expect_success();
 }
 
 #[test]

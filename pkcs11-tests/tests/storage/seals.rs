@@ -6,10 +6,11 @@ mod fixture;
 mod steps;
 
 use cryptoki_sys::*;
-use fixture::{SealFixture, stdout_of_success};
+use fixture::SealFixture;
+use pkcs11_tests::cli::{RunCommand, stdout_of_success};
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::kms::poll_until_some;
 use pkcs11_tests::params::mechanism;
+use pkcs11_tests::wait::poll_until_some;
 use pkcs11_tests::{Module, RW, SO_PIN, call, check, copy_tool};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
@@ -95,7 +96,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     let third = place.config_with_seal("credential = \"third\"");
     place.assert_does_not_open(&third, Some(&held), "credential third) does not open");
     let mut add = place.command(&place.config, &["seal", "add", "--credential", "third"]);
-    stdout_of_success(&add.env("CREDENTIALS_DIRECTORY", &held).output().expect("strongroom"));
+    stdout_of_success(&add.env("CREDENTIALS_DIRECTORY", &held).run());
     place.assert_opens(&third, Some(&held));
     // Each message says what is wrong.
     place.assert_does_not_open(&credential, None, "CREDENTIALS_DIRECTORY is not set");
@@ -146,7 +147,7 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
     assert_eq!(place.seals(&place.config).len(), 2);
     let credential = place.config_with_seal("credential = \"token.seal\"");
     let mut rotate = place.command(&credential, &["seal", "rotate"]);
-    let output = rotate.env("CREDENTIALS_DIRECTORY", place.directory.path()).output().expect("strongroom");
+    let output = rotate.env("CREDENTIALS_DIRECTORY", place.directory.path()).run();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("cannot be replaced by this command") && text.contains("seal add"), "{text}");
     let log = place.run_ok(&["audit", "list"]);
@@ -187,11 +188,11 @@ fn seal_commands_fail_cleanly_on_a_read_only_token() {
     {
         let mut command = Command::new(tool.path().join("strongroom"));
         command.args(words).arg("--config").arg(&place.config).current_dir(place.directory.path());
-        command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
+        command.officer_password(SO_PIN);
         if root {
             command.uid(65534).gid(65534);
         }
-        let output = command.output().expect("strongroom");
+        let output = command.run();
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(
             !output.status.success() && text.contains("cannot be written by this user"),
@@ -304,11 +305,11 @@ fn damaged_seal_is_reported_and_other_seals_still_work() {
         place.assert_does_not_open(&place.config, None, why);
         place.assert_opens(&words, None);
         assert_eq!(place.seals(&words), [(1, "altered".into()), (2, "in use".into())]);
-        let verify = place.command(&words, &["verify"]).output().expect("strongroom");
+        let verify = place.command(&words, &["verify"]).run();
         assert!(String::from_utf8_lossy(&verify.stderr).contains("seal 1 was altered"), "{verify:?}");
-        let doctor = place.command(&words, &["doctor"]).output().expect("strongroom");
+        let doctor = place.command(&words, &["doctor"]).run();
         assert!(String::from_utf8_lossy(&doctor.stderr).contains("seals: altered: 1"), "{doctor:?}");
     }
-    stdout_of_success(&place.command(&words, &["seal", "remove", "1"]).output().expect("strongroom"));
-    stdout_of_success(&place.command(&words, &["verify"]).output().expect("strongroom"));
+    stdout_of_success(&place.command(&words, &["seal", "remove", "1"]).run());
+    stdout_of_success(&place.command(&words, &["verify"]).run());
 }

@@ -4,14 +4,15 @@
 //! random seed.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, tool_path};
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::ptr::null_mut;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
@@ -162,7 +163,5 @@ fn killed_processes_cause_no_data_loss_or_lockout() {
     let silent = there.len() - reports.created.len() - reports.destroying.intersection(&once).count();
     assert!(silent <= killed * THREADS, "{silent} keys of nobody");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let verified =
-        Command::new(tool_path()).arg("--config").arg(&config).arg("verify").output().expect("verify");
-    assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
+    cli::command(&config, &["verify"]).expect_success();
 }

@@ -3,7 +3,6 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::role;
 use pkcs11_tests::role::{self, Role};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::collections::HashMap;

@@ -1,13 +1,14 @@
 //! Tests that `strongroom kms serve` conforms to the AWS KMS external key store (XKS) proxy API, version 1: every path,
 //! every field and the required sizes.
 
+use pkcs11_tests::cli;
 use pkcs11_tests::kms::key_store;
 use pkcs11_tests::kms::key_store::{KeyStore, REGION};
 use pkcs11_tests::kms::{
     Certificates, Connection, ExternalKeyStore, KmsConnector, Request, base64, bytes, integrity,
-    poll_until_some,
 };
 use pkcs11_tests::vectors::hex;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::process::Command;
@@ -175,7 +176,7 @@ fn curl_signs_and_is_served() {
         .arg(format!("https://{}:{port}{}/keys/orders/metadata", Certificates::HOST, store.path))
         .output()
         .expect("curl; ci/install curl");
-    let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+    let output = cli::combined_output(&ran);
     assert!(ran.status.success() && output.contains("AES_256"), "{output}");
 }
 

@@ -1,9 +1,11 @@
 //! Tests the operation of `strongroom kms serve`: passwords, client authentication, logging and shutdown.
 
+use pkcs11_tests::cli::RunCommand;
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::kms::key_store;
 use pkcs11_tests::kms::key_store::{KeyStore, with_request_id};
-use pkcs11_tests::kms::{Certificates, KmsConnector, Proxy, Request, bytes, poll_until_some};
+use pkcs11_tests::kms::{Certificates, KmsConnector, Proxy, Request, bytes};
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -130,7 +132,7 @@ fn a_new_password_is_taken_from_its_file() {
     let request = fixture.pay.encrypt("orders", b"a data key", None);
     kms.request(&request).expect_ok();
     let mut change = fixture.vault.command(&["user", "change-password"]);
-    let changed = change.env("STRONGROOM_NEW_PASSWORD", "new-staple").output().expect("strongroom");
+    let changed = change.env("STRONGROOM_NEW_PASSWORD", "new-staple").run();
     assert!(changed.status.success());
     poll_until_some("the end of the login", || (kms.request(&request).status != 200).then_some(()));
     for _ in 0..50 {

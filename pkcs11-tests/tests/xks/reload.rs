@@ -1,7 +1,8 @@
 //! Tests that `strongroom kms serve` picks up changed keys, credentials and certificates without a restart.
 
 use pkcs11_tests::kms::key_store::{KeyStore, REGION};
-use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, bytes, poll_until_some};
+use pkcs11_tests::kms::{Connection, ExternalKeyStore, Request, bytes};
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};

@@ -1,21 +1,22 @@
 //! Output files, prompts, lists and password files of the everyday commands.
 
-use super::{output_text, run_shell};
+use super::run_shell;
+use pkcs11_tests::cli::combined_output;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Runs a line that must succeed, and returns what it printed.
 fn expect_success(home: &Path, line: &str) -> String {
     let ran = run_shell(home, line);
-    assert!(ran.status.success(), "{line}: {}", output_text(&ran));
-    output_text(&ran)
+    assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
+    combined_output(&ran)
 }
 
 /// Runs a line that must fail with this exit code, and returns what it printed.
 fn expect_failure(home: &Path, code: i32, line: &str) -> String {
     let ran = run_shell(home, line);
-    assert_eq!(ran.status.code(), Some(code), "{line}: {}", output_text(&ran));
-    output_text(&ran)
+    assert_eq!(ran.status.code(), Some(code), "{line}: {}", combined_output(&ran));
+    combined_output(&ran)
 }
 
 /// Creates a home directory with no token, configured with a cheap KDF.
@@ -90,7 +91,7 @@ fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
 /// Runs a line at a terminal, which `script` provides, with these lines typed ahead. Returns what the terminal shows.
 fn run_in_terminal(home: &Path, typed: &str, line: &str) -> String {
     let ran = run_shell(home, &format!("printf '{typed}' | TERM=xterm script -qec '{line}' /dev/null"));
-    output_text(&ran)
+    combined_output(&ran)
 }
 
 fn json_output(home: &Path, line: &str) -> serde_json::Value {
@@ -246,7 +247,12 @@ fn piped_lines_that_fail_make_the_interactive_mode_fail() {
             &format!("printf '{line}\\nexplain 160\\nquit\\n' | strongroom interactive --json"),
         );
         assert_eq!(ran.status.code(), Some(1), "{line}");
-        assert_eq!(output_text(&ran).lines().count(), 2, "one answer for each line: {}", output_text(&ran));
+        assert_eq!(
+            combined_output(&ran).lines().count(),
+            2,
+            "one answer for each line: {}",
+            combined_output(&ran)
+        );
     }
     expect_success(home.path(), r"printf 'explain 160\n\nhelp\n' | strongroom interactive");
 }

@@ -1,6 +1,7 @@
 //! A temporary directory with a token, in which test scripts run. It is also their home directory, and is cheap to
 //! copy.
 
+use pkcs11_tests::cli::RunCommand;
 use regex::Regex;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -81,7 +82,7 @@ impl Sandbox {
             .env("HOME", &home)
             .env("PATH", format!("{}:{path}", tool.parent().expect("folder").display()))
             .env("STRONGROOM_CONFIG", home.join("config.toml"))
-            .env("STRONGROOM_OFFICER_PASSWORD", "officer-1")
+            .officer_password(pkcs11_tests::SO_PIN)
             .env("STRONGROOM_PASSWORD", "user-1234")
             .stdin(Stdio::null())
             .output()

@@ -1,8 +1,8 @@
 //! The command tree, as the built command's `--help` shows it.
 
+use pkcs11_tests::cli;
 use regex::Regex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
 use std::sync::OnceLock;
 
 #[derive(Default)]
@@ -26,8 +26,7 @@ pub fn tree() -> &'static CommandTree {
 
 impl CommandTree {
     fn add(&mut self, command: &str, option: &Regex) {
-        let output =
-            Command::new(pkcs11_tests::tool_path()).args(command.split_whitespace()).arg("--help").output();
+        let output = cli::program().args(command.split_whitespace()).arg("--help").output();
         let help =
             String::from_utf8(output.expect("the strongroom command: build it first").stdout).expect("text");
         let options = |text: &str| -> BTreeSet<String> {

@@ -1,7 +1,8 @@
 //! Runs writers in the background while a fault is injected into the cluster.
 
-use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, B, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::wait::poll_until_some;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

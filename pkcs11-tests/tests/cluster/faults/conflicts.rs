@@ -1,10 +1,11 @@
 //! Conflicting changes on hosts that are partitioned or have skewed clocks.
 
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::keys::{bytes, no, yes};
+use pkcs11_tests::wait::poll_until_some;
 
 const BOB: &[u8] = b"bob:bob-9876";
 

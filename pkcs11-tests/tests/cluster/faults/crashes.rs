@@ -1,13 +1,14 @@
 //! Injects SIGKILL or a full disk at every step of a write, in the writing application and in the agents.
 
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, B, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::role;
 use pkcs11_tests::steps;
-use std::process::{Command, Stdio};
+use pkcs11_tests::wait::poll_until_some;
+use std::process::Stdio;
 use std::time::Duration;
 
 /// The environment that preloads `c/steps.c` for the files of a host.

@@ -2,8 +2,9 @@
 //! is rejected with its reason, and the token keeps working.
 
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::wait::poll_until_some;
 use std::path::Path;
 use std::process::Command;
 

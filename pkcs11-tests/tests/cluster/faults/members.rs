@@ -3,9 +3,10 @@
 
 use super::concurrent_writers::with_concurrent_writers;
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::links::MEMBERS;
+use pkcs11_tests::wait::poll_until_some;
 use std::time::Duration;
 
 fn leader(hosts: &TestCluster) -> usize {

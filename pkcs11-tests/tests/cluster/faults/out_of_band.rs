@@ -2,9 +2,10 @@
 //! space.
 
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::bytes;
+use pkcs11_tests::wait::poll_until_some;
 use std::path::Path;
 
 fn copy_files(from: &Path, to: &Path) {

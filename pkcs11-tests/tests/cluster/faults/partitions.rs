@@ -1,9 +1,10 @@
 //! Network faults between a host and etcd: one-way partitions, flapping connections and latency.
 
 use super::concurrent_writers::with_concurrent_writers;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
+use pkcs11_tests::wait::poll_until_some;
 use std::time::Duration;
 
 /// A's responses and B's requests are silently held back, so neither host sees a connection error.

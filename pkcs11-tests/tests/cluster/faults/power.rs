@@ -5,10 +5,11 @@
 
 use super::crashes::fault_injection_env;
 use super::partitions::assert_keys_on_all_hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::steps::first_step_and_stride;
+use pkcs11_tests::wait::poll_until_some;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -1,9 +1,10 @@
 //! Writing applications on host A: twenty in parallel, one that forks, and one that is killed or finds the disk full at
 //! a chosen step.
 
-use crate::support::{A, C, Pkcs11Client, TestCluster, poll_until_some};
+use crate::support::{A, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::role::{Role, serve_requests};
+use pkcs11_tests::wait::poll_until_some;
 use pkcs11_tests::{PIN, RW, Result, call, check, steps};
 use std::ptr::null_mut;
 

@@ -1,8 +1,9 @@
 //! Kills cluster commands at their file operations with SIGKILL, and then reruns them.
 
-use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code, poll_until_some};
+use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code};
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::steps::{self, first_step_and_stride};
-use pkcs11_tests::tool_path;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -41,7 +42,7 @@ impl Round<'_> {
     /// output.
     fn run_with_kill(&self, mut command: Command, directory: &Path) -> (bool, Output) {
         let strike = steps::environment(self.library, directory, "kill", self.step);
-        let output = command.envs(strike).output().expect("strongroom");
+        let output = command.envs(strike).run();
         (output.status.code().is_some(), output)
     }
 
@@ -49,7 +50,7 @@ impl Round<'_> {
     fn kill_and_rerun(&self, words: &[&str]) -> bool {
         let directory = self.hosts.file(A).parent().expect("a folder").to_owned();
         let (survived, _) = self.run_with_kill(self.command(words), &directory);
-        let again = self.command(words).output().expect("strongroom");
+        let again = self.command(words).run();
         assert!(again.status.success(), "{words:?}: {}", String::from_utf8_lossy(&again.stderr));
         survived
     }
@@ -73,7 +74,7 @@ impl Round<'_> {
         let (config, directory) = (self.guest_config(&name), self.hosts.directory().join(&name));
         std::fs::create_dir_all(&directory).expect("a folder");
         let join = |more: &[&str]| {
-            let mut join = Command::new(tool_path());
+            let mut join = cli::program();
             join.args(["cluster", "join", "--name", &name]).args(more).arg("--config").arg(&config);
             join
         };
@@ -89,7 +90,7 @@ impl Round<'_> {
         if !joined {
             // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
             // approves.
-            let again = join(&["--wait", "1"]).output().expect("strongroom");
+            let again = join(&["--wait", "1"]).run();
             let output = output + &String::from_utf8_lossy(&again.stderr);
             let made = directory.join("token.db").exists();
             assert!(again.status.success() || !made || output.contains("A token already exists"), "{output}");
@@ -118,7 +119,7 @@ impl Round<'_> {
         let file = file.to_str().expect("text");
         let mut backup = hosts.command(C, &["backup", "create", "--out", file]);
         backup.env("STRONGROOM_BACKUP_PASSPHRASE", PASSPHRASE);
-        assert!(backup.output().expect("strongroom").status.success());
+        assert!(backup.run().status.success());
         let survived = self.kill_and_rerun(&["backup", "restore", file, "--merge", "--json"]);
         poll_until_some("etcd has all of it", || {
             let again = self.command(&["backup", "restore", file, "--merge", "--json"]).output();

@@ -1,11 +1,13 @@
 //! Network problems between a host and etcd: a slow link, and unresponsive DNS servers.
 
 use crate::support::shared::hosts;
-use crate::support::{A, B, TestCluster, poll_until_some};
+use crate::support::{A, B, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::cli;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{steps, tool_path};
-use std::process::{Child, Command};
+use pkcs11_tests::steps;
+use pkcs11_tests::wait::poll_until_some;
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 /// Longer than a host's timeout for an unresponsive etcd.
@@ -48,7 +50,7 @@ fn agent(hosts: &TestCluster, more: &str, own: bool) -> Child {
     std::fs::write(&config, format!("{before}endpoints = [{more}{endpoints}]{after}"))
         .expect("configuration");
     let _ = std::fs::remove_file(hosts.file(B).with_extension("sync"));
-    let mut command = Command::new(tool_path());
+    let mut command = cli::program();
     command.arg("agent").arg("--config").arg(&config);
     command
         .env("LD_PRELOAD", steps::build_preload_library(hosts.directory(), "names"))

@@ -2,10 +2,11 @@
 //! record-by-record comparison with `cluster verify`, and the detection of a diverged host.
 
 use crate::support::shared::hosts;
-use crate::support::{A, B, C, TestCluster, poll_until_some};
+use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::{CKA_LABEL, CKR_OK};
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::bytes;
-use pkcs11_tests::tool_path;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -73,7 +74,7 @@ impl Drop for CapturedProcess {
 /// Runs a command, and returns its exit code and its JSON.
 fn run_json(hosts: &TestCluster, host: usize, words: &[&str]) -> (i32, Value) {
     let words = [words, &["--json"]].concat();
-    let output = hosts.command(host, &words).output().expect("strongroom");
+    let output = hosts.command(host, &words).run();
     let text = serde_json::from_slice(&output.stdout).expect("JSON");
     (output.status.code().expect("an exit code"), text)
 }
@@ -198,9 +199,9 @@ fn status_reports_hosts_with_different_settings() {
     let text = std::fs::read_to_string(&hosts.config).expect("the configuration");
     let other = hosts.directory().join("other.toml");
     std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("another one");
-    let mut status = Command::new(tool_path());
+    let mut status = cli::program();
     status.args(["cluster", "status", "--slot", "1", "--config"]).arg(other);
-    let output = status.output().expect("strongroom").stdout;
+    let output = status.run().stdout;
     let output = String::from_utf8_lossy(&output);
     let line = |name: &str| {
         format!(
@@ -302,7 +303,7 @@ fn divergence_is_detected_and_repaired() {
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
     // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
-    let line = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    let line = cli::combined_output(&check);
     assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");
     poll_until_some("C is named", || {
         let output = hosts.strongroom(C, &["cluster", "status"], "");

@@ -4,7 +4,6 @@
 use super::{TestCluster, WAIT_TIMEOUT, in_parallel};
 use pkcs11_tests::role;
 use rusqlite::Connection;
-use std::process::Command;
 use std::time::Instant;
 
 /// Queries for the columns that must be identical on all hosts. Replication positions, outboxes, logs and seals are

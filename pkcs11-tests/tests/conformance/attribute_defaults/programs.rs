@@ -2,11 +2,10 @@
 
 use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::derivation::{HKDF, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::with;
-use pkcs11_tests::tool_path;
-use std::process::Command;
 
 fn slots() -> [(&'static str, UserSession); 3] {
     [
@@ -111,9 +110,7 @@ fn invalid_templates_are_rejected_under_all_defaults() {
 }
 
 fn command_output(words: &[&str]) -> String {
-    let ran = Command::new(tool_path()).args(words).arg("--config").arg(&shared_fixture().config).output();
-    let ran = ran.expect("strongroom");
-    String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned()
+    cli::combined_output(&cli::command(&shared_fixture().config, words).run())
 }
 
 #[test]

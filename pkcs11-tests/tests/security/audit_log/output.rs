@@ -1,9 +1,9 @@
 //! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
 use super::text;
-use pkcs11_tests::cli::CliFixture;
-use pkcs11_tests::kms::poll_until_some;
+use pkcs11_tests::cli::{CliFixture, RunCommand};
 use pkcs11_tests::module_path;
+use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -140,7 +140,7 @@ fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
         let run = |stdout: Stdio| {
             let mut command = vault.command(&command.split(' ').collect::<Vec<_>>());
             let lines = File::open(vault.path("lines")).expect("a file");
-            let ran = command.stdin(lines).stdout(stdout).output().expect("strongroom");
+            let ran = command.stdin(lines).stdout(stdout).run();
             (ran.status.code(), text(&ran.stderr))
         };
         let (code, output) = run(File::create("/dev/full").expect("/dev/full").into());
@@ -149,7 +149,6 @@ fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
         assert_eq!(run(closed.into()), (Some(0), String::new()), "{command}");
     }
     let mut failing = vault.command(&["key", "info", "absent", "--json"]);
-    let output =
-        failing.stdout(File::create("/dev/full").expect("/dev/full")).output().expect("strongroom").stderr;
+    let output = failing.stdout(File::create("/dev/full").expect("/dev/full")).run().stderr;
     assert!(text(&output).contains("absent") && text(&output).contains("No space left"), "{}", text(&output));
 }

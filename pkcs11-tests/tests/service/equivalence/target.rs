@@ -1,7 +1,8 @@
 //! The slots that are compared: each has its own token, its services, and a program for each sequence.
 
 use super::step::{Outcome, Step};
-use pkcs11_tests::network::{Host, enroll, run_for_json};
+use pkcs11_tests::cli::run_for_json;
+use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::{ALLOW_SWITCHES, PIN, allow, create_crypto_user};
@@ -10,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 /// Longer than the client's timeout for its service.

@@ -1,11 +1,10 @@
 //! Tests enrolment with real-world input: pasted invitation lines, corrupted lines, and several clients on one machine.
 
-use super::{Deployment, assert_contains, identity_path};
+use super::{Deployment, identity_path};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use pkcs11_tests::network::{
-    RecordingProxy, address, invite, run_expecting_failure, run_for_json, strongroom,
-};
+use pkcs11_tests::cli::{assert_contains, run_expecting_failure, run_for_json, strongroom};
+use pkcs11_tests::network::{RecordingProxy, address, invite};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write;

@@ -1,7 +1,8 @@
 //! Tests that restore a backup taken before or after a key rotation, an account lock, or an officer's change of
 //! CKA_TRUSTED.
 
-use super::{run_ok, strongroom, text};
+use super::{run_ok, strongroom};
+use pkcs11_tests::cli::combined_output;
 use pkcs11_tests::{PIN, cheap_config, create_crypto_user};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -51,13 +52,13 @@ impl Host {
     /// Runs a command that must fail, and returns its output.
     fn fails(&self, line: &str) -> String {
         let output = self.with_args(line, |words| strongroom(&self.config, words));
-        assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
-        text(&output)
+        assert_eq!(output.status.code(), Some(1), "{line}: {}", combined_output(&output));
+        combined_output(&output)
     }
 
     fn json(&self, line: &str) -> Value {
         let output = self.with_args(&format!("{line} --json"), |words| strongroom(&self.config, words));
-        assert!(output.status.success(), "{line}: {}", text(&output));
+        assert!(output.status.success(), "{line}: {}", combined_output(&output));
         serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
     }
 

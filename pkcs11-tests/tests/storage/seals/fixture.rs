@@ -2,11 +2,12 @@
 //! the module on it.
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::{self, RunCommand, stdout_of_success};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role;
-use pkcs11_tests::{Module, PIN, SO_PIN, call, tool_path};
+use pkcs11_tests::{Module, PIN, SO_PIN, call};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -71,21 +72,20 @@ impl SealFixture {
 
     /// Builds a `strongroom` command that runs in this directory, with the officer's and the user's password.
     pub fn command(&self, config: &Path, words: &[&str]) -> Command {
-        let mut command =
-            Command::new(tool_path().canonicalize().expect("the strongroom command: build it first"));
-        command.args(words).arg("--config").arg(config).current_dir(self.directory.path());
-        command.env("STRONGROOM_OFFICER_PASSWORD", std::str::from_utf8(SO_PIN).expect("text"));
-        command.env("STRONGROOM_PASSWORD", std::str::from_utf8(PIN).expect("text"));
+        let mut command = cli::command(config, words);
+        command.current_dir(self.directory.path());
+        command.officer_password(SO_PIN);
+        command.user_password(PIN);
         command
     }
 
     pub fn run_ok(&self, words: &[&str]) -> String {
-        stdout_of_success(&self.command(&self.config, words).output().expect("strongroom"))
+        stdout_of_success(&self.command(&self.config, words).run())
     }
 
     /// Runs a command that must fail. Its error message must contain `reason` and a "What to do" line.
     pub fn assert_fails(&self, words: &[&str], reason: &str) {
-        let output = self.command(&self.config, words).output().expect("strongroom");
+        let output = self.command(&self.config, words).run();
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && text.contains(reason), "{words:?}: {text}");
         assert!(text.contains("What to do: "), "{words:?}: {text}");
@@ -93,9 +93,7 @@ impl SealFixture {
 
     /// Returns the number and state of each seal.
     pub fn seals(&self, config: &Path) -> Vec<(u64, String)> {
-        let text = stdout_of_success(
-            &self.command(config, &["seal", "status", "--json"]).output().expect("strongroom"),
-        );
+        let text = stdout_of_success(&self.command(config, &["seal", "status", "--json"]).run());
         let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let seals = answer["data"]["seals"].as_array().expect("an array");
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
@@ -125,9 +123,4 @@ impl SealFixture {
         assert_eq!(answer, format!("{CKR_TOKEN_NOT_RECOGNIZED:#x}"), "{words}");
         assert!(words.contains(why), "{why:?} is not in {words}");
     }
-}
-
-pub fn stdout_of_success(output: &Output) -> String {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
 }

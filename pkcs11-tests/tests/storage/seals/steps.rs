@@ -1,7 +1,8 @@
 //! Fault injection for seal rotation: a kill, a torn write or a full disk at each file system operation.
 
 use super::MODULE_LOCK;
-use super::fixture::{SealFixture, stdout_of_success};
+use super::fixture::SealFixture;
+use pkcs11_tests::cli::{RunCommand, stdout_of_success};
 use pkcs11_tests::steps;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -20,7 +21,7 @@ fn run_with_fault_injection(
     command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", place.directory.path());
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
     command.env("STEPS_LOG", place.directory.path().with_extension("steps"));
-    command.output().expect("strongroom")
+    command.run()
 }
 
 fn take_step_log(place: &SealFixture) -> Vec<String> {
@@ -48,13 +49,13 @@ fn check_recovery_from_fault(
     if mode != "full" {
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}");
     }
-    let verify = place.command(&place.config, &["verify"]).output().expect("strongroom");
+    let verify = place.command(&place.config, &["verify"]).run();
     assert!(verify.status.success(), "{what}: {}", String::from_utf8_lossy(&verify.stderr));
     let states = place.seals(&place.config);
     let used = states.iter().filter(|(_, state)| state == "in use").count();
     let left = states.iter().filter(|(_, state)| state == "left over").count();
     assert!(used == 1 && used + left == states.len() && left <= 1, "{what}: {states:?}");
-    let again = place.command(&place.config, &["seal", "rotate"]).output().expect("strongroom");
+    let again = place.command(&place.config, &["seal", "rotate"]).run();
     assert!(again.status.success(), "{what}: {}", String::from_utf8_lossy(&again.stderr));
     let after = place.seals(&place.config);
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");

@@ -8,10 +8,10 @@ use super::action::{Action, KMS_USER, TestKey};
 use super::checks::{Checked, History, Invariant, Violation};
 use super::program::Program;
 use super::state::KeyState;
+use crate::cli::{self, RunCommand};
 use crate::kms::{Certificates, ExternalKeyStore};
 use crate::model_based::environment::{SECRETS, TemplateTokens};
 use crate::service::Service;
-use crate::tool_path;
 use observe::Ciphertext;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -188,7 +188,7 @@ impl<'r, 'a> Sequence<'r, 'a> {
 
     /// The command `strongroom` with these arguments, which are separated by spaces.
     fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(tool_path());
+        let mut command = cli::program();
         command.current_dir(self.folder.path()).args(arguments.split(' ')).envs(SECRETS);
         command.env("STRONGROOM_CONFIG", self.config());
         command
@@ -196,8 +196,8 @@ impl<'r, 'a> Sequence<'r, 'a> {
 
     /// Runs a command that is part of the sequence. Returns whether it succeeded.
     fn try_run(&mut self, arguments: &str) -> bool {
-        let done = self.command(arguments).output().expect("strongroom");
-        let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+        let done = self.command(arguments).run();
+        let output = cli::combined_output(&done);
         self.script.push(format!("strongroom {arguments}"));
         self.script.extend(output.lines().map(|line| format!("#   {line}")));
         self.history.output += &output;

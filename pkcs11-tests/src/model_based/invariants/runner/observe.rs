@@ -1,6 +1,7 @@
 //! The checks after each step: read and check the key's state, decrypt all earlier ciphertexts, and encrypt new data.
 
 use super::{Owner, Sequence};
+use crate::cli::RunCommand;
 use crate::model_based::invariants::action::{KMS_USER, TestKey};
 use crate::model_based::invariants::checks::{Checked, Invariant};
 use crate::model_based::invariants::kms::Kms;
@@ -72,7 +73,7 @@ impl Sequence<'_, '_> {
     /// Runs a command as the owner, outside the script. Returns its standard output, or else its standard error.
     fn crypto(&self, slot: Slot, arguments: &str) -> Result<String, String> {
         let arguments = format!("--slot {slot} --user {} crypto {arguments}", self.key.owner());
-        let done = self.command(&arguments).output().expect("strongroom");
+        let done = self.command(&arguments).run();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     }
