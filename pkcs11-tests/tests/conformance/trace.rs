@@ -109,7 +109,7 @@ fn make_object_calls(module: &Module, session: CK_SESSION_HANDLE) {
         CKR_BUFFER_TOO_SMALL
     );
     assert_eq!(call!(module, C_Encrypt, session, data, size, out.as_mut_ptr(), &mut length), CKR_OK);
-    println!("secret {:02x?}", &out[..8]);
+    println!("secret {}", hex(&out[..8]));
 }
 
 fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
@@ -183,10 +183,20 @@ fn contains(text: &[u8], secret: &[u8]) -> bool {
     text.windows(secret.len()).any(|window| window == secret)
 }
 
-/// Asserts that the text contains no secret, either raw or in hexadecimal.
-fn assert_no_secrets(text: &[u8]) {
-    for secret in [SO_PIN, PIN, b"wrong-pin-1", &KEY[1..], &PLAINTEXT[..8], DATA_OBJECT_VALUE, IV] {
-        let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Asserts that the text contains no secret, either raw or in hexadecimal: none that the client passed in, and none that
+/// it received and printed in `client_output`.
+fn assert_no_secrets(text: &[u8], client_output: &[u8]) {
+    let client_output = String::from_utf8_lossy(client_output);
+    let received = client_output.lines().filter_map(|line| line.split_once("secret "));
+    let received: Vec<_> = received.map(|(_, secret)| pkcs11_tests::vectors::hex(secret)).collect();
+    assert!(!received.is_empty(), "the client printed no secret: {client_output}");
+    let passed = [SO_PIN, PIN, b"wrong-pin-1", &KEY[1..], &PLAINTEXT[..8], DATA_OBJECT_VALUE, IV];
+    for secret in passed.into_iter().chain(received.iter().map(Vec::as_slice)) {
+        let hex = hex(secret);
         let name = String::from_utf8_lossy(secret);
         assert!(!contains(text, secret), "{name} is in the trace");
         assert!(!contains(text, hex.as_bytes()), "{name} is in the trace in hexadecimal");
@@ -244,7 +254,7 @@ fn trace_records_calls_but_no_secrets() {
     let mode = std::fs::metadata(&trace).expect("the trace").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let text = std::fs::read(&trace).expect("the trace");
-    assert_no_secrets(&text);
+    assert_no_secrets(&text, &ran.stdout);
     let text = String::from_utf8(text).expect("text");
     let calls = calls(&text);
     for line in EXPECTED_TRACE_FRAGMENTS {

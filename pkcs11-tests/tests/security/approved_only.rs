@@ -355,34 +355,65 @@ fn existing_unapproved_keys_are_unusable() {
     assert_eq!(init(module, session, true, mechanism(CKM_SHA256_HMAC), short), CKR_KEY_SIZE_RANGE);
 }
 
-/// CKO_VALIDATION objects define the validation flags. An approved operation sets all of their flags. Without such
-/// objects, no flag is ever set.
-#[test]
-fn validation_flags_are_set_only_for_approved_operations() {
-    let at = ExclusiveFixture::with_token();
-    let (module, session) = (&at.module, at.module.user());
+fn validation_flags(module: &Module, session: CK_SESSION_HANDLE) -> CK_FLAGS {
+    let mut flags = 7;
+    check(call!(module, C_GetSessionValidationFlags, session, CKS_LAST_VALIDATION_OK, &mut flags))
+        .expect("flags");
+    flags
+}
+
+/// Returns the flags that an approved operation sets: those of all CKO_VALIDATION objects. Only the FIPS build has such
+/// an object.
+fn defined_validation_flags(module: &Module, session: CK_SESSION_HANDLE) -> CK_FLAGS {
     let objects = module.find(session, &[number(CKA_CLASS, CKO_VALIDATION)]).expect("a search");
     let known =
         objects.iter().map(|object| module.attribute(session, *object, CKA_VALIDATION_FLAG).expect("a flag"));
     let all = known.fold(0, |all, flag| all | CK_ULONG::from_ne_bytes(flag.try_into().expect("a number")));
-    let flags = || {
-        let mut flags = 7;
-        check(call!(module, C_GetSessionValidationFlags, session, CKS_LAST_VALIDATION_OK, &mut flags))
-            .expect("flags");
-        flags
-    };
+    assert_eq!(all != 0, !objects.is_empty(), "a validation object defines a flag");
+    all
+}
+
+/// An operation: whether it signs, its mechanism, its key, and what a slot with `approved_only` returns for it.
+type ApprovalCase = (bool, CK_MECHANISM, CK_OBJECT_HANDLE, CK_RV);
+
+fn approval_cases(module: &Module, session: CK_SESSION_HANDLE) -> [ApprovalCase; 5] {
+    let (rsa, aes, secret) = (module.rsa(session), module.aes(session), module.secret(session));
+    [
+        (true, mechanism(CKM_SHA256_RSA_PKCS), rsa.private, CKR_OK),
+        (true, mechanism(CKM_SHA1_RSA_PKCS), rsa.private, CKR_MECHANISM_INVALID),
+        (false, mechanism(CKM_AES_CBC_PAD), aes, CKR_OK),
+        (false, mechanism(CKM_AES_GCM), aes, CKR_MECHANISM_PARAM_INVALID),
+        (true, mechanism(CKM_SHA256_HMAC), secret, CKR_OK),
+    ]
+}
+
+/// A slot with `approved_only` tracks approval in every build, and shows each verdict in the return code. Outside the
+/// FIPS build, an approved operation must still set no flag, because that would claim a validation.
+#[test]
+fn approved_operations_set_exactly_the_defined_validation_flags() {
+    let at = strict();
+    let (module, session) = (&at.module, at.module.user());
+    let all = defined_validation_flags(module, session);
+    for (signs, with, key, verdict) in approval_cases(module, session) {
+        assert_eq!(init(module, session, signs, with, key), verdict, "{:#x}", with.mechanism);
+        if verdict == CKR_OK {
+            assert_eq!(validation_flags(module, session), all, "{:#x}", with.mechanism);
+        }
+    }
+}
+
+/// On an unrestricted slot, unapproved operations succeed and clear the flags. Only the FIPS build (`ci/fips`) has flags
+/// to clear; the test above checks the same verdicts in every build.
+#[test]
+fn validation_flags_are_set_only_for_approved_operations() {
+    let at = ExclusiveFixture::with_token();
+    let (module, session) = (&at.module, at.module.user());
+    let all = defined_validation_flags(module, session);
+    let flags = || validation_flags(module, session);
     assert_eq!(flags(), 0, "before any operation");
-    let (rsa, aes) = (module.rsa(session), module.aes(session));
-    let secret = module.secret(session);
-    for (signs, with, key, approved) in [
-        (true, mechanism(CKM_SHA256_RSA_PKCS), rsa.private, true),
-        (true, mechanism(CKM_SHA1_RSA_PKCS), rsa.private, false),
-        (false, mechanism(CKM_AES_CBC_PAD), aes, true),
-        (false, mechanism(CKM_AES_GCM), aes, false),
-        (true, mechanism(CKM_SHA256_HMAC), secret, true),
-    ] {
+    for (signs, with, key, verdict) in approval_cases(module, session) {
         assert_eq!(init(module, session, signs, with, key), CKR_OK);
-        assert_eq!(flags(), if approved { all } else { 0 }, "{:#x}", with.mechanism);
+        assert_eq!(flags(), if verdict == CKR_OK { all } else { 0 }, "{:#x}", with.mechanism);
     }
     let key = module.generate(session, CKM_CHACHA20_KEY_GEN, &[no(CKA_TOKEN)]);
     assert!(key.is_ok() && flags() == 0);
