@@ -108,11 +108,11 @@ use session_of;
 macro_rules! c_functions {
     ($(fn $name:ident($($argument:ident: $type:ty),* $(,)?) |$library:pat_param| $body:block)*) => {$(
         $crate::c_function! { #[unsafe(no_mangle)] $name($($argument: $type),*) after {}
-            // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
-            // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
             $crate::call_with_library(
                 stringify!($name),
                 $crate::session_of!($($argument)*; $($argument)*),
+                // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
+                // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
                 |$library| unsafe { $body },
             )
         }

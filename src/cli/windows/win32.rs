@@ -424,10 +424,10 @@ fn check_bool(result: BOOL) -> Result<()> {
 }
 
 fn check_ntstatus(code: NTSTATUS) -> Result<()> {
-    // SAFETY: `RtlNtStatusToDosError` takes no pointers.
     if code >= 0 {
         Ok(())
     } else {
+        // SAFETY: `RtlNtStatusToDosError` takes no pointers.
         Err(Error::from_raw_os_error(unsafe { RtlNtStatusToDosError(code) } as i32))
     }
 }
