@@ -105,6 +105,8 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     let at = ExclusiveFixture::new();
     // SAFETY: the tests of this file run one at a time.
     unsafe { std::env::set_var("STRONGROOM_CONFIG", &at.config) };
+    // The kernel truncates thread names, so that all tests of this suite have the same one. New threads inherit it.
+    std::fs::write("/proc/thread-self/comm", "nss-flags").expect("a thread name");
     let mut text =
         b"configdir='sql:/nowhere' certPrefix='' keyPrefix='' secmod='secmod.db' flags=readOnly \0".to_vec();
     let mut arguments = CK_C_INITIALIZE_ARGS {

@@ -229,7 +229,8 @@ fn status(config: &Path) -> String {
 
 /// Counts the service's clients that belong to this test.
 fn count_clients(config: &Path) -> usize {
-    status(config).lines().filter(|line| line.contains("service_shares")).count()
+    let program = std::fs::read_to_string("/proc/self/comm").expect("this program's name");
+    status(config).lines().filter(|line| line.contains(program.trim_end())).count()
 }
 
 #[test]
