@@ -72,7 +72,7 @@ fn messages_suggest_the_next_step() {
         ),
         ("strongroom key list", "ec"),
         ("strongroom key export signing", "BEGIN PUBLIC KEY"),
-        ("strongroom key share signing user", "signing is user's own"),
+        ("strongroom key share signing user", "signing already belongs to user"),
         ("strongroom key suspend signing && strongroom crypto sign signing --data x", "key resume"),
         ("strongroom key resume signing && strongroom crypto sign signing --data x", "="),
         ("strongroom key create ''", "value is required"),
@@ -130,7 +130,7 @@ fn unwritable_log_falls_back_to_stderr() {
     let doctor = run_shell(home.path(), "strongroom --config c.toml doctor --quick");
     assert_eq!(doctor.status.code(), Some(1));
     assert!(
-        combined_output(&doctor).contains("logging to standard error instead"),
+        combined_output(&doctor).contains("log messages go to standard error instead"),
         "{}",
         combined_output(&doctor)
     );

@@ -145,7 +145,7 @@ fn non_extractable_keys_are_reported() {
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label stays --id 01");
     let (code, output) = new.import(&[]);
     assert_eq!(code, Some(1));
-    assert!(output.contains("private key stays: It is not extractable"), "{output}");
+    assert!(output.contains("private key stays: The key is not extractable"), "{output}");
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label comes --id 02 --extractable");
     let (code, output) = new.import(&["--json"]);
     assert_eq!(code, Some(1), "{output}");

@@ -290,5 +290,5 @@ fn unwritable_trace_is_reported_once() {
     let (directory, config) = cheap_config();
     let ran = run_traced_client(&config, Some(&directory.path().join("no/such/folder")));
     let words = String::from_utf8_lossy(&ran.stderr);
-    assert_eq!(words.matches("strongroom: trace ").count(), 1, "{words}");
+    assert_eq!(words.matches("strongroom: cannot open trace file ").count(), 1, "{words}");
 }

@@ -39,7 +39,7 @@ fn client_logs_denial_reasons_that_it_may_know() {
     let pair =
         module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, P256)], &[no(CKA_SIGN)]);
     assert_eq!(sign(&module, session, pair.expect("a key pair").private), CKR_KEY_FUNCTION_NOT_PERMITTED);
-    assert!(read("client.trace").contains("= CKR_KEY_FUNCTION_NOT_PERMITTED (CKA_SIGN of key "));
+    assert!(read("client.trace").contains("= CKR_KEY_FUNCTION_NOT_PERMITTED (attribute CKA_SIGN of key "));
     assert_eq!(read("client.log").matches("CKA_SIGN of key ").count(), 1);
     let host_log = read("host.log");
     let line = host_log.lines().find(|line| line.contains("CKA_SIGN of key ")).expect("the refusal");

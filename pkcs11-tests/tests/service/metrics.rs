@@ -64,8 +64,7 @@ fn metrics_count_calls_and_connections_per_client() {
     let calls = |name: &str| {
         let all = metrics(&address);
         let own = format!("service_{name}{{account=");
-        let found =
-            all.iter().find(|(key, _)| key.starts_with(&own) && key.contains("program=\"service-"));
+        let found = all.iter().find(|(key, _)| key.starts_with(&own) && key.contains("program=\"service-"));
         *found.unwrap_or_else(|| panic!("{name}: {all:?}")).1
     };
     let (answered, failed, logins) =

@@ -225,7 +225,7 @@ fn login_persists_in_interactive_mode() {
     child.stdin.take().expect("input").write_all(lines.as_bytes()).expect("input");
     let ran = child.wait_with_output().expect("strongroom");
     let output = String::from_utf8(ran.stdout).expect("text");
-    let first = output.find("hers (private) and hers (public) are made.").expect("alice's key");
+    let first = output.find("Created hers (private) and hers (public).").expect("alice's key");
     let place = format!(
         "The token of slot 0 is managed by the service {}.",
         socket(&vault.path("strongroom.toml")).display()

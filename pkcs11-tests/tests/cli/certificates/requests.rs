@@ -126,7 +126,7 @@ fn valid_encodings_are_read_and_defects_are_reported() {
     vault.write("request", "");
     assert!(vault.expect_failure(1, &SIGN).contains("is empty"));
     vault.write("request", vault.read("ca.pem"));
-    assert!(vault.expect_failure(1, &SIGN).contains("holds a certificate, not a certificate request"));
+    assert!(vault.expect_failure(1, &SIGN).contains("contains a certificate, not a certificate request"));
 }
 
 #[test]
@@ -178,7 +178,9 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
     assert_eq!(partial.stdout, files(&["web.pem"]));
     assert!(text(partial.stderr).contains("no certificate for the issuer CN=Issuing"));
     assert!(
-        vault.expect_failure(1, &["certificate", "export", "issuing"]).contains("the key issuing has none")
+        vault
+            .expect_failure(1, &["certificate", "export", "issuing"])
+            .contains("the key issuing has no certificate")
     );
 
     vault.checked_output(&["certificate", "import", "issuing.pem"]);

@@ -71,7 +71,9 @@ fn is_sentence(text: &str) -> bool {
 
 /// Returns whether a line is a human-readable message rather than data.
 fn is_message(line: &str) -> bool {
-    let is_error = ["strongroom: ", "error: ", ADVICE_PREFIX].iter().any(|start| line.starts_with(start));
+    // A line `  CKR_…: reason` continues an error message. The error's name is compared separately.
+    let is_error =
+        ["strongroom: ", "error: ", "  CKR_", ADVICE_PREFIX].iter().any(|start| line.starts_with(start));
     is_error || json(line).is_none() && values(line).is_empty()
 }
 
@@ -146,6 +148,8 @@ fn only_what_a_script_relies_on_is_a_difference() {
         (table, "LABEL  STATE\nweb    suspended\n", Some("no line: web | in use")),
         (table, "LABEL  STATE\nweb    in use\nold    in use\n", Some("more rows")),
         ("web is made.\n", "strongroom: No.\nWhat to do: wait.\n", Some("fails now")),
+        ("  CKR_PIN_LOCKED: no\n", "  CKR_PIN_LOCKED: locked\n", None),
+        ("  CKR_PIN_LOCKED: no\n", "  CKR_PIN_EXPIRED: no\n", Some("no CKR_PIN_LOCKED")),
         ("ba7816bf\n", "ba7816be\n", Some("no line: ba7816bf")),
     ];
     for (released, today, expected) in cases {
