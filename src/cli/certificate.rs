@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::key::import;
 use crate::key::import::options::KeyPassword;
 use crate::key::import::plan::ImportOptions;
-use crate::output::{CommandResult, Failure, Output, format_timestamp};
+use crate::output::{CommandResult, Failure, Output};
 use crate::{Run, ask};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -29,12 +29,11 @@ use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::parse_x509_certificate;
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -115,9 +114,8 @@ pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8
 }
 
 /// Returns the certificate's expiry date as YYYY-MM-DD.
-pub fn expiry_date(certificate: &X509Certificate<'_>) -> String {
-    let end = certificate.validity().not_after.timestamp().try_into().unwrap_or_default();
-    format_timestamp(end).chars().take(10).collect()
+pub fn expiry_date(certificate: &Certificate) -> String {
+    validity::format_time(certificate.not_after).chars().take(10).collect()
 }
 
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
@@ -129,13 +127,13 @@ fn certificate_rows(
     let text =
         |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let value = bytes(session, certificate, CKA_VALUE)?;
-    let parsed = parse_x509_certificate(&value).ok().map(|(_, certificate)| certificate);
+    let parsed = Certificate::parse_prefix(&value);
     let key_id = bytes(session, certificate, CKA_ID)?;
     let now = SystemTime::now();
     let row = CertificateRow {
         label: text(CKA_LABEL)?,
-        subject: parsed.as_ref().map(|parsed| names::rfc4514(parsed.subject().as_raw())).unwrap_or_default(),
-        issuer: parsed.as_ref().map(|parsed| names::rfc4514(parsed.issuer().as_raw())).unwrap_or_default(),
+        subject: parsed.as_ref().map(|parsed| names::rfc4514(&parsed.subject)).unwrap_or_default(),
+        issuer: parsed.as_ref().map(|parsed| names::rfc4514(&parsed.issuer)).unwrap_or_default(),
         not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
         state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
         key_id: hex(&key_id),

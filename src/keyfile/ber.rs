@@ -10,7 +10,7 @@ const CONSTRUCTED: u8 = 0x20;
 /// The tag of a constructed OCTET STRING, whose contents are split into segments.
 const CONSTRUCTED_OCTET_STRING: u8 = OCTET_STRING | CONSTRUCTED;
 /// The length byte for an indefinite length: the contents run up to an end-of-contents marker.
-const INDEFINITE_LENGTH: u8 = 0x80;
+pub const INDEFINITE_LENGTH: u8 = 0x80;
 const END_OF_CONTENTS: &[u8] = &[0, 0];
 /// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
 const MAX_DEPTH: u8 = 40;

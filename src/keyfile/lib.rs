@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod ber;
+pub mod certificate;
 pub mod diagnosis;
 mod encryption;
 mod jwk;

@@ -1,6 +1,7 @@
 //! Parses PKCS#12 files (RFC 7292): safes that hold keys and certificates, with one MAC over all of them. Decryption
 //! and MAC verification are in `encryption`.
 
+use crate::certificate::Certificate;
 use crate::encryption::{DecryptionError, PbeScheme, verify_mac};
 use crate::read::{self, KeyFileContent, KeyFileItem, import_error};
 use crate::validation::{material, public_info, public_key};
@@ -215,10 +216,9 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
     let info =
         public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);
     for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE_BAG && bag.key_id.as_ref() == Some(id)) {
-        let certificate = x509_parser::parse_x509_certificate(&bag.value);
-        let named =
-            certificate.ok().and_then(|(_, certificate)| public_key(certificate.public_key().raw).ok());
-        if named.is_none_or(|named| named.info != info) {
+        let certificate = Certificate::parse_prefix(&bag.value);
+        let certified_key = certificate.and_then(|certificate| public_key(&certificate.public_key_info).ok());
+        if certified_key.is_none_or(|certified_key| certified_key.info != info) {
             return Err(import_error(
                 path,
                 "the certificate that it pairs with its key belongs to another key",

@@ -1,6 +1,7 @@
 //! Reads key and certificate files, detects their format, and validates them as far as possible without a token. If any
 //! part of a file is corrupt, nothing in it is imported.
 
+use crate::certificate::Certificate;
 use crate::encryption::PbeScheme;
 use crate::validation::pss_public;
 use crate::{ber, diagnosis, jwk, legacy_pem, pem, pkcs12, ssh, unsupported_formats};
@@ -263,8 +264,7 @@ fn public(der: &[u8]) -> Option<KeyFileContent> {
 }
 
 fn certificate(der: &[u8]) -> Option<KeyFileContent> {
-    matches!(x509_parser::parse_x509_certificate(der), Ok(([], _)))
-        .then(|| KeyFileContent::Certificate(der.to_vec()))
+    Certificate::parse(der).map(|certificate| KeyFileContent::Certificate(certificate.der))
 }
 
 /// Parses a PrivateKeyInfo, which may restrict an RSA key to PSS signatures (RFC 4055 §1.2).

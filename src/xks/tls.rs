@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::problem::Problem;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_model::config::KmsConfig;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
@@ -18,8 +19,6 @@ use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
     ServerConnection, SignatureScheme,
 };
-use x509_parser::extensions::GeneralName;
-use x509_parser::parse_x509_certificate;
 
 /// The minimum interval between checks for changed certificate files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,12 +154,9 @@ struct ClientNameVerifier {
 
 /// Checks whether a certificate has one of these names as its subject CN or as a DNS subject alternative name.
 fn has_allowed_name(certificate: &[u8], names: &[String]) -> bool {
-    let Ok((_, certificate)) = parse_x509_certificate(certificate) else { return false };
-    let is_allowed = |found: &str| names.iter().any(|name| name == found);
-    let common = certificate.subject().iter_common_name().any(|common| common.as_str().is_ok_and(is_allowed));
-    let alternatives = certificate.subject_alternative_name().ok().flatten();
-    let is_dns = |other: &GeneralName<'_>| matches!(other, GeneralName::DNSName(dns) if is_allowed(dns));
-    common || alternatives.is_some_and(|names| names.value.general_names.iter().any(is_dns))
+    let Some(certificate) = Certificate::parse_prefix(certificate) else { return false };
+    let mut presented = certificate.common_names().flatten().chain(certificate.dns_names());
+    presented.any(|presented| names.iter().any(|name| name == presented))
 }
 
 impl ClientCertVerifier for ClientNameVerifier {

@@ -2,23 +2,22 @@
 //! `certificate list`.
 
 use super::file;
-use super::names::{common_name, rfc4514};
+use super::names::rfc4514;
 use super::validity::{EXPIRED, EXPIRES_SOON, EXPIRY_WARNING_SECONDS};
 use crate::output::{Failure, format_timestamp};
 use cryptoki_sys::*;
-use der::Decode;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::can_replace;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::object::certificate::validity;
-use x509_cert::Certificate;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
@@ -187,14 +186,13 @@ pub fn enrolment(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;
     let certificate =
-        Certificate::from_der(&der).map_err(|_| file::malformed(path, file::Kind::Certificate))?;
-    let content = certificate.tbs_certificate();
-    let end = content.validity().not_after;
-    Ok((end != x509_cert::time::Time::INFINITY).then(|| ExpiringItem {
+        Certificate::parse(&der).ok_or_else(|| file::malformed(path, file::Kind::Certificate))?;
+    let end = certificate.not_after.try_into().unwrap_or_default();
+    Ok((end != x509_cert::time::Time::INFINITY.to_unix_duration().as_secs()).then(|| ExpiringItem {
         kind: Kind::Enrolment,
-        name: common_name(content.subject()).unwrap_or_default(),
+        name: certificate.common_names().next().flatten().unwrap_or_default().to_owned(),
         id: String::new(),
-        lifetime: Lifetime { start: 0, end: end.to_unix_duration().as_secs() },
+        lifetime: Lifetime { start: 0, end },
         is_replaced: false,
     }))
 }

@@ -7,18 +7,18 @@ use super::verify::is_signed_by;
 use crate::key::find::find_by_name;
 use crate::output::{Failure, notice};
 use cryptoki_sys::*;
+use der::Decode;
 use der::asn1::OctetString;
 use der::oid::AssociatedOid;
-use der::{Decode, Encode};
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
 use strongroom_model::object::certificate::{CertificateStatus, is_ca};
 use strongroom_model::token::Handle;
-use x509_cert::Certificate;
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName, SubjectKeyIdentifier};
 use x509_cert::name::Name;
@@ -31,68 +31,65 @@ pub struct StoredCertificate {
     pub der: Vec<u8>,
     unique_id: Vec<u8>,
     parsed: Certificate,
+    subject: Name,
+    issuer: Name,
 }
 
 impl StoredCertificate {
+    /// Returns `None` if the certificate or one of its names cannot be parsed.
+    fn parse(der: Vec<u8>, label: String, unique_id: Vec<u8>) -> Option<StoredCertificate> {
+        let parsed = Certificate::parse(&der)?;
+        let (subject, issuer) = (Name::from_der(&parsed.subject).ok()?, Name::from_der(&parsed.issuer).ok()?);
+        Some(StoredCertificate { label, der, unique_id, parsed, subject, issuer })
+    }
+
     /// Returns all certificates that are visible to the session and can be parsed.
     fn all(session: &Session) -> Result<Vec<StoredCertificate>, Failure> {
         let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
         let stored = rows.iter().filter_map(|row| {
             let bytes = |at: usize| row.get(at)?.as_ref().ok()?.bytes().map(<[u8]>::to_vec);
-            let (label, der) =
-                (String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned(), bytes(1)?);
-            Some(StoredCertificate {
-                label,
-                parsed: Certificate::from_der(&der).ok()?,
-                der,
-                unique_id: bytes(2)?,
-            })
+            let label = String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned();
+            StoredCertificate::parse(bytes(1)?, label, bytes(2)?)
         });
         Ok(stored.collect())
     }
 
     pub fn subject(&self) -> &Name {
-        self.parsed.tbs_certificate().subject()
+        &self.subject
     }
 
     pub fn alternative_names(&self) -> Option<Extension> {
-        self.parsed
-            .tbs_certificate()
-            .extensions()?
-            .iter()
-            .find(|one| one.extn_id == SubjectAltName::OID)
-            .cloned()
+        self.parsed.copy_extension(SubjectAltName::OID)
     }
 
     pub fn key_identifier(&self) -> Option<OctetString> {
-        let found = self.parsed.tbs_certificate().get_extension::<SubjectKeyIdentifier>();
-        found.ok().flatten().map(|(_, identifier)| identifier.0)
+        self.parsed.decode_extension::<SubjectKeyIdentifier>().ok().flatten().map(|identifier| identifier.0)
     }
 
     /// Returns whether this certificate is for `key`. Only the public key bits are compared, because a certificate may
     /// restrict an RSA key to PSS, which changes the algorithm's OID.
     pub fn is_for_key(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
-        self.parsed.tbs_certificate().subject_public_key_info().subject_public_key == key.subject_public_key
+        self.parsed.public_key_bits == key.subject_public_key.raw_bytes()
     }
 
-    fn key(&self) -> &SubjectPublicKeyInfoOwned {
-        self.parsed.tbs_certificate().subject_public_key_info()
+    fn has_same_key(&self, other: &StoredCertificate) -> bool {
+        self.parsed.public_key_bits == other.parsed.public_key_bits
     }
 
     /// Returns whether `other` was issued by this certificate. If the signature cannot be verified, as with SHA-1, only
     /// the names and key identifiers are compared.
-    fn has_issued(&self, session: &Session, (der, other): (&[u8], &Certificate)) -> bool {
-        let content = other.tbs_certificate();
-        if format_name(self.subject()).to_lowercase() != format_name(content.issuer()).to_lowercase() {
+    fn has_issued(&self, session: &Session, other: &StoredCertificate) -> bool {
+        if format_name(self.subject()).to_lowercase() != format_name(&other.issuer).to_lowercase() {
             return false;
         }
-        let key = self.parsed.tbs_certificate().subject_public_key_info().to_der().unwrap_or_default();
-        let verified =
-            SignedStructure::from_der(der).ok().and_then(|signed| is_signed_by(session, &signed, &key).ok());
+        let key = &self.parsed.public_key_info;
+        let verified = SignedStructure::from_der(&other.der)
+            .ok()
+            .and_then(|signed| is_signed_by(session, &signed, key).ok());
         verified.unwrap_or_else(|| {
-            let authority = content.get_extension::<AuthorityKeyIdentifier>().ok().flatten();
-            let wanted = authority.and_then(|(_, authority)| authority.key_identifier);
+            let authority = other.parsed.decode_extension::<AuthorityKeyIdentifier>().ok().flatten();
+            let wanted = authority.and_then(|authority| authority.key_identifier);
             wanted.zip(self.key_identifier()).is_none_or(|(wanted, own)| wanted == own)
         })
     }
@@ -186,14 +183,13 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
 /// certificate is missing from the token.
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::all(session)?, SystemTime::now());
-    let mut last = Certificate::from_der(&leaf).map_err(|_| {
+    let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new()).ok_or_else(|| {
         Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("omit --chain.")
     })?;
-    let (mut chain, mut last_der) = (vec![leaf.clone()], leaf);
+    let mut chain = vec![last.der.clone()];
     loop {
-        let mut issuers: Vec<_> =
-            all.iter().filter(|one| one.has_issued(session, (&last_der, &last))).collect();
-        if issuers.iter().any(|one| one.der == last_der) {
+        let mut issuers: Vec<_> = all.iter().filter(|one| one.has_issued(session, &last)).collect();
+        if issuers.iter().any(|one| one.der == last.der) {
             return Ok(chain);
         }
         // Skip issuers that are already in the chain, because CAs that cross-certify each other would cause an endless
@@ -202,26 +198,26 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         let is_valid =
             |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == Some(CertificateStatus::Valid);
         let is_new_key = |one: &StoredCertificate| {
-            !all.iter().any(|used| chain.contains(&used.der) && one.is_for_key(used.key()))
+            !all.iter().any(|used| chain.contains(&used.der) && one.has_same_key(used))
         };
         let extends_chain = |one: &StoredCertificate| {
-            let mut others = all.iter().filter(|other| is_valid(other) && !other.is_for_key(one.key()));
-            others.any(|other| other.has_issued(session, (&one.der, &one.parsed)) && is_new_key(other))
+            let mut others = all.iter().filter(|other| is_valid(other) && !other.has_same_key(one));
+            others.any(|other| other.has_issued(session, one) && is_new_key(other))
         };
         // Prefer an issuer certificate that extends the chain, such as a cross-certificate: the longer chain works for
         // clients that trust either CA. Next, prefer a root to a certificate whose issuer is missing.
         let rank = |one: &&StoredCertificate| {
-            let is_root = one.subject() == one.parsed.tbs_certificate().issuer();
+            let is_root = one.subject == one.issuer;
             (is_valid(one), is_ca(&one.der), extends_chain(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
             notice(format!(
                 "The certificate chain is incomplete: the token has no certificate for the issuer {}.",
-                format_name(last.tbs_certificate().issuer())
+                format_name(&last.issuer)
             ));
             return Ok(chain);
         };
         chain.push(issuer.der.clone());
-        (last, last_der) = (issuer.parsed.clone(), issuer.der.clone());
+        last = issuer.clone();
     }
 }

@@ -2,12 +2,11 @@
 //! prints.
 
 use super::file::{self, Kind};
-use super::names::{format_address, format_name, rfc4514};
+use super::names::{format_name, rfc4514};
 use super::request::{Request, list_names};
 use super::{Context, bytes, lookup, validity, verify};
-use crate::output::{CommandResult, Failure, Output, format_timestamp};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::CKA_VALUE;
-use der::Decode;
 use der::oid::AssociatedOid;
 use serde::Serialize;
 use serde_json::json;
@@ -16,12 +15,56 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
-use x509_cert::Certificate;
-use x509_cert::ext::pkix::SubjectAltName;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{ExtendedKeyUsage, GeneralName, KeyUsage};
-use x509_parser::objects::{oid_registry, oid2sn};
-use x509_parser::parse_x509_certificate;
+use strongroom_keyfile::certificate::Certificate;
+use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
+
+// The names in these tables are part of the JSON output.
+const KEY_USAGE_NAMES: [(KeyUsages, &str); 7] = [
+    (KeyUsages::DigitalSignature, "digital signature"),
+    (KeyUsages::NonRepudiation, "non-repudiation"),
+    (KeyUsages::KeyEncipherment, "key encipherment"),
+    (KeyUsages::DataEncipherment, "data encipherment"),
+    (KeyUsages::KeyAgreement, "key agreement"),
+    (KeyUsages::KeyCertSign, "certificate signing"),
+    (KeyUsages::CRLSign, "CRL signing"),
+];
+
+const EXTENDED_KEY_USAGE_NAMES: [(&str, &str); 7] = [
+    ("2.5.29.37.0", "anything"),
+    ("1.3.6.1.5.5.7.3.1", "TLS server"),
+    ("1.3.6.1.5.5.7.3.2", "TLS client"),
+    ("1.3.6.1.5.5.7.3.4", "email"),
+    ("1.3.6.1.5.5.7.3.3", "code signing"),
+    ("1.3.6.1.5.5.7.3.8", "time stamping"),
+    ("1.3.6.1.5.5.7.3.9", "OCSP signing"),
+];
+
+/// The signature algorithms of certificates that are shown by name. Others are shown as their OID.
+const SIGNATURE_ALGORITHM_NAMES: &[(&str, &str)] = &[
+    ("1.2.643.2.2.3", "id-GostR3411-94-with-GostR3410-2001"),
+    ("1.2.643.7.1.1.3.2", "id-tc26-signwithdigest-gost3410-12-256"),
+    ("1.2.643.7.1.1.3.3", "id-tc26-signwithdigest-gost3410-12-512"),
+    ("1.2.840.10040.4.3", "dsa-with-sha1"),
+    ("1.2.840.10045.4.3.1", "ecdsa-with-SHA224"),
+    ("1.2.840.10045.4.3.2", "ecdsa-with-SHA256"),
+    ("1.2.840.10045.4.3.3", "ecdsa-with-SHA384"),
+    ("1.2.840.10045.4.3.4", "ecdsa-with-SHA512"),
+    ("1.2.840.113549.1.1.1", "rsaEncryption"),
+    ("1.2.840.113549.1.1.2", "md2WithRSAEncryption"),
+    ("1.2.840.113549.1.1.3", "md4WithRSAEncryption"),
+    ("1.2.840.113549.1.1.4", "md5WithRSAEncryption"),
+    ("1.2.840.113549.1.1.5", "sha1WithRSAEncryption"),
+    ("1.2.840.113549.1.1.10", "rsassa-pss"),
+    ("1.2.840.113549.1.1.11", "sha256WithRSAEncryption"),
+    ("1.2.840.113549.1.1.12", "sha384WithRSAEncryption"),
+    ("1.2.840.113549.1.1.13", "sha512WithRSAEncryption"),
+    ("1.2.840.113549.1.1.14", "sha224WithRSAEncryption"),
+    ("1.3.14.3.2.25", "md5WithRSASignature"),
+    ("1.3.14.3.2.29", "sha1WithRSAEncryption"),
+    ("1.3.36.3.3.1.2", "rsaSignatureWithripemd160"),
+    ("1.3.101.112", "ed25519"),
+    ("1.3.101.113", "ed448"),
+];
 
 #[derive(Serialize)]
 struct CertificateDetails {
@@ -42,73 +85,36 @@ struct CertificateDetails {
     sha256: String,
 }
 
-fn name(name: &GeneralName<'_>) -> String {
-    match name {
-        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
-            (*text).to_owned()
-        }
-        GeneralName::IPAddress(bytes) => format_address(bytes),
-        GeneralName::DirectoryName(name) => rfc4514(name.as_raw()),
-        other => other.to_string(),
+/// Returns the names of the known extended key usages, followed by the OIDs of the others.
+fn describe_extended_key_usages(certificate: &Certificate) -> Vec<String> {
+    let (mut oids, mut names) = (certificate.extended_key_usages(), Vec::new());
+    for (known, name) in EXTENDED_KEY_USAGE_NAMES {
+        names.extend(oids.extract_if(.., |oid| oid == known).map(|_| name.to_owned()));
     }
+    [names, oids].concat()
 }
 
-fn key_usage(usage: &KeyUsage) -> Vec<&'static str> {
-    let uses = [
-        (usage.digital_signature(), "digital signature"),
-        (usage.non_repudiation(), "non-repudiation"),
-        (usage.key_encipherment(), "key encipherment"),
-        (usage.data_encipherment(), "data encipherment"),
-        (usage.key_agreement(), "key agreement"),
-        (usage.key_cert_sign(), "certificate signing"),
-        (usage.crl_sign(), "CRL signing"),
-    ];
-    uses.into_iter().filter(|(may, _)| *may).map(|(_, word)| word).collect()
-}
-
-fn purposes(usage: &ExtendedKeyUsage<'_>) -> Vec<String> {
-    let uses = [
-        (usage.any, "anything"),
-        (usage.server_auth, "TLS server"),
-        (usage.client_auth, "TLS client"),
-        (usage.email_protection, "email"),
-        (usage.code_signing, "code signing"),
-        (usage.time_stamping, "time stamping"),
-        (usage.ocsp_signing, "OCSP signing"),
-    ];
-    let known = uses.into_iter().filter(|(may, _)| *may).map(|(_, word)| word.to_owned());
-    known.chain(usage.other.iter().map(ToString::to_string)).collect()
-}
-
-fn certificate_details(der: &[u8], certificate: &X509Certificate<'_>) -> CertificateDetails {
-    let date = |seconds: i64| format_timestamp(seconds.try_into().unwrap_or_default());
-    let names = certificate.subject_alternative_name().ok().flatten();
-    let algorithm = &certificate.signature_algorithm.algorithm;
-    CertificateDetails {
-        subject: rfc4514(certificate.subject().as_raw()),
-        issuer: rfc4514(certificate.issuer().as_raw()),
-        names: names.map(|found| found.value.general_names.iter().map(name).collect()).unwrap_or_default(),
-        valid_from: date(certificate.validity().not_before.timestamp()),
-        valid_until: date(certificate.validity().not_after.timestamp()),
-        state: validity::state(certificate, SystemTime::now()),
-        key: verify::describe_key(certificate.public_key().raw),
-        key_usage: certificate
-            .key_usage()
-            .ok()
-            .flatten()
-            .map(|found| key_usage(found.value))
-            .unwrap_or_default(),
-        used_for: certificate
-            .extended_key_usage()
-            .ok()
-            .flatten()
-            .map(|found| purposes(found.value))
-            .unwrap_or_default(),
+/// Parses and describes a certificate. Returns `None` if it is malformed.
+fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
+    let certificate = Certificate::parse_prefix(der)?;
+    let key_usages = KEY_USAGE_NAMES.into_iter().filter(|(usage, _)| certificate.has_key_usage(*usage));
+    let algorithm = certificate.signature_algorithm.as_str();
+    let known_algorithm = SIGNATURE_ALGORITHM_NAMES.iter().find(|(oid, _)| *oid == algorithm);
+    Some(CertificateDetails {
+        subject: rfc4514(&certificate.subject),
+        issuer: rfc4514(&certificate.issuer),
+        names: certificate.format_alternative_names(),
+        valid_from: validity::format_time(certificate.not_before),
+        valid_until: validity::format_time(certificate.not_after),
+        state: validity::state(&certificate, SystemTime::now()),
+        key: verify::describe_key(&certificate.public_key_info),
+        key_usage: key_usages.map(|(_, name)| name).collect(),
+        used_for: describe_extended_key_usages(&certificate),
         ca: certificate.is_ca(),
-        signed_by: oid2sn(algorithm, oid_registry()).map_or_else(|_| algorithm.to_string(), str::to_owned),
-        serial: certificate.raw_serial_as_string(),
+        signed_by: known_algorithm.map_or(algorithm, |(_, name)| name).to_owned(),
+        serial: certificate.format_serial_number(),
         sha256: hex(&Hash::Sha256.digest(der)),
-    }
+    })
 }
 
 /// The fields of a request that `certificate sign` uses.
@@ -126,8 +132,7 @@ struct RequestDetails {
 fn show_file(path: &Path) -> CommandResult {
     let (kind, der) = file::read(path, &[Kind::Certificate, Kind::Request])?;
     if kind == Kind::Certificate {
-        let (_, certificate) = parse_x509_certificate(&der).map_err(|_| file::malformed(path, kind))?;
-        return Ok(Output::record(certificate_details(&der, &certificate)));
+        return describe_certificate(&der).map(Output::record).ok_or_else(|| file::malformed(path, kind));
     }
     let request = Request::parse(&der).ok_or_else(|| file::malformed(path, kind))?;
     Ok(Output::record(RequestDetails {
@@ -161,11 +166,10 @@ pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
         context.find(|session| lookup::by_name_or_key(session, wanted))?
     };
     let der = bytes(&session, found, CKA_VALUE)?;
-    let (_, certificate) = parse_x509_certificate(&der).map_err(|_| {
+    describe_certificate(&der).map(Output::record).ok_or_else(|| {
         Failure::new(format!("The certificate {wanted} cannot be read."))
             .next("`strongroom certificate export` writes it as it is.")
-    })?;
-    Ok(Output::record(certificate_details(&der, &certificate)))
+    })
 }
 
 /// The summary of a new certificate. Its fields are named and written as in `certificate show`.
@@ -178,14 +182,16 @@ pub struct IssuedSummary {
 
 impl IssuedSummary {
     pub fn of(der: &[u8]) -> der::Result<IssuedSummary> {
-        let certificate = Certificate::from_der(der)?;
-        let content = certificate.tbs_certificate();
-        let names = content.extensions().into_iter().flatten().find(|one| one.extn_id == SubjectAltName::OID);
+        let certificate = Certificate::parse(der).ok_or(der::ErrorKind::Failed)?;
         Ok(IssuedSummary {
-            subject: format_name(content.subject()),
-            names: names.map(list_names).unwrap_or_default(),
-            serial: content.serial_number().to_string().to_lowercase(),
-            valid_until: format_timestamp(content.validity().not_after.to_unix_duration().as_secs()),
+            subject: rfc4514(&certificate.subject),
+            names: certificate
+                .copy_extension(SubjectAltName::OID)
+                .as_ref()
+                .map(list_names)
+                .unwrap_or_default(),
+            serial: certificate.format_serial_number(),
+            valid_until: validity::format_time(certificate.not_after),
         })
     }
 

@@ -12,20 +12,20 @@ use crate::context::Context;
 use crate::key::names::argument;
 use crate::output::{CommandResult, Failure, format_timestamp, notice};
 use cryptoki_sys::*;
-use der::Decode;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
     ID_KP_CLIENT_AUTH, ID_KP_CODE_SIGNING, ID_KP_EMAIL_PROTECTION, ID_KP_OCSP_SIGNING, ID_KP_SERVER_AUTH,
 };
 use der::oid::db::rfc5912::RSA_ENCRYPTION;
+use der::{Decode, Encode};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_client::admin::Session;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::object::Value;
-use x509_cert::Certificate;
 use x509_cert::ext::Extensions;
 use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
@@ -92,13 +92,10 @@ impl Use {
 
 /// Returns whether this is a CA certificate for the signer's key that permits signing certificates.
 fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
-    let content = certificate.tbs_certificate();
-    let is_ca = matches!(content.get_extension::<BasicConstraints>(), Ok(Some((_, basic))) if basic.ca);
-    let signs = match content.get_extension::<KeyUsage>() {
-        Ok(usage) => usage.is_none_or(|(_, usage)| usage.key_cert_sign()),
-        Err(_) => false,
-    };
-    *content.subject_public_key_info() == signer.info && is_ca && signs
+    let is_ca = matches!(certificate.decode_extension::<BasicConstraints>(), Ok(Some(basic)) if basic.ca);
+    let usage = certificate.decode_extension::<KeyUsage>();
+    let can_sign = usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.key_cert_sign()));
+    is_ca && can_sign && signer.info.to_der().is_ok_and(|info| info == certificate.public_key_info)
 }
 
 /// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
@@ -114,7 +111,7 @@ pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>
 
 /// Returns the certificate's `notAfter` as time since the Unix epoch.
 fn not_after(certificate: &Certificate) -> Duration {
-    certificate.tbs_certificate().validity().not_after.to_unix_duration()
+    Duration::from_secs(certificate.not_after.try_into().unwrap_or_default())
 }
 
 impl Sign {
@@ -123,11 +120,11 @@ impl Sign {
     fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
         let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();
-        let certificates = found.iter().filter_map(|der| Some((der, Certificate::from_der(der).ok()?)));
+        let certificates = found.iter().filter_map(|der| Certificate::parse(der));
         let best = certificates
-            .filter(|(_, one)| is_ca_certificate_for(signer, one))
-            .max_by_key(|(der, _)| preference(der, now));
-        best.map(|(_, one)| one).ok_or_else(|| match self.ca_certificate {
+            .filter(|certificate| is_ca_certificate_for(signer, certificate))
+            .max_by_key(|certificate| preference(&certificate.der, now));
+        best.ok_or_else(|| match self.ca_certificate {
             Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
                 .next("specify the CA certificate that belongs to the key."),
             None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(
@@ -143,7 +140,7 @@ impl Sign {
     /// Returns a validity of `--days` from now, capped at the CA certificate's expiry.
     fn validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let begin = issuer.tbs_certificate().validity().not_before.to_unix_duration();
+        let begin = Duration::from_secs(issuer.not_before.try_into().unwrap_or_default());
         if now < begin {
             let start = format_timestamp(begin.as_secs());
             return Err(Failure::new(format!("The CA's certificate is not valid before {start}."))
@@ -179,8 +176,8 @@ impl Sign {
         if !self.ca && request.public_key.algorithm.oid == RSA_ENCRYPTION {
             usage |= KeyUsages::KeyEncipherment;
         }
-        let of_issuer = issuer.tbs_certificate().get_extension::<SubjectKeyIdentifier>().ok().flatten();
-        let of_issuer = of_issuer.map_or_else(|| key_identifier(&signer.info), |(_, found)| Ok(found.0))?;
+        let of_issuer = issuer.decode_extension::<SubjectKeyIdentifier>().ok().flatten();
+        let of_issuer = of_issuer.map_or_else(|| key_identifier(&signer.info), |found| Ok(found.0))?;
         let authority = AuthorityKeyIdentifier {
             key_identifier: Some(of_issuer),
             authority_cert_issuer: None,
@@ -229,8 +226,8 @@ pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     args.out.check(context)?;
     let signer = Signer::new(context, &args.key, args.mechanism.as_deref())?;
     let issuer = args.issuer(&signer)?;
-    let limits = issuer.tbs_certificate().get_extension::<BasicConstraints>().ok().flatten();
-    if args.ca && limits.is_some_and(|(_, basic)| basic.path_len_constraint == Some(0)) {
+    let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
+    if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {
         return Err(Failure::new(format!(
             "The CA of the key {} is not allowed to sign CA certificates.",
             args.key
@@ -240,7 +237,10 @@ pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     request.verify(&signer.session).map_err(|failure| failure.about(&args.request.display().to_string()))?;
     let subject = args.subject.clone().unwrap_or_else(|| request.subject.clone());
     let content = CertificateFields {
-        issuer: issuer.tbs_certificate().subject().clone(),
+        issuer: Name::from_der(&issuer.subject).map_err(|_| {
+            Failure::new("The subject of the CA's certificate has an encoding that is not supported.")
+                .next("give the CA a new certificate first.")
+        })?,
         key: request.public_key.clone(),
         validity: args.validity(&issuer)?,
         extensions: args.extensions(&request, &subject, &signer, &issuer)?,

@@ -1,9 +1,10 @@
 //! Describes a certificate's validity for `certificate list` and `doctor`, and ranks the certificates of one key.
 
+use crate::output::format_timestamp;
 use std::cmp::Reverse;
 use std::time::SystemTime;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_model::object::certificate::{CertificateStatus, validity};
-use x509_parser::certificate::X509Certificate;
 
 /// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
@@ -12,11 +13,15 @@ pub const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 pub const EXPIRED: &str = "expired";
 pub const EXPIRES_SOON: &str = "expires soon";
 
+/// Formats a certificate's `not_before` or `not_after` as RFC 3339. Earlier times are shown as the start of 1970.
+pub fn format_time(unix_seconds: i64) -> String {
+    format_timestamp(unix_seconds.try_into().unwrap_or_default())
+}
+
 /// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
-pub fn state(certificate: &X509Certificate<'_>, now: SystemTime) -> &'static str {
+pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
-    let validity = certificate.validity();
-    let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    let (from, until) = (certificate.not_before, certificate.not_after);
     match until - now {
         _ if now < from => "not yet valid",
         ..0 => EXPIRED,

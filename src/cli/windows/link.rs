@@ -19,9 +19,9 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_model::config::windows::PROVIDER;
 use strongroom_model::config::{Config, RemoteSlot};
-use x509_parser::parse_x509_certificate;
 
 #[derive(clap::Args)]
 pub struct Link {
@@ -45,24 +45,20 @@ impl Run for Link {
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         let found = candidates(&session, self.certificate.as_deref())?;
         let now = SystemTime::now();
-        let (der, certificate) = found
+        let certificate = found
             .iter()
-            .filter_map(|der| {
-                parse_x509_certificate(der)
-                    .ok()
-                    .map(|(rest, parsed)| (&der[..der.len() - rest.len()], parsed))
-            })
-            .filter(|(_, parsed)| parsed.public_key().raw == info)
-            .max_by_key(|(der, _)| preference(der, now))
+            .filter_map(|der| Certificate::parse_prefix(der))
+            .filter(|certificate| certificate.public_key_info == info)
+            .max_by_key(|certificate| preference(&certificate.der, now))
             .ok_or_else(|| self.no_certificate_error())?;
-        win32::add_certificate(der, (PROVIDER, &id), self.machine)
+        win32::add_certificate(&certificate.der, (PROVIDER, &id), self.machine)
             .map_err(os_failure("store the certificate"))?;
         if self.machine {
             warn_unless_machine_is_enrolled(context)?;
         }
         let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
-        let (subject, end) = (rfc4514(certificate.subject().as_raw()), expiry_date(&certificate));
-        let thumbprint = hex(&Hash::Sha1.digest(der)).to_uppercase();
+        let (subject, end) = (rfc4514(&certificate.subject), expiry_date(&certificate));
+        let thumbprint = hex(&Hash::Sha1.digest(&certificate.der)).to_uppercase();
         let message = format!(
             "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",
             printable(&subject),

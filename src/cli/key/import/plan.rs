@@ -19,13 +19,13 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_keyfile::validation::{ValidatedPublicKey, material, pss_public, public_info, public_key};
 use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-use x509_parser::parse_x509_certificate;
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
@@ -312,22 +312,17 @@ impl<'a> ImportPlanner<'a> {
 
     /// Plans the import of a certificate. `file` holds all certificates from the same source.
     fn certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
-        let broken = || Failure::new("A certificate in it is damaged.");
-        let (rest, certificate) = parse_x509_certificate(der).map_err(|_| broken())?;
-        if !rest.is_empty() {
-            return Err(broken());
-        }
-        let info = certificate.public_key();
-        let public_key_parts = public_key(info.raw).ok();
+        let certificate =
+            Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in it is damaged."))?;
+        let public_key_parts = public_key(&certificate.public_key_info).ok();
         let own = public_key_parts
             .as_ref()
             .and_then(|public_key_parts| {
                 self.processed.iter().find(|(info, ..)| *info == public_key_parts.info)
             })
             .cloned();
-        let common = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let common = common.map(str::to_owned);
-        let mut renewal = Renewal::plan(self.session, (der, &certificate), file, self.placing.beside)?;
+        let common = certificate.common_names().next().flatten().map(str::to_owned);
+        let mut renewal = Renewal::plan(self.session, &certificate, file, self.placing.beside)?;
         let (label, id) = match (own, public_key_parts) {
             (Some((_, label, id)), _) => (label, id),
             (None, public_key_parts) => {
@@ -342,16 +337,14 @@ impl<'a> ImportPlanner<'a> {
                 let id = match (&public_key_parts, &self.placing.id) {
                     (Some(public_key_parts), _) => self.id(public_key_parts)?,
                     (None, Some(Bytes(id))) => id.clone(),
-                    (None, None) => Hash::Sha1.digest(&info.subject_public_key.data).to_vec(),
+                    (None, None) => Hash::Sha1.digest(&certificate.public_key_bits).to_vec(),
                 };
                 (label.to_owned(), id)
             }
         };
         let label = renewal.choose_label(self.session, label);
-        let terms = [
-            (CKA_SUBJECT, Value::Bytes(certificate.subject().as_raw().to_vec())),
-            (CKA_VALUE, Value::Bytes(der.to_vec())),
-        ];
+        let terms =
+            [(CKA_SUBJECT, Value::Bytes(certificate.subject)), (CKA_VALUE, Value::Bytes(der.to_vec()))];
         let value = &terms[1];
         if let Some(existing) = self.object(CKO_CERTIFICATE, &terms)? {
             self.known_certificates.push(existing.clone());

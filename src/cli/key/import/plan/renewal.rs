@@ -12,14 +12,13 @@ use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::x509::can_replace;
 use strongroom_keyfile::x509_names::{MAX_COMMON_NAME_LENGTH, label_in};
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::certificate::{CertificateStatus, is_ca, without_period_suffix};
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::parse_x509_certificate;
 
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 
@@ -69,23 +68,23 @@ impl Renewal {
     /// source. If `beside` is set, nothing is replaced.
     pub fn plan(
         session: &Session,
-        (der, new): (&[u8], &X509Certificate<'_>),
+        new: &Certificate,
         file: &[&[u8]],
         beside: bool,
     ) -> Result<Renewal, Failure> {
-        let validity = new.validity();
-        let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key().raw.to_vec()))];
+        let der = &new.der[..];
+        let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key_info.clone()))];
         let mut plan = Renewal {
             period: certificate_status(der),
-            dates: [validity.not_before, validity.not_after]
-                .map(|time| format_timestamp(time.timestamp().try_into().unwrap_or_default())),
+            dates: [new.not_before, new.not_after]
+                .map(|time| format_timestamp(time.try_into().unwrap_or_default())),
             present: None,
             replaced: Vec::new(),
             kept: Vec::new(),
             inherited_label: None,
             key_label: key_label_in_subject(session, new)?,
             is_beside_ca: false,
-            has_valid_in_file: file.iter().any(|other| is_valid_for(other, (der, new))),
+            has_valid_in_file: file.iter().any(|other| is_valid_for(other, new)),
             rotation: find_pending_rotation(session, new)?,
             label: String::new(),
         };
@@ -96,19 +95,17 @@ impl Renewal {
                 plan.present = Some(found);
                 continue;
             }
-            let old = parse_x509_certificate(&value).ok().map(|(_, old)| old);
+            let old = Certificate::parse_prefix(&value);
             // Default subjects contain the key's label. Two of them with the same label count as the same subject, even
             // if their host names differ.
-            let has_same_label = |old: &X509Certificate<'_>| {
-                plan.key_label.is_some()
-                    && !is_ca(&value)
-                    && label_in(old.subject().as_raw()) == plan.key_label
+            let has_same_label = |old: &Certificate| {
+                plan.key_label.is_some() && !is_ca(&value) && label_in(&old.subject) == plan.key_label
             };
-            let old = old.filter(|old| !beside && (has_same_subject(old, new) || has_same_label(old)));
+            let old = old.filter(|old| !beside && (old.has_same_subject(new) || has_same_label(old)));
             plan.is_beside_ca |= old.is_some() && is_ca(&value) && !is_ca(der);
             let old = old.filter(|_| can_replace(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
-                let ends_earlier = old.validity().not_after < validity.not_after;
+                let ends_earlier = old.not_after < new.not_after;
                 match (plan.period, certificate_status(&value)) {
                     (CertificateStatus::Valid, CertificateStatus::Valid) => {
                         ends_earlier || !file.contains(&&value[..])
@@ -307,12 +304,9 @@ fn certificate_status(der: &[u8]) -> CertificateStatus {
 
 /// Returns the key label contained in the certificate's default subject, but only if the certificate's key is in the
 /// token and has that label.
-fn key_label_in_subject(
-    session: &Session,
-    certificate: &X509Certificate<'_>,
-) -> Result<Option<String>, Failure> {
-    let Some(label) = label_in(certificate.subject().as_raw()) else { return Ok(None) };
-    let Ok(public_key_parts) = super::public_key(certificate.public_key().raw) else { return Ok(None) };
+fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<Option<String>, Failure> {
+    let Some(label) = label_in(&certificate.subject) else { return Ok(None) };
+    let Ok(public_key_parts) = super::public_key(&certificate.public_key_info) else { return Ok(None) };
     for key in find_stored(session, CKO_PRIVATE_KEY, &[public_key_parts.search_attribute])? {
         let named = session.predecessor(key)?.unwrap_or(key);
         let mut key_label = label_of(session, named);
@@ -327,19 +321,14 @@ fn key_label_in_subject(
     Ok(None)
 }
 
-fn has_same_subject(old: &X509Certificate<'_>, new: &X509Certificate<'_>) -> bool {
-    // Compare the subjects as text, because programs encode the same name in different ways.
-    old.subject().to_string() == new.subject().to_string()
-}
-
 /// Returns whether `der` is a currently valid certificate that has the same key and subject as `new`, and that `new`
 /// could replace.
-fn is_valid_for(der: &[u8], (new_der, new): (&[u8], &X509Certificate<'_>)) -> bool {
-    let Ok((_, other)) = parse_x509_certificate(der) else { return false };
-    other.public_key().raw == new.public_key().raw
+fn is_valid_for(der: &[u8], new: &Certificate) -> bool {
+    let Some(other) = Certificate::parse_prefix(der) else { return false };
+    other.public_key_info == new.public_key_info
         && certificate_status(der) == CertificateStatus::Valid
-        && has_same_subject(&other, new)
-        && can_replace(der, new_der)
+        && other.has_same_subject(new)
+        && can_replace(der, &new.der)
 }
 
 /// Whether a certificate has its regular label, without a suffix for being expired or not yet valid.
@@ -353,11 +342,8 @@ fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
 }
 
 /// Finds the user's pending rotation that this certificate would finish.
-fn find_pending_rotation(
-    session: &Session,
-    certificate: &X509Certificate<'_>,
-) -> Result<Option<Rotation>, Failure> {
-    let info = certificate.public_key().raw;
+fn find_pending_rotation(session: &Session, certificate: &Certificate) -> Result<Option<Rotation>, Failure> {
+    let info = &certificate.public_key_info;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
     let term = super::public_key(info)
         .map_or_else(|_| unindexed(), |public_key_parts| public_key_parts.search_attribute);
