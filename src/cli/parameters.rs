@@ -4,7 +4,7 @@ use crate::crypto::InputSource;
 use crate::ignored;
 use crate::output::Failure;
 use strongroom_base::error::Error;
-use strongroom_base::format::from_hex;
+use strongroom_base::format::parse_hex;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
@@ -41,14 +41,7 @@ pub struct Bytes(pub Vec<u8>);
 
 /// Parses a hex string, which may contain colons and begin with `0x`.
 pub fn hex(text: &str) -> Result<Bytes, String> {
-    let digits = text.strip_prefix("0x").unwrap_or(text).replace(':', "");
-    match from_hex(&digits) {
-        Some(bytes) => Ok(Bytes(bytes)),
-        None if digits.chars().all(|digit| digit.is_ascii_hexdigit()) => {
-            Err("hex must have an even number of digits".into())
-        }
-        None => Err("this is not hex".into()),
-    }
+    parse_hex(text).map(Bytes).ok_or_else(|| "this is not hex with an even number of digits".into())
 }
 
 fn normalize(name: &str) -> String {
