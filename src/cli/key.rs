@@ -7,7 +7,6 @@ mod describe;
 pub mod find;
 pub mod generate;
 pub mod import;
-pub mod key_stores;
 mod lifecycle;
 mod list;
 mod method;

@@ -17,6 +17,7 @@ pub mod key_store;
 pub mod mechanism;
 pub mod object;
 mod purpose;
+pub mod rotation;
 pub mod token;
 mod wire;
 

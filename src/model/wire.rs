@@ -3,6 +3,7 @@
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
+use crate::rotation::{KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use crate::token::{HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
 use crate::{Id, Purpose};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
@@ -28,6 +29,11 @@ records! {
     SlotSettings { max_failures as "max_failures", token_ivs as "token_ivs" }
     TokenDetails { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
     RotatedKey { key as "key", public as "public", version as "version" }
+    KeyVersionNames { display_name as "display_name", key_id as "key_id", unique_id as "unique_id" }
+    RotationReport {
+        old as "old", new as "new", version as "version", state as "state", is_key_pair as "is_key_pair", is_suspended as "is_suspended",
+        replaces_expired_version as "replaces_expired_version", was_trusted as "was_trusted"
+    }
     ObjectPage { rows as "rows", scanned as "looked", last as "last", remaining as "more" }
 }
 
@@ -69,6 +75,24 @@ variants! {
         "digest" = Digest {}
         "sign" = Sign {}
         "verify" = Verify {}
+    }
+    RotationMode {
+        "routine" = Routine { is_public_key_in_use: is_in_use as "is_public_key_in_use" }
+        "finish" = Finish {}
+        "retire-now" = RetireNow {}
+    }
+    RotationOutcome {
+        "rotated" = Rotated { 0: report as "report" }
+        "needs-public-key-use" = NeedsPublicKeyUse {}
+        "key-is-kms-credential" = KeyIsKmsCredential { store: store as "store" }
+        "key-is-retired" = KeyIsRetired {}
+        "key-is-pending" = KeyIsPending { active: active as "active" }
+        "no-pending-version" = NoPendingVersion {}
+        "has-pending-version" = HasPendingVersion { pending: pending as "pending" }
+    }
+    NewVersionState {
+        "pending" = Pending { has_certificate: has_certificate as "has_certificate" }
+        "active" = Active { grace_period_end: end as "grace_period_end", replaces_active_version: replaces as "replaces_active_version" }
     }
     Params {
         "none" = None {}

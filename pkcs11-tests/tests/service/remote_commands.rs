@@ -333,20 +333,31 @@ fn malformed_frame_closes_only_its_own_connection() {
     drop(service);
 }
 
-/// Proxies one connection to a service and makes it look like an older version, which does not know the call `is_own`.
+/// Proxies one connection to a service and makes it look like an older version, which does not know the calls `rotate_key`,
+/// `rotate_routinely` and `is_own`.
 fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
-    let (mut client, _) = listener.accept().expect("the command");
-    let mut service = UnixStream::connect(service).expect("the service");
-    let mut back = (service.try_clone().expect("a socket"), client.try_clone().expect("a socket"));
-    std::thread::spawn(move || std::io::copy(&mut back.0, &mut back.1));
+    let (client, _) = listener.accept().expect("the command");
+    let service = UnixStream::connect(service).expect("the service");
+    // The names are changed in requests, and restored in the responses that report them as unknown.
+    let calls = ["rotate_key", "rotate_routinely", "is_own"];
+    std::thread::scope(|scope| {
+        scope.spawn(|| relay(&service, &client, calls.map(|call| (call.to_uppercase(), call.to_owned()))));
+        relay(&client, &service, calls.map(|call| (call.to_owned(), call.to_uppercase())));
+    });
+}
+
+/// Copies messages until the sender disconnects, and replaces names in them with others of the same length.
+fn relay(mut from: &UnixStream, mut to: &UnixStream, replacements: [(String, String); 3]) {
     let mut part = [0; 4096];
-    while let Ok(length @ 1..) = client.read(&mut part) {
-        if let Some(at) = part[..length].windows(6).position(|name| name == b"is_own") {
-            part[at] = b'x';
+    while let Ok(length @ 1..) = from.read(&mut part) {
+        for (old, new) in &replacements {
+            if let Some(at) = part[..length].windows(old.len()).position(|name| name == old.as_bytes()) {
+                part[at..at + new.len()].copy_from_slice(new.as_bytes());
+            }
         }
-        service.write_all(&part[..length]).expect("the service");
+        to.write_all(&part[..length]).expect("the receiver");
     }
-    let _ = service.shutdown(Shutdown::Both);
+    let _ = to.shutdown(Shutdown::Both);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `certificate request` and `certificate self-sign`: creates CSRs and certificates that are signed by their own
 //! subject key.
 
+use super::Context;
 use super::file::Destination;
 use super::lookup::{self, StoredCertificate};
 use super::names::{MAX_COMMON_NAME_LENGTH, common_name, format_name, host, host_subject, subject};
@@ -8,10 +9,8 @@ use super::request::list_names;
 use super::signer::{
     Signer, alternative_names, encoding_failure, extension, key_identifier, mark_critical_if_subject_empty,
 };
-use super::{Context, bytes};
 use crate::key::names;
 use crate::output::{CommandResult, Failure, notice};
-use cryptoki_sys::CKA_LABEL;
 use der::asn1::SetOfVec;
 use serde_json::json;
 use std::time::Duration;
@@ -116,12 +115,7 @@ impl SubjectOptions {
     }
 
     fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
-        // A pending key version uses the label of the version that it will replace.
-        let named = session.predecessor(*key)?.unwrap_or(*key);
-        let mut label = String::from_utf8_lossy(&bytes(session, named, CKA_LABEL)?).into_owned();
-        if label.is_empty() {
-            label = names::display_name(session, named)?;
-        }
+        let label = names::display_name_when_active(session, *key)?;
         let name = if label.is_empty() { &self.key } else { &label };
         subject(&name.chars().take(MAX_COMMON_NAME_LENGTH).collect::<String>()).map_err(Failure::usage)
     }

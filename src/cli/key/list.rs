@@ -128,7 +128,7 @@ pub fn describe_key(session: &Session, key: Handle) -> Result<Row, Failure> {
     let mut row =
         row(&values, date_in_days(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
     if row.label.is_empty() {
-        row.label = names::display_name(session, key)?;
+        row.label = session.display_name(key)?;
     }
     Ok(row)
 }

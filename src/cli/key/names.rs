@@ -6,7 +6,7 @@ use cryptoki_sys::*;
 use std::collections::HashMap;
 use std::path::Path;
 use strongroom_base::error;
-use strongroom_client::admin::Session;
+use strongroom_client::admin::{Session, key_id_as_text};
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::object::certificate::without_period_suffix;
 use strongroom_model::object::{Template, Value};
@@ -26,25 +26,10 @@ fn certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<Handle
     Ok(session.find(template)?)
 }
 
-/// The CKA_ID as text, if a person could type it.
-fn printable(id: &[u8]) -> Option<&str> {
-    std::str::from_utf8(id).ok().filter(|text| !text.is_empty() && !text.chars().any(char::is_control))
-}
-
-/// Returns the display name of an unlabelled key: the label of a certificate with the same CKA_ID, else the CKA_ID if
-/// it is text, else an empty string.
-pub fn display_name(session: &Session, key: Handle) -> Result<String, Failure> {
-    let id = bytes(session, key, CKA_ID);
-    if id.is_empty() {
-        return Ok(String::new());
-    }
-    for certificate in certificates(session, (CKA_ID, &id))? {
-        let label = bytes(session, certificate, CKA_LABEL);
-        if !label.is_empty() {
-            return Ok(String::from_utf8_lossy(&label).into_owned());
-        }
-    }
-    Ok(printable(&id).unwrap_or_default().to_owned())
+/// Returns the display name that a key has once it is active: a pending version will take over the name of the version that
+/// it replaces.
+pub fn display_name_when_active(session: &Session, key: Handle) -> Result<String, Failure> {
+    Ok(session.display_name(session.predecessor(key)?.unwrap_or(key))?)
 }
 
 /// Finds unlabelled keys by display name: first by the label of their certificate, then by their `CKA_ID` as text.
@@ -143,9 +128,9 @@ impl CertificateLabels {
         !id.is_empty() && self.0.contains_key(id)
     }
 
-    /// Returns the same name as [`display_name`].
+    /// Returns the [`Session::display_name`] of an unlabelled key with this `CKA_ID`.
     pub fn name(&self, id: &[u8]) -> String {
         let label = self.0.get(id).filter(|label| !id.is_empty() && !label.is_empty());
-        label.cloned().unwrap_or_else(|| printable(id).unwrap_or_default().to_owned())
+        label.cloned().unwrap_or_else(|| key_id_as_text(id).unwrap_or_default().to_owned())
     }
 }

@@ -2,23 +2,38 @@
 //! protocol and never change; the Rust names before them may.
 //!
 //! To add a call, add a row, and implement it in `strongroom_token::admin`. An argument that is added later must be an `Option`,
-//! because older clients do not send it.
+//! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
+//! is too old to know the call.
 
-use super::{Connection, Session};
+use super::{Connection, Session, decide_and_rotate};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::token::{
     AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
 };
 use strongroom_model::{Id, Purpose};
 
+/// Sends one call over a connection, with or without a fallback for older services.
+macro_rules! send {
+    ($connection:ident, $wire:literal($($argument:ident as $field:literal),*)) => {
+        $connection.request($wire, &[$(($field, &$argument as &dyn Field)),*])
+    };
+    ($connection:ident, $wire:literal($($argument:ident as $field:literal),*), $fallback:path) => {
+        match $connection.request_if_supported($wire, &[$(($field, &$argument as &dyn Field)),*])? {
+            Some(result) => Ok(result),
+            None => $fallback($connection, $($argument),*),
+        }
+    };
+}
+
 macro_rules! calls {
     ($(
         $(#[$meta:meta])*
-        fn $name:ident as $wire:literal($($argument:ident as $field:literal: $kind:ty),*) -> $result:ty;
+        fn $name:ident as $wire:literal($($argument:ident as $field:literal: $kind:ty),*) -> $result:ty $(, else $fallback:path)?;
     )*) => {
         /// The administration calls. Implemented by an in-process token, and by a connection to a service.
         pub trait Calls {
@@ -28,7 +43,7 @@ macro_rules! calls {
 
         impl Calls for Connection {
             $(fn $name(&self, $($argument: $kind),*) -> Result<$result> {
-                self.request($wire, &[$(($field, &$argument as &dyn Field)),*])
+                send!(self, $wire($($argument as $field),*) $(, $fallback)?)
             })*
         }
 
@@ -136,23 +151,32 @@ calls! {
     /// Makes later changes in this session apply only to the specified key version.
     fn change_one_version as "change_one_version"() -> ();
 
+    /// Returns the active version that `key` will replace, if `key` is pending.
     fn predecessor as "predecessor"(key as "key": Handle) -> Option<Handle>;
 
+    /// Returns the pending version of `key`, if it has one.
     fn successor as "successor"(key as "key": Handle) -> Option<Handle>;
 
+    /// Returns whether the token has a certificate for a key.
     fn is_certified as "is_certified"(key as "key": Handle) -> bool;
 
     /// Feature probe: succeeds if the service refuses to finish a rotation with a certificate that is not currently
     /// valid. Older services lack this call.
     fn checks_certificate_dates as "checks_certificate_dates"() -> ();
 
+    /// Rotates a key as `strongroom key rotate` does. The token decides whether the new version is pending or active.
+    fn rotate_key as "rotate_key"(key as "key": Handle, mode as "mode": RotationMode) -> RotationOutcome, else decide_and_rotate;
+
+    /// Creates an active version, and retires the old one as possibly compromised.
     fn rotate as "rotate"(key as "key": Handle) -> RotatedKey;
 
-    /// As `rotate`, for a key that is not suspected to be compromised. Older services lack this call.
-    fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> RotatedKey;
+    /// As `rotate`, for a key that is not suspected to be compromised.
+    fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> RotatedKey, else Calls::rotate;
 
+    /// Creates a pending version. For a key pair that already has one, returns that version.
     fn prepare_rotation as "prepare_rotation"(key as "key": Handle) -> RotatedKey;
 
+    /// Activates the pending version of `key`.
     fn finish_rotation as "finish_rotation"(key as "key": Handle) -> RotatedKey;
 
     /// Starts an operation; `key` is `None` for a digest. Returns the IV if the token generated one for an encryption.

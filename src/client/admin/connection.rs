@@ -127,6 +127,16 @@ impl Connection {
 
     /// Sends a request and reads its response.
     pub fn request<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
+        let response = self.request_if_supported(name, arguments)?;
+        response.ok_or_else(|| self.protocol_error(&DecodeError::Unknown(name.to_owned())))
+    }
+
+    /// Like [`Connection::request`], but returns `None`, and logs nothing, if the service does not know the call.
+    pub(super) fn request_if_supported<T: Field>(
+        &self,
+        name: &str,
+        arguments: &[(&str, &dyn Field)],
+    ) -> Result<Option<T>> {
         let name = name.to_owned();
         let call: (&str, &dyn Field) = ("call", &name);
         let mut request = Writer::with_prefix(frame::begin());
@@ -148,7 +158,11 @@ impl Connection {
         })?;
         let response = response.map(|response| decode_response(response, self.check_allocation));
         incoming.wipe_consumed();
-        response?.unwrap_or_else(|fault| Err(self.protocol_error(&fault)))
+        match response? {
+            Ok(result) => result.map(Some),
+            Err(DecodeError::Unknown(unknown)) if unknown == name => Ok(None),
+            Err(error) => Err(self.protocol_error(&error)),
+        }
     }
 
     fn exchange<'a>(&self, incoming: &'a mut ReceiveBuffer, request: &[u8]) -> io::Result<Result<&'a [u8]>> {

@@ -7,13 +7,18 @@
 //! prefixed by its length. They are CBOR (RFC 8949) with named fields, so client and server may have different
 //! versions: an unknown name is reported as an error.
 
+mod attributes;
 mod calls;
 mod connection;
 pub mod frame;
+mod key_stores;
+mod rotation;
 mod session;
 
+pub use attributes::key_id_as_text;
 pub use calls::{Calls, dispatch};
 pub use connection::{ConnectError, Connection};
+pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};
 
 /// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version

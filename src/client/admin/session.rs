@@ -1,12 +1,13 @@
 //! A session for administration calls, on either a local or a remote token.
 
+use super::attributes::read_display_name;
 use super::{Calls, ConnectError, Connection};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::AttributeResults;
+use strongroom_model::token::{AttributeResults, Handle};
 
 /// Executes the calls of a [`Session`]: an in-process token, or a connection to a service.
 pub trait Backend: Calls + Send {
@@ -68,6 +69,12 @@ impl Session {
     /// Whether the connection was lost, and the session with it.
     pub fn is_closed(&self) -> bool {
         self.backend.is_closed()
+    }
+
+    /// Returns a key's label. Java's keys have none, so the substitutes are the label of a certificate with the same
+    /// `CKA_ID`, then the `CKA_ID` if it is text, then an empty string.
+    pub fn display_name(&self, key: Handle) -> Result<String> {
+        read_display_name(&*self.backend, key)
     }
 
     /// Reads attributes of up to `limit` matching token objects, in no particular order. Also returns an upper bound on

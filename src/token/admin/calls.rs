@@ -5,10 +5,11 @@ use super::{LocalSession, hosts_of};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use cryptoki_sys::{CKU_SO, CKU_USER};
 use strongroom_base::error::Result;
-use strongroom_client::admin::{Backend, Calls};
+use strongroom_client::admin::{Backend, Calls, decide_and_rotate};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::token::{
     AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
 };
@@ -193,6 +194,10 @@ impl Calls for LocalSession {
 
     fn checks_certificate_dates(&self) -> Result<()> {
         self.token().map(drop)
+    }
+
+    fn rotate_key(&self, key: Handle, mode: RotationMode) -> Result<RotationOutcome> {
+        decide_and_rotate(self, key, mode)
     }
 
     fn rotate(&self, key: Handle) -> Result<RotatedKey> {

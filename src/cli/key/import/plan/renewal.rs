@@ -308,12 +308,7 @@ fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<
     let Some(label) = label_in(&certificate.subject) else { return Ok(None) };
     let Ok(public_key_parts) = super::public_key(&certificate.public_key_info) else { return Ok(None) };
     for key in find_stored(session, CKO_PRIVATE_KEY, &[public_key_parts.search_attribute])? {
-        let named = session.predecessor(key)?.unwrap_or(key);
-        let mut key_label = label_of(session, named);
-        // Java's keys have no label: their alias is the label of their certificate.
-        if key_label.is_empty() {
-            key_label = names::display_name(session, named)?;
-        }
+        let key_label = names::display_name_when_active(session, key)?;
         if key_label.chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
             return Ok(Some(label));
         }

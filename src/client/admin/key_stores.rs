@@ -1,0 +1,71 @@
+//! Checks whether a key belongs to one of the user's AWS KMS external key stores, which affects rotation. The crate
+//! `strongroom_xks` creates the key stores' objects.
+
+use super::Calls;
+use super::attributes::{read_flag, read_text};
+use cryptoki_sys::*;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES,
+};
+use strongroom_model::object::{Template, Value, text};
+use strongroom_model::token::Handle;
+
+/// Returns the name of the key store for which this key is a valid credential. AWS KMS has a copy of such a key, so only
+/// `strongroom kms rotate-credentials` may replace it.
+pub(super) fn find_store_of_credential(token: &dyn Calls, key: Handle) -> Result<Option<String>> {
+    let label = read_text(token, key, CKA_LABEL)?;
+    let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
+    let Some((store, access_key_id)) = parts else { return Ok(None) };
+    let template = vec![
+        (CKA_CLASS, Value::Ulong(CKO_DATA)),
+        text(CKA_APPLICATION, STORE_APPLICATION),
+        text(CKA_LABEL, store),
+    ];
+    for object in find_own_objects(token, template)? {
+        let settings = serde_json::from_str(&read_text(token, object, CKA_VALUE)?);
+        if settings
+            .is_ok_and(|settings: KeyStoreSettings| settings.credentials.iter().any(|id| id == access_key_id))
+        {
+            return Ok(Some(store.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether a key is listed in one of the user's key stores.
+pub(super) fn is_used_by_kms(token: &dyn Calls, key: Handle) -> Result<bool> {
+    let series = read_text(token, key, CKA_STRONGROOM_SERIES)?;
+    let first_version = if series.is_empty() { read_text(token, key, CKA_UNIQUE_ID)? } else { series };
+    let entry = vec![
+        (CKA_CLASS, Value::Ulong(CKO_DATA)),
+        text(CKA_APPLICATION, KEY_APPLICATION),
+        text(CKA_VALUE, &first_version),
+    ];
+    Ok(!find_own_objects(token, entry)?.is_empty())
+}
+
+/// Finds the matching objects that the current user created. Objects from other users are excluded, because they could
+/// publish, share or transfer a look-alike object.
+fn find_own_objects(token: &dyn Calls, template: Template) -> Result<Vec<Handle>> {
+    let mut own = Vec::new();
+    for object in token.find(template)? {
+        let is_own = match token.is_own(object) {
+            Err(Error::FunctionNotSupported) => is_own_by_attributes(token, object)?,
+            result => result?,
+        };
+        own.extend(is_own.then_some(object));
+    }
+    Ok(own)
+}
+
+/// Infers from the attributes whether the user created an object, for older services. If the service does not record
+/// the previous owner, a transferred object counts as the user's own.
+fn is_own_by_attributes(token: &dyn Calls, object: Handle) -> Result<bool> {
+    let user = token.logged_in()?.map(|user| user.name);
+    let previous_owner = read_text(token, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
+    Ok(read_flag(token, object, CKA_PRIVATE)?
+        && Some(read_text(token, object, CKA_STRONGROOM_OWNER)?) == user
+        && previous_owner.is_empty())
+}
