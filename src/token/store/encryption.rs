@@ -114,6 +114,8 @@ fn base_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) ->
 }
 
 fn record_cipher(base: &Secret, salt: &[u8]) -> Result<GcmKey> {
+    #[cfg(test)]
+    super::vfs::work_counter::count_cipher_call();
     GcmKey::new(&Secret::from(&Hmac::sha256(base, &[b"record", salt])[..]))
 }
 

@@ -73,6 +73,8 @@ use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
 pub use temp_file::sync_parent_directory;
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
+#[cfg(test)]
+pub use vfs::work_counter::WorkCounter;
 
 use connector::Connector;
 use digest::DigestSum;

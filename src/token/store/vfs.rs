@@ -18,6 +18,8 @@ mod frames;
 mod marker_locks;
 mod shared_wal;
 mod wal_hooks;
+#[cfg(test)]
+pub mod work_counter;
 
 pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
 pub use marker_locks::is_used_by_others;

@@ -11,6 +11,7 @@ mod tampering;
 
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};
+use crate::store::WorkCounter;
 use strongroom_model::config::SealConfig;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Value};
@@ -94,12 +95,6 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
 fn objects(store: &Store) -> Vec<crate::store::RecordHeader> {
     let all = store.list(crate::store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()
-}
-
-/// Returns this thread's CPU time, which is unaffected by other load on the machine.
-pub fn thread_cpu_time() -> std::time::Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 const ANONYMOUS: Access<'static> = Access { login: None, write: true, session: 1 };

@@ -220,19 +220,16 @@ fn failed_key_renewal_changes_nothing() {
 }
 
 #[test]
-fn key_renewal_time_is_not_quadratic_in_object_count() {
+fn key_renewal_is_linear_in_object_count() {
+    let counter = WorkCounter::install();
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let measure_renewal = |name: &str, many: usize| {
         let login = user(&token, name);
         let objects = (0..many).map(|number| key(&format!("key-{number}"), true)).collect();
         token.insert_all(access(&login), objects, &|| PendingAuditEntry::of(Event::Generate)).unwrap();
-        let started = thread_cpu_time();
-        choose_password(&token, &login, format!("pw-{name}").as_bytes());
-        thread_cpu_time() - started
+        counter.measure(|| drop(choose_password(&token, &login, format!("pw-{name}").as_bytes())))
     };
-    let (none, few, many) =
-        (measure_renewal("user", 0), measure_renewal("bob", 250), measure_renewal("alice", 1000));
-    println!("first own password: {none:?} with no objects, {few:?} with 250, {many:?} with 1,000");
-    assert!(many < few * 10, "four times the objects, squared is 16: {few:?}, {many:?}");
+    let (few, many) = (measure_renewal("bob", 250), measure_renewal("alice", 1000));
+    assert!(many.is_within(5, few), "{many:?} with 1,000 objects, {few:?} with 250");
 }

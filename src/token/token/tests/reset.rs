@@ -347,21 +347,13 @@ fn reset_without_escrow_destroys_the_users_objects() {
 }
 
 #[test]
-fn user_lookup_scales_to_ten_thousand_users() {
+fn user_lookup_is_constant_and_listing_is_linear_in_user_count() {
+    let counter = WorkCounter::install();
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let store = token.store().unwrap();
-    let fastest = |name: &str| {
-        let once = |_| {
-            let started = thread_cpu_time();
-            assert!(store.user_named(name).unwrap().is_some());
-            thread_cpu_time() - started
-        };
-        (0..200).map(once).min().unwrap()
-    };
-    let few = fastest("bob");
     let bob = store.user_named("bob").unwrap().unwrap();
-    let make = |numbers: std::ops::Range<u32>| {
+    let create_users = |numbers: std::ops::Range<u32>| {
         store.write(|change| {
             numbers.clone().try_for_each(|number| {
                 let mut user =
@@ -371,23 +363,19 @@ fn user_lookup_scales_to_ten_thousand_users() {
             })
         })
     };
-    let list = |wanted: usize| {
-        let once = |_| {
-            let started = thread_cpu_time();
-            assert_eq!(token.users().unwrap().len(), wanted);
-            thread_cpu_time() - started
-        };
-        (0..3).map(once).min().unwrap()
+    let measure_listing = |count: usize| counter.measure(|| assert_eq!(token.users().unwrap().len(), count));
+    let measure_lookup = |name: &str| {
+        let look_up = || assert!(store.user_named(name).unwrap().is_some());
+        // The first read after a write also verifies the state digest.
+        look_up();
+        counter.measure(look_up)
     };
-    make(0..2_000).unwrap();
-    let list_few = list(2_004);
-    make(2_000..10_000).unwrap();
-    let many = fastest("user-7777");
-    let list_many = list(10_004);
-    println!("find one: {few:?} of 4, {many:?} of 10,004; list all: {list_few:?} of 2,004, {list_many:?}");
-    assert!(many < few * 3, "{few:?} of 4, {many:?} of 10,004");
-    assert!(list_many < list_few * 15, "five times the users, squared is 25: {list_few:?}, {list_many:?}");
-    // The performance target is one second, which a debug build also meets. The three-second limit leaves a margin for
-    // a busy machine.
-    assert!(list_many < std::time::Duration::from_secs(3), "{list_many:?}");
+    let lookup_among_4 = measure_lookup("bob");
+    create_users(0..2_000).unwrap();
+    let listing_of_2_004 = measure_listing(2_004);
+    create_users(2_000..10_000).unwrap();
+    let (lookup, listing) = (measure_lookup("user-7777"), measure_listing(10_004));
+    assert!(lookup.is_within(3, lookup_among_4), "{lookup:?} against {lookup_among_4:?}");
+    assert_eq!(lookup.cipher_calls, 1, "only the user's own record is decrypted");
+    assert!(listing.is_within(6, listing_of_2_004), "{listing:?} against {listing_of_2_004:?}");
 }

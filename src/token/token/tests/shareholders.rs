@@ -223,7 +223,8 @@ fn deleted_officer_cannot_decrypt_later_objects() {
 }
 
 #[test]
-fn officer_deletion_time_is_not_quadratic_in_user_count() {
+fn officer_deletion_is_linear_in_user_count() {
+    let counter = WorkCounter::install();
     let fixture = TokenFixture::with_policy(ResetPolicy::Keeps, &["other", "third"]);
     let token = fixture.open_token();
     let store = token.store().unwrap();
@@ -241,16 +242,12 @@ fn officer_deletion_time_is_not_quadratic_in_user_count() {
         });
         written.unwrap();
     };
-    let delete = |name: &str| {
-        let started = thread_cpu_time();
-        token.delete_user(access(&so), name, false).unwrap();
-        thread_cpu_time() - started
-    };
+    let delete =
+        |name: &str| counter.measure(|| assert_eq!(token.delete_user(access(&so), name, false), Ok(0)));
     create_users(0..500);
     let few = delete("third");
     create_users(500..2000);
     let many = delete("other");
     assert_eq!(store.list(RecordKind::User).unwrap().len(), 2004);
-    println!("an officer deleted among 500 users: {few:?}, among 2,000: {many:?}");
-    assert!(many < few * 10, "four times the users, squared is 16: {few:?}, {many:?}");
+    assert!(many.is_within(5, few), "{many:?} among 2,000 users, {few:?} among 500");
 }
