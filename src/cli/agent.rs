@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
 use strongroom_replication as sync;
 use strongroom_server::supervision::EXIT_NO_RESTART;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Replicate this host's token with the other members, until SIGTERM.
 ///
@@ -115,16 +114,11 @@ impl sync::AgentHooks for SystemdNotifier {
     }
 
     async fn stopped(&self) {
-        let (Ok(mut terminated), Ok(mut interrupted)) =
-            (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-        else {
+        let Ok(termination) = crate::signals::listen_for_termination() else {
             // Without handlers, the signals' default action terminates the process.
             return std::future::pending().await;
         };
-        tokio::select! {
-            _ = terminated.recv() => {}
-            _ = interrupted.recv() => {}
-        }
+        termination.await;
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     }
 }

@@ -63,6 +63,8 @@ mod reset;
 mod seal;
 #[cfg(unix)]
 mod serve;
+#[cfg(unix)]
+mod signals;
 mod slot;
 mod status;
 mod suggestions;

@@ -24,7 +24,6 @@ use strongroom_server::network;
 use strongroom_server::socket;
 use strongroom_server::undumpable;
 use strongroom_token::cluster::sync::cluster_sync;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Serve programs over a socket, and on other machines, until SIGTERM.
 ///
@@ -219,13 +218,11 @@ fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> Co
         });
     }
     let ended = runtime.block_on(async {
-        let mut terminated = signal(SignalKind::terminate())?;
-        let mut interrupted = signal(SignalKind::interrupt())?;
+        let termination = crate::signals::listen_for_termination()?;
         output::log_line(&format!("strongroom serve: programs connect to {address}"));
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         tokio::select! {
-            _ = terminated.recv() => Ok(()),
-            _ = interrupted.recv() => Ok(()),
+            () = termination => Ok(()),
             error = failure.recv() => Err(error.unwrap_or_else(|| std::io::Error::other("the socket was closed"))),
         }
     });

@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         KEY_COMMANDS,
         "create lifecycle replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > key_stores refusal versions > find method result state > algorithm names",
+         > refusal versions > find method result state > algorithm names",
     ),
 ];
 
@@ -130,6 +130,17 @@ fn client_crate_has_no_token_database_or_async_dependency() {
     {
         assert!(!packages.contains(unwanted), "strongroom-client needs {unwanted}");
     }
+}
+
+/// With tokio's `signal` feature, the library's runtime panics once the host program has closed all descriptors. Cargo enables
+/// a feature for the whole workspace, so the command must not use it either.
+#[test]
+fn tokio_is_built_without_signal_handling() {
+    let lock = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.lock");
+    let lock = fs::read_to_string(lock).expect("Cargo.lock");
+    let tokio =
+        lock.split("[[package]]").find(|package| package.contains("name = \"tokio\"\n")).expect("tokio");
+    assert!(tokio.contains("\"mio\"") && !tokio.contains("signal-hook-registry"), "{tokio}");
 }
 
 /// Returns the path prefixes with which a file, `depth` levels below the directory `parent`, can refer to that

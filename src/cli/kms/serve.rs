@@ -22,7 +22,6 @@ use strongroom_xks::accounts::XksAccount;
 use strongroom_xks::http::{MAX_CONNECTIONS, PENDING_CONNECTION_MEMORY, XksProxy};
 use strongroom_xks::tls::ReloadingTlsAcceptor;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
 /// Serve requests from KMS over HTTPS, until SIGTERM.
@@ -191,14 +190,10 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let writer = Arc::clone(&proxy);
     std::thread::spawn(move || writer.access_log.run_flush_loop());
     let ended = runtime().map_err(failed)?.block_on(async {
-        let (mut terminated, mut interrupted) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let termination = crate::signals::listen_for_termination()?;
         let _ = writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}");
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-        tokio::select! {
-            _ = terminated.recv() => {}
-            _ = interrupted.recv() => {}
-        }
+        termination.await;
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
         proxy.shut_down().await;
         Ok(())

@@ -1,0 +1,24 @@
+//! Waits for the signals that stop a long-running command.
+//!
+//! This does not use tokio's `signal` feature. Cargo would enable it in the PKCS#11 library too, where each runtime would
+//! then share a process-wide socket pair, and panic once the host program has closed it.
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::io;
+use std::os::unix::net::UnixStream;
+use tokio::io::AsyncReadExt;
+
+/// Installs handlers for SIGTERM and SIGINT at once, and returns a future that completes when either signal arrives. Must be
+/// called inside a tokio runtime.
+pub fn listen_for_termination() -> io::Result<impl Future<Output = ()>> {
+    let (receiver, sender) = UnixStream::pair()?;
+    receiver.set_nonblocking(true)?;
+    let mut receiver = tokio::net::UnixStream::from_std(receiver)?;
+    for signal in [SIGTERM, SIGINT] {
+        signal_hook::low_level::pipe::register(signal, sender.try_clone()?)?;
+    }
+    Ok(async move {
+        // The handlers keep the other end open, so the read ends only when one of them writes.
+        let _ = receiver.read_u8().await;
+    })
+}
