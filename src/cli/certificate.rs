@@ -40,13 +40,13 @@ pub enum Command {
     /// Import certificates from PEM or DER files. A certificate that matches a key in the token gets that key's CKA_ID.
     #[command(override_usage = "strongroom certificate import <FILE>... [OPTIONS]")]
     Import {
-        /// Files, or folders with files called .pem, .crt, .cer or .der.
+        /// Files, or directories with .pem, .crt, .cer or .der files.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
         password: KeyPassword,
         #[command(flatten)]
-        placing: ImportOptions,
+        options: ImportOptions,
     },
     /// List the certificates. Private ones need a login: --user NAME.
     List,
@@ -72,7 +72,7 @@ pub enum Command {
     #[command(override_usage = "strongroom certificate self-sign <KEY> [OPTIONS]")]
     SelfSign {
         #[command(flatten)]
-        holder: self_signed::SubjectOptions,
+        options: self_signed::SubjectOptions,
         /// How many days it is valid.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
         days: u64,
@@ -106,8 +106,8 @@ struct CertificateRow {
 }
 
 /// Returns the value of an attribute as bytes, or an empty vector if the object does not have the attribute.
-pub fn bytes(session: &Session, certificate: Handle, kind: u64) -> Result<Vec<u8>, Failure> {
-    match session.attributes(certificate, [kind])?.first() {
+pub fn bytes(session: &Session, object: Handle, attribute: u64) -> Result<Vec<u8>, Failure> {
+    match session.attributes(object, [attribute])?.first() {
         Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
         _ => Ok(Vec::new()),
     }
@@ -120,12 +120,13 @@ pub fn expiry_date(certificate: &Certificate) -> String {
 
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
 /// shows the time until expiry.
-fn certificate_rows(
+fn build_certificate_rows(
     session: &Session,
     certificate: Handle,
 ) -> Result<(CertificateRow, CertificateRow), Failure> {
-    let text =
-        |kind| bytes(session, certificate, kind).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let text = |attribute| {
+        bytes(session, certificate, attribute).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    };
     let value = bytes(session, certificate, CKA_VALUE)?;
     let parsed = Certificate::parse_prefix(&value);
     let key_id = bytes(session, certificate, CKA_ID)?;
@@ -139,11 +140,11 @@ fn certificate_rows(
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
     };
-    let state = match expiry::Lifetime::of_certificate(&value).filter(|time| time.expires_soon(now)) {
-        Some(time) if row.state == validity::EXPIRES_SOON => {
-            format!("{}, {}", row.state, time.relative_end(now))
+    let state = match expiry::Lifetime::of_certificate(&value).filter(|lifetime| lifetime.expires_soon(now)) {
+        Some(lifetime) if row.state == validity::EXPIRES_SOON => {
+            format!("{}, {}", row.state, lifetime.relative_end(now))
         }
-        Some(time) => format!("{}, expires {}", row.state, time.relative_end(now)),
+        Some(lifetime) => format!("{}, expires {}", row.state, lifetime.relative_end(now)),
         None => row.state.clone(),
     };
     Ok((row.clone(), CertificateRow { state, ..row }))
@@ -151,9 +152,9 @@ fn certificate_rows(
 
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
-        if let Command::Import { files, password, placing } = self {
+        if let Command::Import { files, password, options } = self {
             let mut passwords = password.reader();
-            return import::files(context, files, &["pem", "crt", "cer", "der"], placing, |path| {
+            return import::files(context, files, &["pem", "crt", "cer", "der"], options, |path| {
                 let items = read::keys(path, &mut passwords)?;
                 match items.iter().all(|item| matches!(item.kind, KeyFileContent::Certificate(_))) {
                     true => Ok(items),
@@ -163,11 +164,11 @@ impl Run for Command {
             });
         }
         match self {
-            Command::Request(holder) => return self_signed::request(context, holder),
-            Command::SelfSign { holder, days, ca } => {
-                return self_signed::self_sign(context, holder, *days, *ca);
+            Command::Request(options) => return self_signed::request(context, options),
+            Command::SelfSign { options, days, ca } => {
+                return self_signed::self_sign(context, options, *days, *ca);
             }
-            Command::Sign(order) => return sign::sign(context, order),
+            Command::Sign(options) => return sign::sign(context, options),
             Command::Show { certificate } => return show::show(context, certificate),
             _ => {}
         }
@@ -180,10 +181,11 @@ impl Run for Command {
             Command::List => {
                 let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
                 let (session, found) = context.find(|session| Ok(session.find(all.clone())?))?;
-                let both = found.into_iter().map(|found| certificate_rows(&session, found));
-                let mut both = both.collect::<Result<Vec<_>, _>>()?;
-                both.sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
-                let (json_rows, table_rows): (Vec<_>, Vec<_>) = both.into_iter().unzip();
+                let row_pairs = found.into_iter().map(|found| build_certificate_rows(&session, found));
+                let mut row_pairs = row_pairs.collect::<Result<Vec<_>, _>>()?;
+                row_pairs
+                    .sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
+                let (json_rows, table_rows): (Vec<_>, Vec<_>) = row_pairs.into_iter().unzip();
                 Ok(Output::rows_with_table("certificates", json_rows, table_rows))
             }
             Command::Export { certificate, chain, out } => {

@@ -35,7 +35,7 @@ pub struct Parameters {
     deterministic: bool,
 }
 
-/// Bytes, given in hex.
+/// The value of a command-line option that is written in hex.
 #[derive(Clone)]
 pub struct Bytes(pub Vec<u8>);
 
@@ -44,23 +44,25 @@ pub fn hex(text: &str) -> Result<Bytes, String> {
     parse_hex(text).map(Bytes).ok_or_else(|| "this is not hex with an even number of digits".into())
 }
 
-fn normalize(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.to_ascii_lowercase().replace(['-', '_'], "")
 }
 
+/// Parses the name of a hash function, ignoring case, dashes and underscores.
 pub fn hash(name: &str) -> Result<Hash, String> {
-    let found = Hash::ALL.into_iter().find(|hash| normalize(&format!("{hash:?}")) == normalize(name));
+    let found =
+        Hash::ALL.into_iter().find(|hash| normalize_name(&format!("{hash:?}")) == normalize_name(name));
     found.ok_or_else(|| {
         format!("hashes: {}", Hash::ALL.map(|hash| format!("{hash:?}").to_lowercase()).join(", "))
     })
 }
 
-/// The hash in a name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
+/// Returns the hash function in a mechanism name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
 pub fn hash_in_mechanism_name(mechanism: &Mechanism) -> Option<Hash> {
-    let name = normalize(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
+    let name = normalize_name(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
     // The longest name wins: SHA512_256 begins with SHA512.
-    let fits = |hash: &Hash| name.starts_with(&normalize(&format!("{hash:?}")));
-    Hash::ALL.into_iter().filter(fits).max_by_key(|hash| format!("{hash:?}").len())
+    let is_prefix = |hash: &Hash| name.starts_with(&normalize_name(&format!("{hash:?}")));
+    Hash::ALL.into_iter().filter(is_prefix).max_by_key(|hash| format!("{hash:?}").len())
 }
 
 /// The maximum number of bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
@@ -97,25 +99,25 @@ impl Parameters {
         token_ivs: bool,
     ) -> Result<PreparedParams, Failure> {
         self.warn_about_ignored_options(mechanism);
-        let needed = iv_length(mechanism.params);
+        let required_iv_length = iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
         let iv = match (&self.iv, purpose) {
             (Some(Bytes(iv)), _) => iv.clone(),
             (None, Purpose::Decrypt) => {
-                let short = || {
+                let too_short = || {
                     Failure::new("The ciphertext is shorter than its IV.")
                         .next("pass the whole ciphertext, or use --iv.")
                 };
-                data.take(needed)?.ok_or_else(short)?
+                data.take(required_iv_length)?.ok_or_else(too_short)?
             }
             (None, Purpose::Encrypt) => {
-                fresh_iv = vec![0; needed];
+                fresh_iv = vec![0; required_iv_length];
                 if !(token_ivs && mechanism.params == ParamShape::Gcm) {
                     random::fill(&mut fresh_iv)?;
                 }
                 fresh_iv.clone()
             }
-            (None, _) if needed > 0 => {
+            (None, _) if required_iv_length > 0 => {
                 return Err(Failure::usage(format!("{} needs --iv.", mechanism.name))
                     .next("use a different one for each message, and the same one to verify it."));
             }
@@ -126,7 +128,7 @@ impl Parameters {
         }
         let length = data.length().map_or(usize::MAX, |length| length as usize);
         let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG_LENGTH) } else { length };
-        Ok(PreparedParams { params: self.params(mechanism, iv, length)?, fresh_iv })
+        Ok(PreparedParams { params: self.build_params(mechanism, iv, length)?, fresh_iv })
     }
 
     /// Warns about each option that was given but does not apply to the mechanism.
@@ -134,7 +136,7 @@ impl Parameters {
         let (name, shape) = (mechanism.name, mechanism.params);
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
         let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
-        for (option, is_used, lack) in [
+        for (option, is_used, reason) in [
             ("--iv", iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)), "takes no IV"),
             (
                 "--aad",
@@ -151,25 +153,30 @@ impl Parameters {
             ("--context", has_context, "is used without a context here"),
             ("--deterministic", has_context, "has no choice between deterministic and randomized signing"),
         ] {
-            ignored::warn_unless(is_used, option, &format!("{name} {lack}"));
+            ignored::warn_unless(is_used, option, &format!("{name} {reason}"));
         }
     }
 
-    fn params(&self, mechanism: &Mechanism, iv: Vec<u8>, data_length: usize) -> Result<Params, Failure> {
+    fn build_params(
+        &self,
+        mechanism: &Mechanism,
+        iv: Vec<u8>,
+        data_length: usize,
+    ) -> Result<Params, Failure> {
         let hash = hash_in_mechanism_name(mechanism).unwrap_or(self.hash);
         let aad = self.aad.clone().into_bytes();
-        let wrong = |_: Vec<u8>| Error::MechanismParamInvalid;
+        let invalid_iv = |_: Vec<u8>| Error::MechanismParamInvalid;
         Ok(match mechanism.params {
             ParamShape::None | ParamShape::Eddsa | ParamShape::Ecdh => Params::None,
             ParamShape::OptionalIv(_) if iv.is_empty() => Params::None,
             ParamShape::Iv(length) | ParamShape::OptionalIv(length) if iv.len() == length => Params::Iv(iv),
-            ParamShape::Iv(_) | ParamShape::OptionalIv(_) => return Err(wrong(iv).into()),
-            ParamShape::Ctr => Params::Ctr { counter_bits: 128, block: iv.try_into().map_err(wrong)? },
+            ParamShape::Iv(_) | ParamShape::OptionalIv(_) => return Err(invalid_iv(iv).into()),
+            ParamShape::Ctr => Params::Ctr { counter_bits: 128, block: iv.try_into().map_err(invalid_iv)? },
             ParamShape::Gcm => Params::Gcm { iv: (&iv[..]).into(), aad, tag_bits: 128 },
             ParamShape::Ccm => Params::Ccm { data_length, nonce: iv, aad, tag_length: CCM_TAG_LENGTH },
             ParamShape::ChaCha20 => Params::ChaCha20 { block: 0, nonce: iv },
             ParamShape::ChaCha20Poly1305 => {
-                Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(wrong)?, aad }
+                Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(invalid_iv)?, aad }
             }
             ParamShape::MacLength => Params::MacLength(
                 self.mac_length

@@ -1,5 +1,5 @@
-//! Parses PKCS#12 files (RFC 7292): safes that hold keys and certificates, with one MAC over all of them. Decryption
-//! and MAC verification are in `encryption`.
+//! Parses PKCS#12 files (RFC 7292): lists of keys and certificates (SafeContents, or "safes"), with one MAC over all of
+//! them. Decryption and MAC verification are in `encryption`.
 
 use crate::certificate::Certificate;
 use crate::encryption::{DecryptionError, PbeScheme, verify_mac};
@@ -28,12 +28,12 @@ const SHROUDED_KEY_BAG: &[u8] = &[2];
 const CERTIFICATE_BAG: &[u8] = &[3];
 const SECRET_BAG: &[u8] = &[5];
 /// The OID x509Certificate, which marks an X.509 certificate in a CertBag.
-const X509: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
+const X509_CERTIFICATE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
 /// friendlyName and localKeyId (RFC 2985).
 const FRIENDLY_NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
 const LOCAL_KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
 /// The OID prefix of AES in all modes (NIST CSOR): 2.16.840.1.101.3.4.1.
-const AES: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
+const AES_OID_PREFIX: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
 /// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
 pub fn is_pkcs12(der: &[u8]) -> bool {
@@ -48,8 +48,8 @@ enum Pkcs12Error {
 }
 
 impl From<DecryptionError> for Pkcs12Error {
-    fn from(fault: DecryptionError) -> Pkcs12Error {
-        Pkcs12Error::Decryption(fault)
+    fn from(error: DecryptionError) -> Pkcs12Error {
+        Pkcs12Error::Decryption(error)
     }
 }
 
@@ -78,21 +78,21 @@ fn conversion_advice(path: &Path) -> String {
 }
 
 /// Splits a PFX into the authenticated content and its MacData, if any.
-fn parts<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
+fn split_pfx<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     let mut file = Reader::new(der);
-    let mut whole = file.sequence()?;
-    whole.take(INTEGER)?;
-    let mut safes = whole.sequence()?;
+    let mut pfx = file.sequence()?;
+    pfx.take(INTEGER)?;
+    let mut safes = pfx.sequence()?;
     (file.is_empty() && safes.take_tlv(OID)? == DATA).then_some(())?;
     let content = Reader::new(safes.take(CONTENT)?).take(OCTET_STRING)?;
-    Some((content, if whole.is_empty() { None } else { Some(whole.sequence()?) }))
+    Some((content, if pfx.is_empty() { None } else { Some(pfx.sequence()?) }))
 }
 
 /// Whether the file is protected by a signature in place of a MAC (RFC 7292 §3.1).
 fn is_signed(der: &[u8]) -> Option<bool> {
-    let mut whole = Reader::new(der).sequence()?;
-    whole.take(INTEGER)?;
-    Some(whole.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
+    let mut pfx = Reader::new(der).sequence()?;
+    pfx.take(INTEGER)?;
+    Some(pfx.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
 }
 
 /// Parses the bags in one safe, which is a plain or an encrypted ContentInfo.
@@ -116,14 +116,14 @@ fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12E
         _ => return Err(DecryptionError::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
-    let (mut bags, mut opened) = (required(Reader::new(&bags).sequence())?, Vec::new());
+    let (mut bags, mut parsed_bags) = (required(Reader::new(&bags).sequence())?, Vec::new());
     while !bags.is_empty() {
-        opened.push(bag(required(bags.sequence())?, password)?);
+        parsed_bags.push(parse_bag(required(bags.sequence())?, password)?);
     }
-    Ok(opened)
+    Ok(parsed_bags)
 }
 
-fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
+fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
     let kind = required(bag.take_tlv(OID))?.strip_prefix(BAG_TYPE_PREFIX).unwrap_or_default();
     let value = required(bag.take(CONTENT))?;
     let encrypted = |value| -> Result<_, Pkcs12Error> {
@@ -131,15 +131,15 @@ fn bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
         Ok(PbeScheme::read(scheme)?.decrypt(ciphertext, password)?)
     };
     // A certificate or secret key is wrapped in an OCTET STRING, after the OID of its type.
-    let inner = |form: Option<&[u8]>| {
+    let inner = |expected_type: Option<&[u8]>| {
         let mut inner = Reader::new(value).sequence()?;
         let name = inner.take_tlv(OID)?;
-        form.is_none_or(|form| form == name).then_some(())?;
+        expected_type.is_none_or(|expected_type| expected_type == name).then_some(())?;
         Reader::new(inner.take(CONTENT)?).take(OCTET_STRING)
     };
     let value = match kind {
         SHROUDED_KEY_BAG => encrypted(value)?,
-        CERTIFICATE_BAG => Secret::from(required(inner(Some(X509)))?),
+        CERTIFICATE_BAG => Secret::from(required(inner(Some(X509_CERTIFICATE)))?),
         SECRET_BAG => encrypted(required(inner(None))?)?,
         _ => Secret::from(value),
     };
@@ -164,20 +164,20 @@ fn decode_bmp_string(bytes: &[u8]) -> String {
     String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
 }
 
-fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
-    let refused = |refused| {
-        match refused {
+fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
+    let to_problem = |error| {
+        match error {
         Pkcs12Error::Damaged => import_error(path, "its PKCS#12 structure is damaged").next(conversion_advice(path)),
-        Pkcs12Error::Decryption(fault) => fault.into_problem(path, || {
+        Pkcs12Error::Decryption(error) => error.into_problem(path, || {
             import_error(path, "it is protected in a way that is not supported")
                 .because("supported: PBES2 (AES, triple DES), and PKCS#12's own triple DES and RC2; MACs by SHA-1 or SHA-2")
                 .next(conversion_advice(path))
         }),
     }
     };
-    let (content, mac) = parts(der).ok_or_else(|| match is_signed(der) {
-        Some(true) => refused(DecryptionError::Unsupported.into()),
-        _ => refused(Pkcs12Error::Damaged),
+    let (content, mac) = split_pfx(der).ok_or_else(|| match is_signed(der) {
+        Some(true) => to_problem(DecryptionError::Unsupported.into()),
+        _ => to_problem(Pkcs12Error::Damaged),
     })?;
     // Without a MAC, tampering cannot be detected, so the whole file is rejected.
     let mac = mac.ok_or_else(|| import_error(path, "it has no MAC").next(conversion_advice(path)))?;
@@ -190,7 +190,7 @@ fn bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
         }
         Ok(found)
     };
-    read().map_err(refused)
+    read().map_err(to_problem)
 }
 
 /// Parses a secret key, which Java stores as a PrivateKeyInfo.
@@ -202,7 +202,7 @@ fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem>
         Some((algorithm, info.take(OCTET_STRING)?))
     };
     match read() {
-        Some((algorithm, key)) if algorithm.starts_with(AES) => {
+        Some((algorithm, key)) if algorithm.starts_with(AES_OID_PREFIX) => {
             Ok(KeyFileContent::Secret(CKK_AES, Secret::from(key)))
         }
         _ => Err(import_error(path, "it holds a secret key that is not an AES key")),
@@ -228,8 +228,9 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
     Ok(())
 }
 
+/// Reads the keys and certificates in a PKCS#12 file.
 pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Problem> {
-    let bags = bags(path, &ber::to_der(file), password)?;
+    let bags = verify_and_decrypt_bags(path, &ber::to_der(file), password)?;
     let mut items = Vec::new();
     for bag in &bags {
         let kind = match &bag.kind[..] {

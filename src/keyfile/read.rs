@@ -59,10 +59,10 @@ pub enum Encoding {
 /// is not a text file.
 fn strip_text(bytes: &[u8]) -> Option<Secret> {
     let text = Secret::from(config::text(bytes).ok()?.into_bytes());
-    let mut packed = String::with_capacity(text.len());
-    packed.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
-    let packed = Secret::from(packed.into_bytes());
-    let text = std::str::from_utf8(&packed).ok()?.trim_end_matches('\0');
+    let mut compact = String::with_capacity(text.len());
+    compact.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
+    let compact = Secret::from(compact.into_bytes());
+    let text = std::str::from_utf8(&compact).ok()?.trim_end_matches('\0');
     let unquoted = ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
     Some(Secret::from(unquoted.unwrap_or(text).as_bytes().to_vec()))
 }
@@ -121,15 +121,15 @@ pub fn wrong_password(path: &Path) -> Problem {
 
 /// Reads a whole file. Rejects it if it is empty or larger than `MAX_FILE_SIZE`.
 pub fn file(path: &Path) -> Result<Secret, Problem> {
-    let unreadable = |e: std::io::Error| {
+    let read_error = |e: std::io::Error| {
         Problem::new(format!("{}: {e}.", path.display())).next("name a file you can read.")
     };
-    let open = std::fs::File::open(path).map_err(unreadable)?;
-    if open.metadata().map_err(unreadable)?.is_dir() {
-        return Err(Problem::new(format!("{}: this is a folder.", path.display())));
+    let file = std::fs::File::open(path).map_err(read_error)?;
+    if file.metadata().map_err(read_error)?.is_dir() {
+        return Err(Problem::new(format!("{}: this is a directory.", path.display())));
     }
     let mut bytes = Vec::new();
-    open.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(read_error)?;
     match bytes.len() as u64 {
         0 => Err(import_error(path, "the file is empty")),
         length if length > MAX_FILE_SIZE => {
@@ -148,8 +148,8 @@ pub fn stem(path: &Path) -> String {
 /// or base64 is then rejected as ambiguous.
 pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
     let bytes = file(path)?;
-    let packed = strip_text(&bytes);
-    let text = || std::str::from_utf8(packed.as_ref()?).ok();
+    let compact = strip_text(&bytes);
+    let text = || std::str::from_utf8(compact.as_ref()?).ok();
     let (read, what) = match encoding {
         None if is_text(&bytes) => {
             return Err(import_error(
@@ -236,14 +236,20 @@ fn parse_pem_block(
     let items = match tag {
         // Some programs use the wrong one of these labels, so detect the format from the content.
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => parse_any_private_key(der).map(unnamed_item),
-        "PUBLIC KEY" | "RSA PUBLIC KEY" => public(der).or_else(|| pkcs1_public(der)).map(unnamed_item),
+        "PUBLIC KEY" | "RSA PUBLIC KEY" => {
+            parse_public_key_info(der).or_else(|| parse_pkcs1_public(der)).map(unnamed_item)
+        }
         "ENCRYPTED PRIVATE KEY" => Some(unnamed_item(decrypt_private_key(path, der, passwords)?)),
         "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::private(path, der, passwords)?)),
         // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
-        "CERTIFICATE" | "X509 CERTIFICATE" => certificate(der).map(unnamed_item).or_else(|| pkcs7(der)),
+        "CERTIFICATE" | "X509 CERTIFICATE" => {
+            parse_certificate(der).map(unnamed_item).or_else(|| parse_pkcs7(der))
+        }
         // OpenSSL appends trust settings to the certificate. They are ignored.
-        "TRUSTED CERTIFICATE" => Reader::new(der).take_tlv(SEQUENCE).and_then(certificate).map(unnamed_item),
-        "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => pkcs7(der),
+        "TRUSTED CERTIFICATE" => {
+            Reader::new(der).take_tlv(SEQUENCE).and_then(parse_certificate).map(unnamed_item)
+        }
+        "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => parse_pkcs7(der),
         "PKCS12" => return parse_pkcs12(path, der, passwords),
         other => return Err(unsupported_formats::block(path, other)),
     };
@@ -258,12 +264,12 @@ fn parse_any_private_key(der: &[u8]) -> Option<KeyFileContent> {
 }
 
 /// Parses a SubjectPublicKeyInfo of a supported algorithm.
-fn public(der: &[u8]) -> Option<KeyFileContent> {
+fn parse_public_key_info(der: &[u8]) -> Option<KeyFileContent> {
     (pkcs8::decode_public(der).is_some() || pss_public(der).is_some())
         .then(|| KeyFileContent::Public(der.to_vec()))
 }
 
-fn certificate(der: &[u8]) -> Option<KeyFileContent> {
+fn parse_certificate(der: &[u8]) -> Option<KeyFileContent> {
     Certificate::parse(der).map(|certificate| KeyFileContent::Certificate(certificate.der))
 }
 
@@ -279,22 +285,22 @@ pub fn private(der: &[u8]) -> Option<KeyFileContent> {
     pkcs8::decode(der).ok().map(KeyFileContent::Private).or_else(parse_pss)
 }
 
-fn pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
+fn parse_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
     pkcs8::decode_pkcs1_public(der).map(|key| KeyFileContent::Public(pkcs8::rsa_public_info(&key)))
 }
 
 /// Parses an RSAPublicKey that has no PEM label. Diffie-Hellman parameters and ECDSA signatures are also pairs of
 /// integers, so the second integer must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a
 /// large number.
-fn unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
+fn parse_unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
     const MAX_EXPONENT_LENGTH: usize = 8;
     let exponent = pkcs8::decode_pkcs1_public(der)?.public_exponent;
     let is_exponent = !matches!(exponent[..], [..=5]) && exponent.len() <= MAX_EXPONENT_LENGTH;
-    pkcs1_public(der).filter(|_| is_exponent)
+    parse_pkcs1_public(der).filter(|_| is_exponent)
 }
 
 /// Extracts the certificates from PKCS#7 signed data (RFC 5652 §5.1) in BER or DER. Returns `None` if it has none.
-fn pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
+fn parse_pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     const CERTIFICATES: u8 = 0xa0;
     let [kind, content] = ber::split(bytes).ok()?.0.children()?[..] else { return None };
     if kind.whole.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
@@ -308,15 +314,15 @@ fn pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     // Skip the other kinds of CertificateChoices: they are attribute certificates, which contain no key.
     let certificates = certificates.children()?.into_iter().filter(|choice| choice.tag == SEQUENCE);
     certificates
-        .map(|found| Some(KeyFileItem { kind: certificate(&ber::to_der(found.whole))?, name: None }))
+        .map(|found| Some(KeyFileItem { kind: parse_certificate(&ber::to_der(found.whole))?, name: None }))
         .collect()
 }
 
 /// Parses concatenated DER certificates.
-fn certificate_chain(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
+fn parse_certificate_chain(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     ber::parse_all(bytes)?
         .iter()
-        .map(|found| Some(KeyFileItem { kind: certificate(found.whole)?, name: None }))
+        .map(|found| Some(KeyFileItem { kind: parse_certificate(found.whole)?, name: None }))
         .collect()
 }
 
@@ -329,7 +335,8 @@ fn parse_der(
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Problem> {
     let der = &ber::to_der(bytes)[..];
-    let parsers: [DerParser; 4] = [parse_any_private_key, public, unlabelled_pkcs1_public, certificate];
+    let parsers: [DerParser; 4] =
+        [parse_any_private_key, parse_public_key_info, parse_unlabelled_pkcs1_public, parse_certificate];
     if let Some(kind) = parsers.iter().find_map(|parse| parse(der)) {
         return Ok(unnamed_item(kind));
     }
@@ -339,7 +346,9 @@ fn parse_der(
     if pkcs12::is_pkcs12(der) {
         return parse_pkcs12(path, der, passwords);
     }
-    pkcs7(bytes).or_else(|| certificate_chain(bytes)).ok_or_else(|| diagnosis::explain(path, bytes, None))
+    parse_pkcs7(bytes)
+        .or_else(|| parse_certificate_chain(bytes))
+        .ok_or_else(|| diagnosis::explain(path, bytes, None))
 }
 
 fn parse_pkcs12(
@@ -349,12 +358,12 @@ fn parse_pkcs12(
 ) -> Result<Vec<KeyFileItem>, Problem> {
     diagnosis::check_complete(path, bytes)?;
     if !pkcs12::is_pkcs12(&ber::to_der(bytes)) {
-        return Err(not_pkcs12(path));
+        return Err(not_pkcs12_error(path));
     }
     pkcs12::items(path, bytes, &passwords.password_for(path)?)
 }
 
-fn not_pkcs12(path: &Path) -> Problem {
+fn not_pkcs12_error(path: &Path) -> Problem {
     import_error(path, "this is not a PKCS#12 file")
         .next("`strongroom key import FILE` detects the file's format.")
 }
@@ -382,11 +391,11 @@ fn parse_text(
     if let Some(keys) = ssh::public(path, text) {
         return Ok(keys?.into_iter().flat_map(unnamed_item).collect());
     }
-    let packed = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
-    match STANDARD.decode(&packed[..]).map(Secret::from) {
+    let compact = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
+    match STANDARD.decode(&compact[..]).map(Secret::from) {
         Ok(der) if der.first() == Some(&SEQUENCE) => parse_der(path, &der, passwords),
         // In base64, a SEQUENCE of more than 127 bytes starts with `MI`.
-        Err(_) if packed.starts_with(b"MI") && packed.len() % 4 != 0 && is_text(bytes) => {
+        Err(_) if compact.starts_with(b"MI") && compact.len() % 4 != 0 && is_text(bytes) => {
             Err(diagnosis::truncated(path, "its base64 is incomplete"))
         }
         _ => Err(unsupported_formats::unknown_format_error(path, bytes)),
@@ -416,10 +425,10 @@ fn decrypt_private_key(
         .because("supported: PBES2 with PBKDF2 or scrypt, and AES or triple DES"),
         None => diagnosis::explain(path, der, None),
     };
-    let scheme = PbeScheme::read(scheme).map_err(|fault| fault.into_problem(path, unsupported))?;
+    let scheme = PbeScheme::read(scheme).map_err(|error| error.into_problem(path, unsupported))?;
     let plaintext = scheme
         .decrypt(ciphertext, &passwords.password_for(path)?)
-        .map_err(|fault| fault.into_problem(path, unsupported))?;
+        .map_err(|error| error.into_problem(path, unsupported))?;
     private(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
         true => diagnosis::explain(path, &plaintext, Some("key")),
         false => wrong_password(path),
@@ -429,5 +438,5 @@ fn decrypt_private_key(
 /// Reads the keys and certificates in a PKCS#12 file. Rejects any other format.
 pub fn pkcs12_file(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
-    if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12(path)) }
+    if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12_error(path)) }
 }

@@ -38,6 +38,7 @@ struct LoadedConfig {
     acceptor: TlsAcceptor,
 }
 
+/// A TLS acceptor that reloads its certificate and key files when they change.
 pub struct ReloadingTlsAcceptor {
     files: TlsFiles,
     current: Mutex<LoadedConfig>,
@@ -48,7 +49,7 @@ fn invalid_file_error(path: &Path, error: impl std::fmt::Display) -> Problem {
         .next("name PEM files with --certificate, --private-key and --client-ca.")
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -63,7 +64,7 @@ impl TlsFiles {
         files.into_iter().flatten().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
     }
 
-    fn acceptor(&self) -> Result<TlsAcceptor, Problem> {
+    fn load_acceptor(&self) -> Result<TlsAcceptor, Problem> {
         let provider = Arc::new(ring::default_provider());
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
         let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
@@ -72,21 +73,21 @@ impl TlsFiles {
         let builder = builder.map_err(|error| invalid_file_error(&self.certificate, error))?;
         let builder = match &self.client_ca {
             None => builder.with_no_client_auth(),
-            Some(path) => builder.with_client_cert_verifier(self.verifier(path, provider)?),
+            Some(path) => builder.with_client_cert_verifier(self.build_client_verifier(path, provider)?),
         };
-        let config = builder.with_single_cert(certificates(&self.certificate)?, key);
+        let config = builder.with_single_cert(read_certificates(&self.certificate)?, key);
         let mut config = config.map_err(|error| invalid_file_error(&self.certificate, error))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
-    fn verifier(
+    fn build_client_verifier(
         &self,
         path: &Path,
         provider: Arc<CryptoProvider>,
     ) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(path)? {
+        for certificate in read_certificates(path)? {
             roots.add(certificate).map_err(|error| invalid_file_error(path, error))?;
         }
         // Allow connections without a certificate, for the health checks of load balancers. `http` serves them only
@@ -111,7 +112,7 @@ impl ReloadingTlsAcceptor {
         let current = LoadedConfig {
             checked_at: Instant::now(),
             modification_times: files.modification_times(),
-            acceptor: files.acceptor()?,
+            acceptor: files.load_acceptor()?,
         };
         Ok(ReloadingTlsAcceptor { files, current: Mutex::new(current) })
     }
@@ -130,7 +131,7 @@ impl ReloadingTlsAcceptor {
             let modification_times = self.files.modification_times();
             if modification_times != current.modification_times {
                 current.modification_times = modification_times;
-                match self.files.acceptor() {
+                match self.files.load_acceptor() {
                     Ok(acceptor) => {
                         current.acceptor = acceptor;
                         log::info!("the updated certificate files are now in use");

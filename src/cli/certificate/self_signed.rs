@@ -46,30 +46,31 @@ pub struct SubjectOptions {
 /// The names in a new request or certificate.
 struct SubjectNames {
     subject: Name,
-    alternative: Option<Extension>,
+    alternative_extension: Option<Extension>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Document {
+enum DocumentKind {
     Request,
     Certificate,
 }
 
 impl SubjectOptions {
-    fn signer(&self, context: &mut Context) -> Result<Signer, Failure> {
+    /// Checks that the output file can be written, and opens the key for signing.
+    fn open_signer(&self, context: &mut Context) -> Result<Signer, Failure> {
         self.out.check(context)?;
         Signer::new(context, &self.key, self.mechanism.as_deref())
     }
 
     /// Returns the names from the options, with defaults from `current`, the certificate being renewed.
-    fn names(
+    fn choose_names(
         &self,
         signer: &Signer,
         current: Option<&StoredCertificate>,
-        document: Document,
+        document: DocumentKind,
     ) -> Result<SubjectNames, Failure> {
         // CAs treat a request's common name as a requested host name, so with `--host` it must be one of the hosts.
-        let first_host = self.hosts.first().filter(|_| document == Document::Request);
+        let first_host = self.hosts.first().filter(|_| document == DocumentKind::Request);
         let is_host = |name: String| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(&name));
         let renewed = current.filter(|current| match &self.subject {
             Some(subject) => format_name(subject) == format_name(current.subject()),
@@ -97,23 +98,27 @@ impl SubjectOptions {
             )),
             (None, None) => {}
         }
-        let alternative = alternative_names(&self.hosts)?.or(inherited);
+        let alternative_extension = alternative_names(&self.hosts)?.or(inherited);
         Ok(SubjectNames {
-            alternative: alternative.map(|names| mark_critical_if_subject_empty(names, &subject)),
+            alternative_extension: alternative_extension
+                .map(|names| mark_critical_if_subject_empty(names, &subject)),
             subject,
         })
     }
 
-    fn report_inherited(&self, renewed: &StoredCertificate, alternative: Option<&Extension>) {
+    /// Tells the user which names are copied from the certificate that is being renewed.
+    fn report_inherited(&self, renewed: &StoredCertificate, alternative_extension: Option<&Extension>) {
         let subject =
             self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
-        let alternative = alternative.map(|names| format!("the names {}", list_names(names).join(", ")));
-        let taken: Vec<_> = [subject, alternative].into_iter().flatten().collect();
-        if !taken.is_empty() {
-            notice(format!("Taken from the certificate {}: {}.", renewed.label, taken.join(", and ")));
+        let alternative_extension =
+            alternative_extension.map(|names| format!("the names {}", list_names(names).join(", ")));
+        let inherited: Vec<_> = [subject, alternative_extension].into_iter().flatten().collect();
+        if !inherited.is_empty() {
+            notice(format!("Taken from the certificate {}: {}.", renewed.label, inherited.join(", and ")));
         }
     }
 
+    /// Builds the default subject, `CN=LABEL`.
     fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
         let label = names::display_name_when_active(session, *key)?;
         let name = if label.is_empty() { &self.key } else { &label };
@@ -127,27 +132,27 @@ impl SubjectOptions {
 }
 
 pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
-    let signer = options.signer(context)?;
+    let signer = options.open_signer(context)?;
     let current = lookup::current(&signer.session, signer.key)?;
-    let SubjectNames { subject, alternative } =
-        options.names(&signer, current.as_ref(), Document::Request)?;
-    let wanted = alternative.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
-    let wanted: Vec<_> = wanted.transpose().map_err(encoding_failure)?.into_iter().collect();
-    let what = CertReqInfo {
+    let SubjectNames { subject, alternative_extension } =
+        options.choose_names(&signer, current.as_ref(), DocumentKind::Request)?;
+    let attributes = alternative_extension.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
+    let attributes: Vec<_> = attributes.transpose().map_err(encoding_failure)?.into_iter().collect();
+    let request_info = CertReqInfo {
         version: request::Version::V1,
         subject,
         public_key: signer.info.clone(),
-        attributes: SetOfVec::try_from(wanted).map_err(encoding_failure)?,
+        attributes: SetOfVec::try_from(attributes).map_err(encoding_failure)?,
     };
-    let der = signer.sign_der(context, &what)?;
+    let der = signer.sign_der(context, &request_info)?;
     options.write_pem(context, "CERTIFICATE REQUEST", der)
 }
 
 pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca: bool) -> CommandResult {
-    let signer = options.signer(context)?;
+    let signer = options.open_signer(context)?;
     let current = lookup::current(&signer.session, signer.key)?;
-    let SubjectNames { subject, alternative } =
-        options.names(&signer, current.as_ref(), Document::Certificate)?;
+    let SubjectNames { subject, alternative_extension } =
+        options.choose_names(&signer, current.as_ref(), DocumentKind::Certificate)?;
     if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
         notice(format!(
             "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
@@ -160,12 +165,12 @@ pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca:
     }
     // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
     // differently.
-    let kept = current
+    let existing_identifier = current
         .filter(|current| current.is_for_key(&signer.info))
         .and_then(|current| current.key_identifier());
-    let identifier = kept.map_or_else(|| key_identifier(&signer.info), Ok)?;
+    let identifier = existing_identifier.map_or_else(|| key_identifier(&signer.info), Ok)?;
     extensions.push(extension(false, &SubjectKeyIdentifier(identifier))?);
-    extensions.extend(alternative);
+    extensions.extend(alternative_extension);
     let content = CertificateFields {
         issuer: subject.clone(),
         subject,

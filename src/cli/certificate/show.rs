@@ -117,7 +117,7 @@ fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
     })
 }
 
-/// The fields of a request that `certificate sign` uses.
+/// The fields of a certificate request that `certificate sign` uses.
 #[derive(Serialize)]
 struct RequestDetails {
     #[serde(rename = "type")]
@@ -145,10 +145,10 @@ fn show_file(path: &Path) -> CommandResult {
     }))
 }
 
-/// Shows a certificate or request from a file, or a certificate in the token. If `wanted` names a file that is neither
+/// Shows a certificate or request from a file, or a certificate in the token. If `name` names a file that is neither
 /// a certificate nor a request, the token is searched for that name too.
-pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
-    let path = Path::new(wanted);
+pub fn show(context: &mut Context, name: &str) -> CommandResult {
+    let path = Path::new(name);
     let (session, found) = if path.exists() && !path.is_dir() {
         let failure = match show_file(path) {
             Ok(output) => return Ok(output),
@@ -157,22 +157,22 @@ pub fn show(context: &mut Context, wanted: &str) -> CommandResult {
         // A failed lookup is turned into `Ok(None)`, because `find` would otherwise prompt for a password and retry
         // when the real problem is a bad file.
         let Ok((session, Some(found))) =
-            context.find(|session| Ok(lookup::by_name_or_key(session, wanted).ok()))
+            context.find(|session| Ok(lookup::by_name_or_key(session, name).ok()))
         else {
             return Err(failure);
         };
         (session, found)
     } else {
-        context.find(|session| lookup::by_name_or_key(session, wanted))?
+        context.find(|session| lookup::by_name_or_key(session, name))?
     };
     let der = bytes(&session, found, CKA_VALUE)?;
     describe_certificate(&der).map(Output::record).ok_or_else(|| {
-        Failure::new(format!("The certificate {wanted} cannot be read."))
+        Failure::new(format!("The certificate {name} cannot be read."))
             .next("`strongroom certificate export` writes it as it is.")
     })
 }
 
-/// The summary of a new certificate. Its fields are named and written as in `certificate show`.
+/// The summary of a new certificate. Its fields have the same names and formats as in `certificate show`.
 pub struct IssuedSummary {
     subject: String,
     names: Vec<String>,
@@ -206,11 +206,11 @@ impl IssuedSummary {
 }
 
 impl std::fmt::Display for IssuedSummary {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let IssuedSummary { subject, names, serial, valid_until } = self;
         let names = if names.is_empty() { "none".into() } else { printable(&names.join(", ")) };
         write!(
-            to,
+            formatter,
             "subject      {subject}\nnames        {names}\nserial       {serial}\nvalid until  {valid_until}"
         )
     }

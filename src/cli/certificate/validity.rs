@@ -21,11 +21,11 @@ pub fn format_time(unix_seconds: i64) -> String {
 /// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
 pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
-    let (from, until) = (certificate.not_before, certificate.not_after);
-    match until - now {
-        _ if now < from => "not yet valid",
+    let (start, end) = (certificate.not_before, certificate.not_after);
+    match end - now {
+        _ if now < start => "not yet valid",
         ..0 => EXPIRED,
-        left if left < EXPIRY_WARNING_SECONDS.min((until - from) / 3) => EXPIRES_SOON,
+        remaining if remaining < EXPIRY_WARNING_SECONDS.min((end - start) / 3) => EXPIRES_SOON,
         _ => "valid",
     }
 }
@@ -35,7 +35,7 @@ pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
 /// the most recently expired certificate.
 pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
     let [start, end] = validity(der).unwrap_or_default();
-    let period = CertificateStatus::of(der, now);
-    let future_start = (period == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));
-    (period == Some(CertificateStatus::Valid), future_start, end)
+    let status = CertificateStatus::of(der, now);
+    let future_start = (status == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));
+    (status == Some(CertificateStatus::Valid), future_start, end)
 }

@@ -12,15 +12,15 @@ use strongroom_model::object::certificate::without_period_suffix;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 
-/// An attribute's value; empty if the object has none.
-fn bytes(session: &Session, object: Handle, kind: AttributeType) -> Vec<u8> {
-    match session.attributes(object, [kind]).as_deref() {
+/// Reads an attribute as bytes. The result is empty if the object does not have the attribute.
+fn read_bytes(session: &Session, object: Handle, attribute: AttributeType) -> Vec<u8> {
+    match session.attributes(object, [attribute]).as_deref() {
         Ok([Ok(value)]) => value.bytes().unwrap_or_default().to_vec(),
         _ => Vec::new(),
     }
 }
 
-fn certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<Handle>, Failure> {
+fn find_certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<Handle>, Failure> {
     let template: Template =
         vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (attribute.0, Value::Bytes(attribute.1.to_vec()))];
     Ok(session.find(template)?)
@@ -35,8 +35,8 @@ pub fn display_name_when_active(session: &Session, key: Handle) -> Result<String
 /// Finds unlabelled keys by display name: first by the label of their certificate, then by their `CKA_ID` as text.
 pub fn find_unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut ids = Vec::new();
-    for certificate in certificates(session, (CKA_LABEL, name.as_bytes()))? {
-        ids.push(bytes(session, certificate, CKA_ID));
+    for certificate in find_certificates(session, (CKA_LABEL, name.as_bytes()))? {
+        ids.push(read_bytes(session, certificate, CKA_ID));
     }
     ids.sort();
     ids.dedup();
@@ -51,26 +51,26 @@ pub fn find_unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result
     }
 }
 
-/// The keys with this CKA_ID that have no label.
+/// Finds the keys with this CKA_ID that have no label.
 fn find_unlabelled_by_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes.iter().filter(|_| !id.is_empty()) {
         let template = vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))];
         found.extend(session.find(template)?);
     }
-    found.retain(|key| bytes(session, *key, CKA_LABEL).is_empty());
+    found.retain(|key| read_bytes(session, *key, CKA_LABEL).is_empty());
     Ok(found)
 }
 
-/// Escapes a label as tables do. A leading dash is escaped too, so that it is not read as an option in a suggested
+/// Escapes unprintable characters in a label, as in table output. A leading dash is escaped too, so that it is not read as an option in a suggested
 /// command.
-fn escaped(label: &str) -> String {
+fn escape_label(label: &str) -> String {
     format!("{}{}", if label.starts_with('-') { "\\" } else { "" }, error::printable(label))
 }
 
 /// Quotes a key name as one shell argument, for a suggested command.
 pub fn argument(name: &str) -> String {
-    quoted(Path::new(&escaped(name)))
+    quoted(Path::new(&escape_label(name)))
 }
 
 /// Returns the labels that are displayed as `name` although their bytes differ from it, among the objects that match
@@ -80,7 +80,8 @@ pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Resu
     let is_printed_as_name = |label: &[u8]| {
         let text = String::from_utf8_lossy(label);
         let is_padded = text.strip_prefix(name).is_some_and(|rest| rest.bytes().all(|byte| byte == 0));
-        label != name.as_bytes() && (is_padded || error::printable(&text) == name || escaped(&text) == name)
+        label != name.as_bytes()
+            && (is_padded || error::printable(&text) == name || escape_label(&text) == name)
     };
     let labels = session.list(terms, [CKA_LABEL], usize::MAX)?.0;
     let mut labels: Vec<_> = labels.into_iter().flatten().flatten().collect();
@@ -94,9 +95,9 @@ pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Resu
 pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes {
-        let of_class = (CKA_CLASS, Value::Ulong(*class));
-        for label in labels_printed_as(session, name, vec![of_class.clone()])? {
-            found.extend(session.find(vec![(CKA_LABEL, label), of_class.clone()])?);
+        let class_term = (CKA_CLASS, Value::Ulong(*class));
+        for label in labels_printed_as(session, name, vec![class_term.clone()])? {
+            found.extend(session.find(vec![(CKA_LABEL, label), class_term.clone()])?);
         }
     }
     Ok(found)
@@ -115,8 +116,8 @@ impl CertificateLabels {
             let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
             let known: &mut String = labels.entry(id.clone()).or_default();
             // Use the label of an expired or not yet valid certificate only if the key has no other certificate.
-            let is_set_aside = without_period_suffix(known) != known.as_str();
-            if known.is_empty() || (is_set_aside && !label.is_empty()) {
+            let has_status_suffix = without_period_suffix(known) != known.as_str();
+            if known.is_empty() || (has_status_suffix && !label.is_empty()) {
                 *known = String::from_utf8_lossy(label).into_owned();
             }
         }

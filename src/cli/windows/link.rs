@@ -39,16 +39,17 @@ impl Run for Link {
     fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let key = find_one(&session, &self.key, &[CKO_PRIVATE_KEY])?;
-        let text =
-            |kind| bytes(&session, key, kind).map(|value| String::from_utf8_lossy(&value).into_owned());
+        let text = |attribute| {
+            bytes(&session, key, attribute).map(|value| String::from_utf8_lossy(&value).into_owned())
+        };
         let (label, id) = (text(CKA_LABEL)?, text(CKA_UNIQUE_ID)?);
-        let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
-        let found = candidates(&session, self.certificate.as_deref())?;
+        let public_key_info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
+        let candidates = candidates(&session, self.certificate.as_deref())?;
         let now = SystemTime::now();
-        let certificate = found
+        let certificate = candidates
             .iter()
             .filter_map(|der| Certificate::parse_prefix(der))
-            .filter(|certificate| certificate.public_key_info == info)
+            .filter(|certificate| certificate.public_key_info == public_key_info)
             .max_by_key(|certificate| preference(&certificate.der, now))
             .ok_or_else(|| self.no_certificate_error())?;
         win32::add_certificate(&certificate.der, (PROVIDER, &id), self.machine)
@@ -74,11 +75,11 @@ impl Run for Link {
 /// Warns if the machine-wide configuration does not point to this token. Services, and TLS in any application, use keys
 /// outside this account, so they cannot use its personal enrolment.
 fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure> {
-    let used = context.remote_slot()?;
+    let current_slot = context.remote_slot()?;
     let shares_a_host = |slot: &RemoteSlot| {
-        used.as_ref().is_some_and(|used| {
-            used.service_slot == slot.service_slot
-                && used.service.iter().any(|host| slot.service.contains(host))
+        current_slot.as_ref().is_some_and(|current_slot| {
+            current_slot.service_slot == slot.service_slot
+                && current_slot.service.iter().any(|host| slot.service.contains(host))
         })
     };
     let file = machine::config_path()?;
@@ -102,7 +103,7 @@ impl Link {
             ))
             .next("name the one that belongs to it, or the key's version: `strongroom key versions` lists them."),
             None => Failure::new(format!("The token has no certificate of the key {key}."))
-                .next("name its file, or bring it with `strongroom certificate import FILE`."),
+                .next("name its file, or import it with `strongroom certificate import FILE`."),
         }
     }
 }

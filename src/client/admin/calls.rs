@@ -88,6 +88,7 @@ calls! {
     /// Whether this client may log in as a user with this role other than `name`.
     fn has_other_users as "has_others"(name as "name": String, role as "role": Role) -> bool;
 
+    /// The user who is logged in, if any.
     fn logged_in as "logged_in"() -> Option<User>;
 
     fn login as "login"(role as "role": Role, name as "name": String, password as "password": Secret) -> ();
@@ -101,11 +102,11 @@ calls! {
     /// Handles of all matching objects that the user may see.
     fn find as "find"(template as "template": Template) -> Vec<Handle>;
 
-    /// Reads attributes of an object. Returns one result per attribute type, in the order of `kinds`.
-    fn attributes as "attributes"(object as "object": Handle, kinds as "kinds": Vec<AttributeType>) -> AttributeResults;
+    /// Reads attributes of an object. Returns one result per attribute type, in the order of `attribute_types`.
+    fn attributes as "attributes"(object as "object": Handle, attribute_types as "kinds": Vec<AttributeType>) -> AttributeResults;
 
     /// Returns one page of the results of [`Session::list`].
-    fn page as "page"(template as "template": Template, kinds as "kinds": Vec<AttributeType>, after as "after": Id, most as "most": usize) -> ObjectPage;
+    fn page as "page"(template as "template": Template, attribute_types as "kinds": Vec<AttributeType>, after as "after": Id, limit as "most": usize) -> ObjectPage;
 
     fn modify as "modify"(object as "object": Handle, changes as "changes": Template) -> ();
 
@@ -135,14 +136,17 @@ calls! {
 
     fn unshare as "unshare"(key as "key": Handle, names as "names": Vec<String>) -> ();
 
+    /// Makes another user the owner of a key.
     fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> ();
 
     /// Marks a secret key as trusted or untrusted. The key is identified by its ID rather than a handle, because the
     /// officer who makes this call cannot see another user's key.
     fn trust as "trust"(key as "key": Id, trusted as "trusted": bool) -> ();
 
+    /// Returns the public key objects that belong to a private key.
     fn public_keys_of as "public_halves"(key as "key": Handle) -> Vec<Handle>;
 
+    /// Returns the versions of a key that the user can see.
     fn versions as "versions"(key as "key": Handle) -> Vec<Handle>;
 
     /// Returns the key versions that a change to `key` applies to, including `key` itself.
@@ -184,14 +188,16 @@ calls! {
         purpose as "purpose": Purpose, mechanism as "mechanism": &'static Mechanism, params as "params": Params, key as "key": Option<Handle>
     ) -> Option<Vec<u8>>;
 
+    /// Runs the started operation on a single part of data, and returns its output.
     fn one_shot as "one_shot"(purpose as "purpose": Purpose, data as "data": Vec<u8>) -> Vec<u8>;
 
     fn update as "update"(purpose as "purpose": Purpose, part as "part": Vec<u8>) -> Vec<u8>;
 
     /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. See
-    /// `Library::check`.
+    /// `Library::authenticate_part`.
     fn check as "check"(part as "part": Vec<u8>, is_tag as "is_tag": bool) -> ();
 
+    /// Finishes a multi-part operation, and returns its remaining output.
     fn end as "end"(purpose as "purpose": Purpose) -> Vec<u8>;
 
     fn verify_whole as "verify_whole"(data as "data": Vec<u8>, signature as "signature": Vec<u8>) -> ();

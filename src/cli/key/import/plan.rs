@@ -52,7 +52,7 @@ pub struct ImportOptions {
 }
 
 /// CKA_ALLOWED_MECHANISMS of a key that may sign with PSS only.
-fn pss_mechanisms() -> Value {
+fn pss_only_mechanisms() -> Value {
     let is_pss = |row: &&Mechanism| row.name.ends_with("RSA_PKCS_PSS");
     Value::Mechanisms(mechanism::all().filter(is_pss).map(|row| row.id).collect())
 }
@@ -77,7 +77,7 @@ impl From<Error> for ImportError {
     }
 }
 
-/// The result for one source.
+/// The result of importing one source: a file, or a key of another token.
 #[derive(Default)]
 pub struct ImportResult {
     pub label: String,
@@ -88,6 +88,7 @@ pub struct ImportResult {
     pub present: bool,
     /// The start and end of the validity period of the source's first certificate, in RFC 3339 format.
     pub dates: Option<[String; 2]>,
+    /// The key rotations that the imported certificates finished.
     pub finished: Vec<FinishedRotation>,
     /// Notices for the user.
     pub notes: Vec<String>,
@@ -96,26 +97,27 @@ pub struct ImportResult {
 /// Collects the objects to create from one source.
 struct ImportPlanner<'a> {
     session: &'a Session,
-    placing: &'a ImportOptions,
+    options: &'a ImportOptions,
     /// The label for unnamed objects: the name of their file or token.
-    fallback: &'a str,
-    new: Vec<Template>,
+    fallback_label: &'a str,
+    /// The templates of the objects to create.
+    new_objects: Vec<Template>,
     /// The search templates that matched no existing object. The token creates the new objects only if these still
     /// match nothing, which detects concurrent imports.
-    absent: Vec<Template>,
+    absent_templates: Vec<Template>,
     created: Vec<String>,
     /// Public keys processed so far: SubjectPublicKeyInfo, label and id.
-    processed: Vec<(Vec<u8>, String, Vec<u8>)>,
+    processed_keys: Vec<(Vec<u8>, String, Vec<u8>)>,
     /// Labels of private and secret keys that were in the token before.
-    present: Vec<String>,
+    existing_key_labels: Vec<String>,
     /// Labels of public keys and certificates that were in the token before.
     existing_public_labels: Vec<String>,
     /// Label and id of the first object.
-    first: Option<(String, Vec<u8>)>,
+    first_object: Option<(String, Vec<u8>)>,
     /// The object shown in the result: the first new private or secret key. If the source has no such key, new or
     /// existing, it is the first new public key or certificate.
     reported: Option<ReportedObject>,
-    /// The plan for each certificate.
+    /// For each certificate, its effect on the stored certificates and on a pending rotation.
     renewals: Vec<Renewal>,
     /// Labels of the certificates to store.
     new_certificates: Vec<String>,
@@ -148,74 +150,72 @@ fn label_of(session: &Session, object: Handle) -> String {
 }
 
 impl<'a> ImportPlanner<'a> {
-    fn new(session: &'a Session, placing: &'a ImportOptions, fallback: &'a str) -> ImportPlanner<'a> {
-        let (new, absent, created, processed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (present, beside) = (Vec::new(), Vec::new());
-        let (first, renewals) = (None, Vec::new());
-        let (reported, notes) = (None, Vec::new());
+    fn new(session: &'a Session, options: &'a ImportOptions, fallback_label: &'a str) -> ImportPlanner<'a> {
         ImportPlanner {
             session,
-            placing,
-            fallback,
-            new,
-            absent,
-            created,
-            processed,
-            present,
-            existing_public_labels: beside,
-            first,
-            reported,
-            renewals,
-            notes,
+            options,
+            fallback_label,
+            new_objects: Vec::new(),
+            absent_templates: Vec::new(),
+            created: Vec::new(),
+            processed_keys: Vec::new(),
+            existing_key_labels: Vec::new(),
+            existing_public_labels: Vec::new(),
+            first_object: None,
+            reported: None,
+            renewals: Vec::new(),
+            notes: Vec::new(),
             id_updates: Vec::new(),
             new_certificates: Vec::new(),
             known_certificates: Vec::new(),
         }
     }
 
-    fn report(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
+    /// Selects this object for the result row, unless one is already selected.
+    fn report_if_first(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
         self.reported.get_or_insert_with(|| ReportedObject { label: label.into(), id: id.to_vec(), dates });
     }
 
     /// Returns the label of a token object with these attributes. If there is none, records its absence as a
     /// precondition of the import.
-    fn object(&mut self, class: u64, terms: &[Assignment]) -> Result<Option<String>, Failure> {
+    fn find_existing_label(&mut self, class: u64, terms: &[Assignment]) -> Result<Option<String>, Failure> {
         match find_stored(self.session, class, terms)?.first() {
             Some(object) => Ok(Some(label_of(self.session, *object))),
             None => {
-                self.absent.push(search_template(class, terms));
+                self.absent_templates.push(search_template(class, terms));
                 Ok(None)
             }
         }
     }
 
-    fn label(&self, name: Option<&String>) -> String {
-        self.placing
+    /// Chooses the label: `--label`, else the name that comes with the key, else the fallback label.
+    fn choose_label(&self, name: Option<&String>) -> String {
+        self.options
             .label
             .as_ref()
             .or(name)
             .filter(|name| !name.is_empty())
-            .map_or(self.fallback, |name| name)
+            .map_or(self.fallback_label, |name| name)
             .into()
     }
 
     /// Appends a number to the label if another key from the same source has it, because duplicate labels are
     /// ambiguous.
     fn unique_label(&self, label: String) -> String {
-        let is_free = |label: &String| self.processed.iter().all(|(_, used, _)| used != label);
+        let is_free = |label: &String| self.processed_keys.iter().all(|(_, used, _)| used != label);
         let numbered = (2..).map(|number| format!("{label}-{number}"));
         std::iter::once(label.clone()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
     /// Chooses the `CKA_ID` for a key pair. Uses `--id` if specified, then the ID of the same key pair if it is already
     /// in the token, and otherwise an ID computed from the public key.
-    fn id(&self, public_key_parts: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
-        if let Some(Bytes(id)) = &self.placing.id {
+    fn choose_key_id(&self, validated_key: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
+        if let Some(Bytes(id)) = &self.options.id {
             return Ok(id.clone());
         }
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
             for found in
-                find_stored(self.session, class, std::slice::from_ref(&public_key_parts.search_attribute))?
+                find_stored(self.session, class, std::slice::from_ref(&validated_key.search_attribute))?
             {
                 let id = AttributeReader { session: self.session, key: found }.bytes(CKA_ID);
                 if !id.is_empty() {
@@ -223,10 +223,10 @@ impl<'a> ImportPlanner<'a> {
                 }
             }
         }
-        Ok(public_key_parts.id.clone())
+        Ok(validated_key.id.clone())
     }
 
-    fn base(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<Assignment> {
+    fn base_template(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<Assignment> {
         let mut base = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
         base.push(text(CKA_LABEL, label));
         if !id.is_empty() {
@@ -235,67 +235,72 @@ impl<'a> ImportPlanner<'a> {
         base
     }
 
-    /// Plans the import of a private key and its public key. `restricted` holds the attributes that enforce
+    /// Plans the import of a private key and its public key. `restrictions` holds the attributes that enforce
     /// restrictions stated in the key file, such as signing with PSS only.
-    fn private(
+    fn plan_private_key(
         &mut self,
         key: &PrivateKey,
         name: Option<&String>,
-        restricted: &[Assignment],
+        restrictions: &[Assignment],
     ) -> Result<(), Failure> {
         let material = material(key)?;
-        let public_key_parts = public_key(&public_info(&material))?;
-        if self.processed.iter().any(|(info, ..)| *info == public_key_parts.info) {
+        let validated_key = public_key(&public_info(&material))?;
+        if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
-        let (id, mut label) = (self.id(&public_key_parts)?, self.unique_label(self.label(name)));
-        match self.object(CKO_PRIVATE_KEY, std::slice::from_ref(&public_key_parts.search_attribute))? {
+        let (id, mut label) =
+            (self.choose_key_id(&validated_key)?, self.unique_label(self.choose_label(name)));
+        match self
+            .find_existing_label(CKO_PRIVATE_KEY, std::slice::from_ref(&validated_key.search_attribute))?
+        {
             Some(existing) => {
                 // The certificate gets the label of the existing key.
-                if self.placing.label.is_none() {
+                if self.options.label.is_none() {
                     label.clone_from(&existing);
                 }
-                self.present.push(existing);
+                self.existing_key_labels.push(existing);
             }
             None => {
-                let base = Self::base(CKO_PRIVATE_KEY, public_key_parts.key_type, &label, &id);
-                let base = [&base[..], &material, restricted].concat();
-                self.new.push(template(base, &self.placing.attributes, &self.placing.share_with));
-                self.created.push(format!("private {}", public_key_parts.description));
-                self.report(&label, &id, None);
+                let base = Self::base_template(CKO_PRIVATE_KEY, validated_key.key_type, &label, &id);
+                let base = [&base[..], &material, restrictions].concat();
+                self.new_objects.push(template(base, &self.options.attributes, &self.options.share_with));
+                self.created.push(format!("private {}", validated_key.description));
+                self.report_if_first(&label, &id, None);
             }
         }
-        self.first.get_or_insert((label.clone(), id.clone()));
-        self.public(public_key_parts, label, id, &[])
+        self.first_object.get_or_insert((label.clone(), id.clone()));
+        self.plan_public_key(validated_key, label, id, &[])
     }
 
-    fn public(
+    fn plan_public_key(
         &mut self,
-        public_key_parts: ValidatedPublicKey,
+        validated_key: ValidatedPublicKey,
         label: String,
         id: Vec<u8>,
         overrides: &[Assignment],
     ) -> Result<(), Failure> {
-        if self.processed.iter().any(|(info, ..)| *info == public_key_parts.info) {
+        if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
-        match self.object(CKO_PUBLIC_KEY, std::slice::from_ref(&public_key_parts.search_attribute))? {
+        match self
+            .find_existing_label(CKO_PUBLIC_KEY, std::slice::from_ref(&validated_key.search_attribute))?
+        {
             Some(existing) => self.existing_public_labels.push(existing),
             None => {
                 let base = [
-                    Self::base(CKO_PUBLIC_KEY, public_key_parts.key_type, &label, &id),
-                    public_key_parts.attributes,
+                    Self::base_template(CKO_PUBLIC_KEY, validated_key.key_type, &label, &id),
+                    validated_key.attributes,
                 ]
                 .concat();
-                self.new.push(template(base, overrides, &[]));
-                self.created.push(format!("public {}", public_key_parts.description));
-                if self.present.is_empty() {
-                    self.report(&label, &id, None);
+                self.new_objects.push(template(base, overrides, &[]));
+                self.created.push(format!("public {}", validated_key.description));
+                if self.existing_key_labels.is_empty() {
+                    self.report_if_first(&label, &id, None);
                 }
             }
         }
-        self.first.get_or_insert((label.clone(), id.clone()));
-        self.processed.push((public_key_parts.info, label, id));
+        self.first_object.get_or_insert((label.clone(), id.clone()));
+        self.processed_keys.push((validated_key.info, label, id));
         Ok(())
     }
 
@@ -311,31 +316,31 @@ impl<'a> ImportPlanner<'a> {
     }
 
     /// Plans the import of a certificate. `file` holds all certificates from the same source.
-    fn certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
+    fn plan_certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let certificate =
             Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in it is damaged."))?;
-        let public_key_parts = public_key(&certificate.public_key_info).ok();
-        let own = public_key_parts
+        let validated_key = public_key(&certificate.public_key_info).ok();
+        let matching_key = validated_key
             .as_ref()
-            .and_then(|public_key_parts| {
-                self.processed.iter().find(|(info, ..)| *info == public_key_parts.info)
+            .and_then(|validated_key| {
+                self.processed_keys.iter().find(|(info, ..)| *info == validated_key.info)
             })
             .cloned();
-        let common = certificate.common_names().next().flatten().map(str::to_owned);
-        let mut renewal = Renewal::plan(self.session, &certificate, file, self.placing.beside)?;
-        let (label, id) = match (own, public_key_parts) {
+        let common_name = certificate.common_names().next().flatten().map(str::to_owned);
+        let mut renewal = Renewal::plan(self.session, &certificate, file, self.options.beside)?;
+        let (label, id) = match (matching_key, validated_key) {
             (Some((_, label, id)), _) => (label, id),
-            (None, public_key_parts) => {
-                let only = self.placing.label.as_ref().filter(|_| self.first.is_none());
+            (None, validated_key) => {
+                let explicit_label = self.options.label.as_ref().filter(|_| self.first_object.is_none());
                 let default_label = renewal
                     .inherited_label
                     .as_ref()
                     .or(name)
                     .or(renewal.key_label.as_ref())
-                    .or(common.as_ref());
-                let label = only.or(default_label).map_or(self.fallback, |name| name);
-                let id = match (&public_key_parts, &self.placing.id) {
-                    (Some(public_key_parts), _) => self.id(public_key_parts)?,
+                    .or(common_name.as_ref());
+                let label = explicit_label.or(default_label).map_or(self.fallback_label, |name| name);
+                let id = match (&validated_key, &self.options.id) {
+                    (Some(validated_key), _) => self.choose_key_id(validated_key)?,
                     (None, Some(Bytes(id))) => id.clone(),
                     (None, None) => Hash::Sha1.digest(&certificate.public_key_bits).to_vec(),
                 };
@@ -346,13 +351,13 @@ impl<'a> ImportPlanner<'a> {
         let terms =
             [(CKA_SUBJECT, Value::Bytes(certificate.subject)), (CKA_VALUE, Value::Bytes(der.to_vec()))];
         let value = &terms[1];
-        if let Some(existing) = self.object(CKO_CERTIFICATE, &terms)? {
+        if let Some(existing) = self.find_existing_label(CKO_CERTIFICATE, &terms)? {
             self.known_certificates.push(existing.clone());
             self.existing_public_labels.push(existing);
             self.link_to_key(&terms, &id)?;
             self.renewals.push(renewal);
-        } else if !self.new.iter().any(|template| template.contains(value)) {
-            self.new.push(vec![
+        } else if !self.new_objects.iter().any(|template| template.contains(value)) {
+            self.new_objects.push(vec![
                 (CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)),
                 (CKA_CERTIFICATE_TYPE, Value::Ulong(CKC_X_509)),
                 (CKA_TOKEN, Value::Bool(true)),
@@ -363,12 +368,12 @@ impl<'a> ImportPlanner<'a> {
             ]);
             self.created.push("certificate".into());
             self.new_certificates.push(label.clone());
-            if self.present.is_empty() {
-                self.report(&label, &id, Some(renewal.dates.clone()));
+            if self.existing_key_labels.is_empty() {
+                self.report_if_first(&label, &id, Some(renewal.dates.clone()));
             }
             self.renewals.push(renewal);
         }
-        self.first.get_or_insert((label, id));
+        self.first_object.get_or_insert((label, id));
         Ok(())
     }
 }
@@ -416,28 +421,31 @@ impl ImportPlanner<'_> {
     /// Decides which objects to create, without changing the token. Keys go first, because certificates take their
     /// label and id from them.
     fn plan(&mut self, items: &[KeyFileItem]) -> Result<(), Failure> {
-        let pss_only = [(CKA_ALLOWED_MECHANISMS, pss_mechanisms())];
+        let pss_only = [(CKA_ALLOWED_MECHANISMS, pss_only_mechanisms())];
         for item in items {
             match &item.kind {
-                KeyFileContent::Private(key) => self.private(key, item.name.as_ref(), &[])?,
-                KeyFileContent::PssPrivate(key) => self.private(key, item.name.as_ref(), &pss_only)?,
+                KeyFileContent::Private(key) => self.plan_private_key(key, item.name.as_ref(), &[])?,
+                KeyFileContent::PssPrivate(key) => {
+                    self.plan_private_key(key, item.name.as_ref(), &pss_only)?
+                }
                 KeyFileContent::Secret(kind, value) => self.secret(*kind, value, item.name.as_ref())?,
                 _ => {}
             }
         }
-        let attributes = if has_no_private_or_secret_key(items) { &self.placing.attributes[..] } else { &[] };
+        let attributes = if has_no_private_or_secret_key(items) { &self.options.attributes[..] } else { &[] };
         for item in items {
             if let KeyFileContent::Public(info) = &item.kind {
-                let mut public_key_parts = public_key(info)?;
+                let mut validated_key = public_key(info)?;
                 if pss_public(info).is_some() {
-                    public_key_parts.attributes.extend(pss_only.clone());
+                    validated_key.attributes.extend(pss_only.clone());
                 }
-                let (id, label) = (self.id(&public_key_parts)?, self.label(item.name.as_ref()));
-                self.public(public_key_parts, label, id, attributes)?;
+                let (id, label) =
+                    (self.choose_key_id(&validated_key)?, self.choose_label(item.name.as_ref()));
+                self.plan_public_key(validated_key, label, id, attributes)?;
             }
         }
         let file: Vec<_> = certificates(items).map(|(der, _)| der).collect();
-        certificates(items).try_for_each(|(der, name)| self.certificate(der, name, &file))?;
+        certificates(items).try_for_each(|(der, name)| self.plan_certificate(der, name, &file))?;
         let has = |class: &str| self.created.iter().any(|object| object.starts_with(class));
         let has_key = has("private") || has("secret");
         let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
@@ -451,19 +459,19 @@ impl ImportPlanner<'_> {
     }
 
     /// Returns the result that the plan will have. Fails if everything already exists, unless --skip-existing is set.
-    fn result(&self) -> Result<ImportResult, Failure> {
+    fn build_result(&self) -> Result<ImportResult, Failure> {
         let reported = self.reported.as_ref();
         let named = reported.map(|reported| (reported.label.clone(), reported.id.clone()));
-        let (label, id) = named.or_else(|| self.first.clone()).unwrap_or_default();
+        let (label, id) = named.or_else(|| self.first_object.clone()).unwrap_or_default();
         let dates = reported.and_then(|reported| reported.dates.clone());
         let dates = dates.or_else(|| self.renewals.first().map(|renewal| renewal.dates.clone()));
         let (created, notes) = (self.created.clone(), self.notes.clone());
         let mut imported = ImportResult { label, id, created, dates, notes, ..ImportResult::default() };
-        let activates = |renewal: &Renewal| renewal.activates_stored(self.session);
-        let has_work = !self.new.is_empty() || self.renewals.iter().any(activates);
-        match (self.present.first(), self.existing_public_labels.first()) {
+        let activates_certificate = |renewal: &Renewal| renewal.activates_stored(self.session);
+        let has_work = !self.new_objects.is_empty() || self.renewals.iter().any(activates_certificate);
+        match (self.existing_key_labels.first(), self.existing_public_labels.first()) {
             (Some(existing), _) | (None, Some(existing)) if !has_work => {
-                if !self.placing.skip_existing {
+                if !self.options.skip_existing {
                     return Err(already_exists_error(existing));
                 }
                 (imported.label, imported.present) = (existing.clone(), true);
@@ -489,18 +497,18 @@ impl ImportPlanner<'_> {
 #[cfg(unix)]
 pub fn preview(
     session: &Session,
-    placing: &ImportOptions,
+    options: &ImportOptions,
     items: &[KeyFileItem],
-    fallback: &str,
+    fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {
-    let mut planner = ImportPlanner::new(session, placing, fallback);
+    let mut planner = ImportPlanner::new(session, options, fallback_label);
     planner.plan(items)?;
-    let imported = planner.result()?;
-    if !planner.new.is_empty() {
-        for (_, value) in planner.new.iter_mut().flatten().filter(|(kind, _)| *kind == CKA_TOKEN) {
+    let imported = planner.build_result()?;
+    if !planner.new_objects.is_empty() {
+        for (_, value) in planner.new_objects.iter_mut().flatten().filter(|(kind, _)| *kind == CKA_TOKEN) {
             *value = Value::Bool(false);
         }
-        let objects = session.create(planner.new, []).map_err(creation_failure)?;
+        let objects = session.create(planner.new_objects, []).map_err(creation_failure)?;
         session.destroy(objects.unwrap_or_default())?;
     }
     Ok(imported)
@@ -509,23 +517,25 @@ pub fn preview(
 /// Imports all items of a file atomically.
 pub fn import_items(
     session: &Session,
-    placing: &ImportOptions,
+    options: &ImportOptions,
     items: &[KeyFileItem],
-    fallback: &str,
+    fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {
-    let mut planner = ImportPlanner::new(session, placing, fallback);
+    let mut planner = ImportPlanner::new(session, options, fallback_label);
     planner.plan(items)?;
     for (certificate, id) in planner.id_updates.drain(..) {
         session.modify(certificate, [(CKA_ID, Value::Bytes(id))])?;
     }
-    let mut imported = planner.result()?;
+    let mut imported = planner.build_result()?;
     if imported.present {
         return Ok(imported);
     }
-    let ImportPlanner { new, absent, renewals, .. } = planner;
-    if !new.is_empty() && session.create(new, absent).map_err(creation_failure)?.is_none() {
+    let ImportPlanner { new_objects, absent_templates, renewals, .. } = planner;
+    if !new_objects.is_empty()
+        && session.create(new_objects, absent_templates).map_err(creation_failure)?.is_none()
+    {
         // A concurrent import created some of the objects. Plan again, so that they count as existing.
-        return import_items(session, placing, items, fallback);
+        return import_items(session, options, items, fallback_label);
     }
     for renewal in &renewals {
         imported.finished.extend(renewal.apply(session, &mut imported.notes)?);

@@ -56,9 +56,9 @@ struct ObjectRotation {
 
 /// Returns the UTC date `days` days from now, as YYYYMMDD.
 pub(super) fn utc_date(days: u64) -> [u8; 8] {
-    let at = time(SystemTime::now() + Duration::from_secs(days * 86_400));
+    let timestamp = time(SystemTime::now() + Duration::from_secs(days * 86_400));
     let mut day = *b"00000000";
-    day.iter_mut().zip(at.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
+    day.iter_mut().zip(timestamp.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
     day
 }
 
@@ -112,12 +112,12 @@ fn generation_mechanism(
 
 /// Builds the new version's object from generated material. The caller adds the version attributes.
 fn build_generated_object(
-    new_builder: ObjectBuilder,
+    builder: ObjectBuilder,
     mut material: KeyMaterial,
     mechanism: &Mechanism,
 ) -> Result<Object> {
     material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
-    new_builder.complete(material)
+    builder.complete(material)
 }
 
 fn new_builder(template: Template, login: &Arc<Login>) -> Result<ObjectBuilder> {
@@ -132,10 +132,10 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
     let mut template = version::next_template(old, utc_date(0))?;
     template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
     template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
-    let new_builder = new_builder(template, login)?;
-    let secret = generate(Params::None, new_builder.attributes())?;
+    let builder = new_builder(template, login)?;
+    let secret = generate(Params::None, builder.attributes())?;
     let material = import::secret(old.key_type().unwrap_or_default(), secret)?;
-    let mut new = build_generated_object(new_builder, material.into(), mechanism)?;
+    let mut new = build_generated_object(builder, material.into(), mechanism)?;
     let mut id = [0; 20];
     random::fill(&mut id)?;
     version::make_successor(old, &mut new, &id);
@@ -164,11 +164,12 @@ fn generate_next_key_pair(
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
-    let public_draft = new_builder(template, login)?;
-    let private_draft = new_builder(version::next_template(private, utc_date(0))?, login)?;
-    let (first, second) = generate(Params::None, public_draft.attributes(), private_draft.attributes())?;
-    let mut new_public = build_generated_object(public_draft, first, mechanism)?;
-    let mut new_private = build_generated_object(private_draft, second, mechanism)?;
+    let public_builder = new_builder(template, login)?;
+    let private_builder = new_builder(version::next_template(private, utc_date(0))?, login)?;
+    let (public_material, private_material) =
+        generate(Params::None, public_builder.attributes(), private_builder.attributes())?;
+    let mut new_public = build_generated_object(public_builder, public_material, mechanism)?;
+    let mut new_private = build_generated_object(private_builder, private_material, mechanism)?;
     let value = match version::pair_identifying_attribute(private.key_type()) {
         CKA_PUBLIC_KEY_INFO => CKA_VALUE,
         value => value,
@@ -202,6 +203,7 @@ impl Token {
         self.new_version(access, key, Activation::Immediate { compromised: false })
     }
 
+    /// Creates a new version, and retries if another process changes the key at the same time.
     pub(in crate::token) fn new_version(
         &self,
         access: Access<'_>,
@@ -238,8 +240,9 @@ impl Token {
         }
         let family = self.own_family(access, key.object())?;
         let is_later =
-            |one: &&DecryptedObject| version::number(one.key.object()) > version::number(key.object());
-        let is_pending = |one: &&DecryptedObject| is_later(one) && !version::is_retired(one.key.object());
+            |other: &&DecryptedObject| version::number(other.key.object()) > version::number(key.object());
+        let is_pending =
+            |other: &&DecryptedObject| is_later(other) && !version::is_retired(other.key.object());
         match (activation, family.iter().rfind(is_pending)) {
             // Fail if a secret key already has a pending version. That version is never activated automatically, so
             // reporting success would hide the fact that the key was not rotated.
@@ -257,24 +260,26 @@ impl Token {
                 )?;
             }
         }
-        let from = found.header.id;
+        let old_id = found.header.id;
         // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
-        let recorded = self
-            .restrictions(&*self.store()?, key.object(), from)?
+        let highest_recorded = self
+            .restrictions(&*self.store()?, key.object(), old_id)?
             .map_or(1, |key_restrictions| key_restrictions.highest_number());
-        let number =
-            1 + family.iter().map(|one| version::number(one.key.object())).fold(recorded.max(1), u64::max);
-        let (mut rotations, mut replaced) = self.rotations(access, login, found, &key)?;
+        let number = 1 + family
+            .iter()
+            .map(|other| version::number(other.key.object()))
+            .fold(highest_recorded.max(1), u64::max);
+        let (mut rotations, mut replaced) = self.generate_next_version(access, login, found, &key)?;
         if activation != Activation::Pending {
             replaced.extend(self.certificates(access, &key)?);
             // Also retire pending versions and versions in their grace period, because anyone who could use the current
             // version could use those too.
-            let is_usable = |one: &DecryptedObject| {
-                !version::is_retired(one.key.object()) || version::is_in_grace_period(one.key.object())
+            let is_usable = |other: &DecryptedObject| {
+                !version::is_retired(other.key.object()) || version::is_in_grace_period(other.key.object())
             };
-            for one in family.into_iter().filter(|one| one.header.id != from && is_usable(one)) {
-                replaced.extend(self.unretired_public_keys(access, &one.key)?);
-                replaced.push(one);
+            for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
+                replaced.extend(self.unretired_public_keys(access, &other.key)?);
+                replaced.push(other);
             }
         }
         for rotation in &mut rotations {
@@ -293,7 +298,7 @@ impl Token {
                         let certificates = self.certificates(access, &key)?;
                         label = certificates
                             .first()
-                            .map_or(label, |one| one.key.object().bytes(CKA_LABEL).to_vec());
+                            .map_or(label, |other| other.key.object().bytes(CKA_LABEL).to_vec());
                     }
                     rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
                 }
@@ -333,7 +338,7 @@ impl Token {
             change.audit(access.login, audit_entry)?;
             record_succession(change, old, (new, *id), Some(activation))?;
             let number = version::number(old.key.object());
-            replaced.iter().try_for_each(|one| retire_object(change, login, one, number))?;
+            replaced.iter().try_for_each(|other| retire_object(change, login, other, number))?;
             rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))
         })?;
         let mut index = self.lock_handles_for_change();
@@ -345,7 +350,7 @@ impl Token {
 
     /// Generates the next version's objects, private or secret key first. Also returns any additional public keys of
     /// the old version.
-    fn rotations(
+    fn generate_next_version(
         &self,
         access: Access<'_>,
         login: &Arc<Login>,
@@ -428,13 +433,13 @@ pub(in crate::token) fn shared_users(
     change: &mut WriteTransaction<'_>,
     header: &RecordHeader,
 ) -> Result<Vec<Id>> {
-    let mut sharers = Vec::new();
+    let mut users = Vec::new();
     for grantee in change.grantees(header.id)? {
         if grantee != header.owner && change.user(grantee)?.is_some() {
-            sharers.push(grantee);
+            users.push(grantee);
         }
     }
-    Ok(sharers)
+    Ok(users)
 }
 
 impl ObjectRotation {

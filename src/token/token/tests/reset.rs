@@ -16,19 +16,19 @@ pub struct OfflineAttacker<'a> {
     users: Vec<User>,
     keys: Vec<UserKeys>,
     /// The secrets retained from earlier copies of the file.
-    kept_secrets: Vec<Secret>,
-    kept_data_keys: Vec<Secret>,
+    saved_secrets: Vec<Secret>,
+    saved_data_keys: Vec<Secret>,
 }
 
 impl<'a> OfflineAttacker<'a> {
-    pub fn new(store: &'a Store, accomplices: &[&Arc<Login>]) -> OfflineAttacker<'a> {
-        let keys = accomplices.iter().map(|accomplice| accomplice.keys.clone()).collect();
+    pub fn new(store: &'a Store, compromised_logins: &[&Arc<Login>]) -> OfflineAttacker<'a> {
+        let keys = compromised_logins.iter().map(|login| login.keys.clone()).collect();
         let mut attacker = OfflineAttacker {
             store,
             users: Vec::new(),
             keys,
-            kept_secrets: Vec::new(),
-            kept_data_keys: Vec::new(),
+            saved_secrets: Vec::new(),
+            saved_data_keys: Vec::new(),
         };
         attacker.reload();
         attacker
@@ -47,9 +47,9 @@ impl<'a> OfflineAttacker<'a> {
 
     /// Saves every secret that can be derived from the file's current state.
     pub fn save_secrets(&mut self) {
-        self.kept_secrets.extend(self.users.iter().flat_map(|user| self.secrets(user)).collect::<Vec<_>>());
+        self.saved_secrets.extend(self.users.iter().flat_map(|user| self.secrets(user)).collect::<Vec<_>>());
         for header in self.store.list(RecordKind::Object).unwrap() {
-            self.kept_data_keys.extend(self.data_keys(header.id));
+            self.saved_data_keys.extend(self.data_keys(header.id));
         }
     }
 
@@ -65,22 +65,22 @@ impl<'a> OfflineAttacker<'a> {
     }
 
     /// Returns candidate secrets for a user's record: reset keys, shares, and combinations of shares.
-    fn secrets(&self, of: &User) -> Vec<Secret> {
-        let mut secrets: Vec<Secret> = self.kept_secrets.clone();
+    fn secrets(&self, target: &User) -> Vec<Secret> {
+        let mut secrets: Vec<Secret> = self.saved_secrets.clone();
         for (user, keys) in self.users.iter().flat_map(|user| self.keys.iter().map(move |keys| (user, keys)))
         {
             secrets.extend(keys.decrypt_reset_key(&user.reset_key).ok());
         }
         let mut shares = Vec::new();
-        let requests = of.request.iter().flat_map(|request| {
+        let requests = target.request.iter().flat_map(|request| {
             request.approvals.iter().map(|(from, sealed)| {
-                (sealed, [&b"approval"[..], &of.header.id.0, &from.0, &request.nonce].concat())
+                (sealed, [&b"approval"[..], &target.header.id.0, &from.0, &request.nonce].concat())
             })
         });
-        let stored_shares = of
+        let stored_shares = target
             .reset_shares
             .iter()
-            .map(|(officer, sealed)| (sealed, [&b"share"[..], &of.header.id.0, &officer.0].concat()));
+            .map(|(officer, sealed)| (sealed, [&b"share"[..], &target.header.id.0, &officer.0].concat()));
         for (sealed, purpose) in stored_shares.chain(requests) {
             shares
                 .extend(self.keys.iter().filter_map(|keys| keys.decrypt_reset_share(&purpose, sealed).ok()));
@@ -102,9 +102,9 @@ impl<'a> OfflineAttacker<'a> {
                 continue;
             }
             for secret in self.secrets(user) {
-                let opened = UserKeys::unwrap_for_reset(&secret, &user.escrowed_keys, user.public)
+                let unwrapped = UserKeys::unwrap_for_reset(&secret, &user.escrowed_keys, user.public)
                     .or_else(|_| UserKeys::unwrap(&secret, &user.wrapped_keys));
-                if let Ok(keys) = opened {
+                if let Ok(keys) = unwrapped {
                     self.keys.push(keys);
                     return true;
                 }
@@ -117,15 +117,15 @@ impl<'a> OfflineAttacker<'a> {
     pub fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
             objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
-        let opens = |header: &&crate::store::RecordHeader| {
+        let can_decrypt = |header: &&crate::store::RecordHeader| {
             let record = self.store.load(RecordKind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
-            let mut data_keys = data_keys.iter().chain(&self.kept_data_keys);
+            let mut data_keys = data_keys.iter().chain(&self.saved_data_keys);
             let with_data_key =
                 data_keys.any(|key| self.store.decrypt_body(&record, BodyKey::Data(key)).is_ok());
             with_data_key || self.store.decrypt_body(&record, BodyKey::Seal).is_ok()
         };
-        (private.iter().filter(opens).count(), private.len())
+        (private.iter().filter(can_decrypt).count(), private.len())
     }
 }
 
@@ -148,9 +148,9 @@ pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixt
 /// Returns how many private objects an attacker with these accounts' passwords can decrypt, and the total.
 pub fn decryptable_with_passwords_of(fixture: &TokenFixture, accounts: &[(Role, &str)]) -> (usize, usize) {
     let token = fixture.open_token();
-    let accomplices: Vec<_> = accounts.iter().map(|(role, name)| login(&token, *role, name)).collect();
+    let compromised_logins: Vec<_> = accounts.iter().map(|(role, name)| login(&token, *role, name)).collect();
     let store = token.store().unwrap();
-    OfflineAttacker::new(&store, &accomplices.iter().collect::<Vec<_>>()).decryptable_objects()
+    OfflineAttacker::new(&store, &compromised_logins.iter().collect::<Vec<_>>()).decryptable_objects()
 }
 
 pub const SO: (Role, &str) = (Role::Officer, "so");
@@ -183,8 +183,8 @@ fn reset_policy_limits_what_officers_can_decrypt_offline() {
     let keeps = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
     assert_eq!(decryptable_with_passwords_of(&keeps, &[OTHER]), (2, 2));
     let quorum = fixture_with_objects(QUORUM, &["other", "third"]);
-    for alone in [SO, OTHER, THIRD] {
-        assert_eq!(decryptable_with_passwords_of(&quorum, &[alone, BOB]), (0, 2), "{alone:?}");
+    for officer in [SO, OTHER, THIRD] {
+        assert_eq!(decryptable_with_passwords_of(&quorum, &[officer, BOB]), (0, 2), "{officer:?}");
     }
     assert_eq!(decryptable_with_passwords_of(&quorum, &[SO, THIRD]), (2, 2));
     let three = fixture_with_objects(ResetPolicy::Quorum { threshold: 3 }, &["other", "third"]);
@@ -197,41 +197,54 @@ fn reset_policy_limits_what_officers_can_decrypt_offline() {
 #[test]
 fn quorum_reset_preserves_objects() {
     let fixture = fixture_with_objects(QUORUM, &["other", "third"]);
-    let (here, there) = (fixture.open_token(), fixture.open_token());
-    let (so, other) = (login(&here, Role::Officer, "so"), login(&there, Role::Officer, "other"));
-    assert_eq!(here.reset_policy().unwrap(), QUORUM);
-    let refused = Some(Error::ActionProhibited);
+    let (first_process, second_process) = (fixture.open_token(), fixture.open_token());
+    let (so, other) =
+        (login(&first_process, Role::Officer, "so"), login(&second_process, Role::Officer, "other"));
+    assert_eq!(first_process.reset_policy().unwrap(), QUORUM);
+    let prohibited = Some(Error::ActionProhibited);
     let reset =
         |token: &Token, officer| token.reset_password(access(officer), "alice", b"new-password").err();
-    assert_eq!(reset(&here, &so), refused, "not asked for");
-    assert_eq!(there.approve_reset(access(&other), "alice").err(), refused, "not asked for");
-    here.request_reset(access(&so), "alice").unwrap();
-    assert_eq!(reset(&here, &so), refused, "one of two");
-    assert_eq!(here.approve_reset(access(&so), "alice").err(), refused, "his own");
+    assert_eq!(reset(&first_process, &so), prohibited, "no reset was requested");
+    assert_eq!(
+        second_process.approve_reset(access(&other), "alice").err(),
+        prohibited,
+        "no reset was requested"
+    );
+    first_process.request_reset(access(&so), "alice").unwrap();
+    assert_eq!(reset(&first_process, &so), prohibited, "only one of two approvals");
+    assert_eq!(
+        first_process.approve_reset(access(&so), "alice").err(),
+        prohibited,
+        "an officer cannot approve their own request"
+    );
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2));
     assert!(
         fixture.open_token().log_in(Role::User, Some("alice"), b"pw-alice").is_ok(),
-        "until then nothing changed"
+        "the old password works until the reset is complete"
     );
-    there.approve_reset(access(&other), "alice").unwrap();
-    there.approve_reset(access(&other), "alice").unwrap();
-    let pending = there.pending_resets(access(&other)).unwrap().remove(0);
+    second_process.approve_reset(access(&other), "alice").unwrap();
+    second_process.approve_reset(access(&other), "alice").unwrap();
+    let pending = second_process.pending_resets(access(&other)).unwrap().remove(0);
     assert_eq!((pending.user.as_str(), pending.officer.as_str(), pending.needed), ("alice", "so", 2));
     assert_eq!(pending.approved, ["so", "other"]);
-    assert_eq!(reset(&there, &other), refused, "it is for the one who asked");
+    assert_eq!(
+        reset(&second_process, &other),
+        prohibited,
+        "only the requesting officer can complete the reset"
+    );
     assert_eq!(
         decryptable_with_passwords_of(&fixture, &[OTHER, BOB]),
         (0, 2),
-        "approving gives away nothing to the approver"
+        "the approving officer learns no secret"
     );
-    assert_eq!(reset(&here, &so), None);
-    assert_eq!(here.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
-    let alice = here.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert_eq!(here.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
-    assert!(here.pending_resets(access(&so)).unwrap().is_empty());
-    assert_eq!(reset(&here, &so), refused, "an approval is good for one reset");
-    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2), "nothing is left of it");
-    assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
+    assert_eq!(reset(&first_process, &so), None);
+    assert_eq!(first_process.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
+    let alice = first_process.log_in(Role::User, Some("alice"), b"new-password").unwrap();
+    assert_eq!(first_process.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
+    assert!(first_process.pending_resets(access(&so)).unwrap().is_empty());
+    assert_eq!(reset(&first_process, &so), prohibited, "an approval is valid for one reset only");
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2), "the approvals are erased");
+    assert!(first_process.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 #[test]
@@ -239,12 +252,12 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     let fixture = fixture_with_objects(QUORUM, &["other"]);
     let token = fixture.open_token();
     let (so, other) = (login(&token, Role::Officer, "so"), login(&token, Role::Officer, "other"));
-    let refused = Some(Error::ActionProhibited);
+    let prohibited = Some(Error::ActionProhibited);
     let finish = || token.reset_password(access(&so), "alice", b"new-password").err();
     token.request_reset(access(&so), "alice").unwrap();
     token.approve_reset(access(&other), "alice").unwrap();
     token.cancel_reset(access(&other), "alice").unwrap();
-    assert_eq!(finish(), refused, "taken back");
+    assert_eq!(finish(), prohibited, "the request was cancelled");
     // An approval of an older request does not count for a newer one.
     token.request_reset(access(&so), "alice").unwrap();
     token.approve_reset(access(&other), "alice").unwrap();
@@ -258,20 +271,20 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
         changed.unwrap();
     };
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
-    assert_eq!(finish(), refused);
+    assert_eq!(finish(), prohibited);
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
     // A request is rejected if it is more than a day old, or dated in the future.
     change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 + 1);
-    assert_eq!(finish(), refused);
+    assert_eq!(finish(), prohibited);
     assert!(token.pending_resets(access(&so)).unwrap().is_empty());
     change(&|user| user.request.as_mut().unwrap().created_at += 48 * 60 * 60);
-    assert_eq!(finish(), refused);
+    assert_eq!(finish(), prohibited);
     change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 - 1);
     assert_eq!(finish(), None);
 }
 
 #[test]
-fn shares_go_to_shareholders_at_the_last_password_change() {
+fn new_officer_gets_a_share_at_the_users_next_password_change() {
     let fixture = fixture_with_objects(QUORUM, &["other"]);
     let token = fixture.open_token();
     let so = login(&token, Role::Officer, "so");
@@ -283,8 +296,12 @@ fn shares_go_to_shareholders_at_the_last_password_change() {
     token.request_reset(access(&so), "late").unwrap();
     token.approve_reset(access(&other), "late").unwrap();
     token.request_reset(access(&so), "alice").unwrap();
-    let refused = Some(Error::ActionProhibited);
-    assert_eq!(token.approve_reset(access(&late), "alice").err(), refused, "he has no share yet");
+    let prohibited = Some(Error::ActionProhibited);
+    assert_eq!(
+        token.approve_reset(access(&late), "alice").err(),
+        prohibited,
+        "the new officer has no share yet"
+    );
     let alice = login(&token, Role::User, "alice");
     token.set_pin(access(&alice), b"pw-alice", b"her-own-new").unwrap();
     token.request_reset(access(&so), "alice").unwrap();
@@ -300,50 +317,51 @@ fn shares_go_to_shareholders_at_the_last_password_change() {
     let token = Token::new(config);
     token.initialize(OFFICER_PIN, "small").unwrap();
     let so = login(&token, Role::Officer, "so");
-    assert_eq!(token.init_pin(access(&so), b"some-pin").err(), refused);
+    assert_eq!(token.init_pin(access(&so), b"some-pin").err(), prohibited);
     assert!(token.users().unwrap().len() == 1);
 }
 
 #[test]
 fn reset_without_escrow_destroys_the_users_objects() {
     let fixture = fixture_with_objects(ResetPolicy::Destroys, &[]);
-    let (here, there) = (fixture.open_token(), fixture.open_token());
-    let (so, alice) = (login(&here, Role::Officer, "so"), login(&there, Role::User, "alice"));
-    let user = login(&there, Role::User, "user");
-    let hers = there.find(access(&alice), &label_template("hers")).unwrap()[0];
-    let shared = insert(&there, access(&user), key("of user", true)).unwrap();
-    there.share(access(&user), shared, &["alice"]).unwrap();
+    let (first_process, second_process) = (fixture.open_token(), fixture.open_token());
+    let (so, alice) =
+        (login(&first_process, Role::Officer, "so"), login(&second_process, Role::User, "alice"));
+    let user = login(&second_process, Role::User, "user");
+    let alice_key = second_process.find(access(&alice), &label_template("hers")).unwrap()[0];
+    let shared = insert(&second_process, access(&user), key("of user", true)).unwrap();
+    second_process.share(access(&user), shared, &["alice"]).unwrap();
     // An officer can unlock a locked-out user without resetting the password.
     for _ in 0..5 {
-        assert!(there.log_in(Role::User, Some("alice"), b"guess").is_err());
+        assert!(second_process.log_in(Role::User, Some("alice"), b"guess").is_err());
     }
-    here.unlock(access(&so), "alice").unwrap();
-    assert!(there.log_in(Role::User, Some("alice"), b"pw-alice").is_ok());
-    here.reset_password(access(&so), "alice", b"new-password").unwrap();
-    assert_eq!(there.object(access(&alice), hers).err(), Some(Error::ObjectHandleInvalid));
-    let late = insert(&there, access(&alice), key("late", true));
+    first_process.unlock(access(&so), "alice").unwrap();
+    assert!(second_process.log_in(Role::User, Some("alice"), b"pw-alice").is_ok());
+    first_process.reset_password(access(&so), "alice", b"new-password").unwrap();
+    assert_eq!(second_process.object(access(&alice), alice_key).err(), Some(Error::ObjectHandleInvalid));
+    let late = insert(&second_process, access(&alice), key("late", true));
     assert_eq!(
         late.err(),
         Some(Error::UserNotLoggedIn),
-        "the old login writes nothing that nobody could read"
+        "a login from before the reset cannot store objects under the discarded keys"
     );
-    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 1), "of alice's nothing is there");
-    let alice = there.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert!(there.find(access(&alice), &label_template("hers")).unwrap().is_empty());
-    assert!(there.find(access(&alice), &label_template("of user")).unwrap().is_empty());
-    let mine = insert(&there, access(&alice), key("mine", true)).unwrap();
-    there.share(access(&alice), mine, &["user"]).unwrap();
-    there.share(access(&user), shared, &["alice"]).unwrap();
-    assert_eq!(there.find(access(&alice), &label_template("of user")).unwrap(), [shared]);
-    assert_eq!(here.delete_user(access(&so), "alice", true), Ok(1));
-    assert!(there.find(access(&user), &label_template("mine")).unwrap().is_empty());
-    assert!(there.log_in(Role::User, Some("alice"), b"new-password").is_err());
+    assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 1), "alice's objects are destroyed");
+    let alice = second_process.log_in(Role::User, Some("alice"), b"new-password").unwrap();
+    assert!(second_process.find(access(&alice), &label_template("hers")).unwrap().is_empty());
+    assert!(second_process.find(access(&alice), &label_template("of user")).unwrap().is_empty());
+    let new_key = insert(&second_process, access(&alice), key("mine", true)).unwrap();
+    second_process.share(access(&alice), new_key, &["user"]).unwrap();
+    second_process.share(access(&user), shared, &["alice"]).unwrap();
+    assert_eq!(second_process.find(access(&alice), &label_template("of user")).unwrap(), [shared]);
+    assert_eq!(first_process.delete_user(access(&so), "alice", true), Ok(1));
+    assert!(second_process.find(access(&user), &label_template("mine")).unwrap().is_empty());
+    assert!(second_process.log_in(Role::User, Some("alice"), b"new-password").is_err());
     // The name "alice" is available again, and a new user with that name gets no access to the deleted user's objects.
-    here.create_user(access(&so), "alice", Role::User, b"pw-alice").unwrap();
-    let alice = login(&there, Role::User, "alice");
-    assert!(there.find(access(&alice), &label_template("of user")).unwrap().is_empty());
-    there.modify(access(&user), shared, label_template("renamed")).unwrap();
-    assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
+    first_process.create_user(access(&so), "alice", Role::User, b"pw-alice").unwrap();
+    let alice = login(&second_process, Role::User, "alice");
+    assert!(second_process.find(access(&alice), &label_template("of user")).unwrap().is_empty());
+    second_process.modify(access(&user), shared, label_template("renamed")).unwrap();
+    assert!(first_process.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
 #[test]

@@ -23,7 +23,7 @@ use strongroom_model::token::Handle;
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 
 /// An unfinished key rotation, in which the imported certificate is for the pending key version.
-struct Rotation {
+struct PendingRotation {
     active: Handle,
     pending: Handle,
 }
@@ -39,11 +39,11 @@ pub struct FinishedRotation {
 
 /// The plan for one certificate. It is made before anything is stored, and carried out afterwards.
 pub struct Renewal {
-    period: CertificateStatus,
+    status: CertificateStatus,
     /// The beginning and the end of the certificate's validity, as RFC 3339.
     pub dates: [String; 2],
     /// The handle of the imported certificate, if it is already in the token.
-    present: Option<Handle>,
+    stored_copy: Option<Handle>,
     /// The stored certificates that the imported certificate replaces.
     replaced: Vec<Handle>,
     /// The other stored certificates for the same key, which are kept.
@@ -55,44 +55,44 @@ pub struct Renewal {
     pub key_label: Option<String>,
     /// Whether the imported certificate is not a CA certificate, but its key has a CA certificate with the same
     /// subject. The CA certificate is then kept.
-    is_beside_ca: bool,
+    keeps_ca_certificate: bool,
     /// Whether the imported file also contains a valid certificate with the same key and subject.
     has_valid_in_file: bool,
-    rotation: Option<Rotation>,
+    rotation: Option<PendingRotation>,
     /// The label under which the certificate is stored.
     label: String,
 }
 
 impl Renewal {
     /// Decides which stored certificates the new certificate replaces. `file` holds all certificates from the same
-    /// source. If `beside` is set, nothing is replaced.
+    /// source. If `keep_existing` is set, nothing is replaced.
     pub fn plan(
         session: &Session,
         new: &Certificate,
         file: &[&[u8]],
-        beside: bool,
+        keep_existing: bool,
     ) -> Result<Renewal, Failure> {
         let der = &new.der[..];
-        let of_key = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key_info.clone()))];
+        let same_key_terms = [(CKA_PUBLIC_KEY_INFO, Value::Bytes(new.public_key_info.clone()))];
         let mut plan = Renewal {
-            period: certificate_status(der),
+            status: certificate_status(der),
             dates: [new.not_before, new.not_after]
                 .map(|time| format_timestamp(time.try_into().unwrap_or_default())),
-            present: None,
+            stored_copy: None,
             replaced: Vec::new(),
             kept: Vec::new(),
             inherited_label: None,
             key_label: key_label_in_subject(session, new)?,
-            is_beside_ca: false,
-            has_valid_in_file: file.iter().any(|other| is_valid_for(other, new)),
+            keeps_ca_certificate: false,
+            has_valid_in_file: file.iter().any(|other| is_valid_alternative_to(other, new)),
             rotation: find_pending_rotation(session, new)?,
             label: String::new(),
         };
         let mut labels = Vec::new();
-        for found in find_stored(session, CKO_CERTIFICATE, &of_key)? {
+        for found in find_stored(session, CKO_CERTIFICATE, &same_key_terms)? {
             let value = AttributeReader { session, key: found }.bytes(CKA_VALUE);
             if value == der {
-                plan.present = Some(found);
+                plan.stored_copy = Some(found);
                 continue;
             }
             let old = Certificate::parse_prefix(&value);
@@ -101,12 +101,12 @@ impl Renewal {
             let has_same_label = |old: &Certificate| {
                 plan.key_label.is_some() && !is_ca(&value) && label_in(&old.subject) == plan.key_label
             };
-            let old = old.filter(|old| !beside && (old.has_same_subject(new) || has_same_label(old)));
-            plan.is_beside_ca |= old.is_some() && is_ca(&value) && !is_ca(der);
+            let old = old.filter(|old| !keep_existing && (old.has_same_subject(new) || has_same_label(old)));
+            plan.keeps_ca_certificate |= old.is_some() && is_ca(&value) && !is_ca(der);
             let old = old.filter(|_| can_replace(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.not_after < new.not_after;
-                match (plan.period, certificate_status(&value)) {
+                match (plan.status, certificate_status(&value)) {
                     (CertificateStatus::Valid, CertificateStatus::Valid) => {
                         ends_earlier || !file.contains(&&value[..])
                     }
@@ -118,70 +118,71 @@ impl Renewal {
             if is_replaced { &mut plan.replaced } else { &mut plan.kept }.push(found);
         }
         plan.inherited_label = labels.first().map(|label| without_period_suffix(label).to_owned());
-        if plan.present.is_some() && !plan.has_become_valid(session) {
+        if plan.stored_copy.is_some() && !plan.has_become_valid(session) {
             plan.replaced.clear();
         }
-        plan.check_service(session)?;
+        plan.check_service_validates_dates(session)?;
         Ok(plan)
     }
 
     /// Whether the certificate was stored before it became valid, and is valid now.
     fn has_become_valid(&self, session: &Session) -> bool {
-        let has_suffix =
-            |present| label_of(session, present).ends_with(CertificateStatus::NotYetValid.label_suffix());
-        self.period == CertificateStatus::Valid && self.present.is_some_and(has_suffix)
+        let has_suffix = |stored_copy| {
+            label_of(session, stored_copy).ends_with(CertificateStatus::NotYetValid.label_suffix())
+        };
+        self.status == CertificateStatus::Valid && self.stored_copy.is_some_and(has_suffix)
     }
 
     /// Fails if the certificate is not currently valid, would finish a key rotation, and the service is too old to
     /// check certificate dates. Such a service would finish the rotation anyway, which cannot be undone.
-    fn check_service(&self, session: &Session) -> Result<(), Failure> {
-        if self.period == CertificateStatus::Valid || self.rotation.is_none() || self.present.is_some() {
+    fn check_service_validates_dates(&self, session: &Session) -> Result<(), Failure> {
+        if self.status == CertificateStatus::Valid || self.rotation.is_none() || self.stored_copy.is_some() {
             return Ok(());
         }
         match session.checks_certificate_dates() {
             Err(Error::FunctionNotSupported) => Err(Failure::new(format!(
                 "The certificate {}, but this service would finish its key's rotation; nothing was imported.",
-                self.invalid_reason()
+                self.describe_invalidity()
             ))
             .next("import a certificate that is valid today, or update the service.")),
             result => Ok(result?),
         }
     }
 
-    fn invalid_reason(&self) -> String {
-        match self.period {
+    fn describe_invalidity(&self) -> String {
+        match self.status {
             CertificateStatus::NotYetValid => format!("is not valid before {}", self.dates[0]),
             _ => format!("expired at {}", self.dates[1]),
         }
     }
 
     /// Chooses the label: the requested one, unless programs would then find this certificate instead of a valid one.
-    pub fn choose_label(&mut self, session: &Session, wanted: String) -> String {
+    pub fn choose_label(&mut self, session: &Session, requested: String) -> String {
         let is_valid_with_same_label = |other: &Handle| {
-            label_of(session, *other) == wanted
+            label_of(session, *other) == requested
                 && certificate_status(&AttributeReader { session, key: *other }.bytes(CKA_VALUE))
                     == CertificateStatus::Valid
         };
         let pending_label = self.rotation.as_ref().map(|rotation| label_of(session, rotation.pending));
         self.label = match pending_label.filter(|label| !label.is_empty()) {
-            _ if self.period == CertificateStatus::Valid => wanted,
-            Some(label) => label + self.period.label_suffix(),
+            _ if self.status == CertificateStatus::Valid => requested,
+            Some(label) => label + self.status.label_suffix(),
             None if self.rotation.is_some()
                 || self.has_valid_in_file
                 || self.kept.iter().any(is_valid_with_same_label) =>
             {
-                wanted + self.period.label_suffix()
+                requested + self.status.label_suffix()
             }
-            None => wanted,
+            None => requested,
         };
         self.label.clone()
     }
 
     /// Whether the certificate is already stored, and importing it again activates it.
     pub fn activates_stored(&self, session: &Session) -> bool {
-        let finishes =
-            self.present.is_some() && self.period == CertificateStatus::Valid && self.rotation.is_some();
-        finishes || self.has_become_valid(session)
+        let finishes_rotation =
+            self.stored_copy.is_some() && self.status == CertificateStatus::Valid && self.rotation.is_some();
+        finishes_rotation || self.has_become_valid(session)
     }
 
     /// Applies the plan after the certificate is stored, and appends notices for the user to `notes`.
@@ -191,7 +192,7 @@ impl Renewal {
         notes: &mut Vec<String>,
     ) -> Result<Option<FinishedRotation>, Failure> {
         let mut label = self.label.clone();
-        if let Some(present) = self.present {
+        if let Some(stored_copy) = self.stored_copy {
             if !self.activates_stored(session) {
                 return Ok(None);
             }
@@ -203,10 +204,16 @@ impl Renewal {
                 }
                 Some(_) => {}
                 None => {
-                    let own = label_of(session, present);
-                    label = self.inherited_label.as_deref().unwrap_or(without_period_suffix(&own)).to_owned();
-                    session.modify(present, [text(CKA_LABEL, &label)])?;
-                    notes.push(format!("The stored certificate {own} is valid now, and is called {label}."));
+                    let stored_label = label_of(session, stored_copy);
+                    label = self
+                        .inherited_label
+                        .as_deref()
+                        .unwrap_or(without_period_suffix(&stored_label))
+                        .to_owned();
+                    session.modify(stored_copy, [text(CKA_LABEL, &label)])?;
+                    notes.push(format!(
+                        "The stored certificate {stored_label} is valid now, and is called {label}."
+                    ));
                 }
             }
         }
@@ -219,12 +226,12 @@ impl Renewal {
                 }
             });
         }
-        if self.period == CertificateStatus::Valid && self.rotation.is_none() {
-            self.relabel_invalid(session, &label, notes);
+        if self.status == CertificateStatus::Valid && self.rotation.is_none() {
+            self.relabel_invalid_certificates(session, &label, notes);
         }
-        if self.period != CertificateStatus::Valid {
-            notes.push(self.invalid_note());
-        } else if self.is_beside_ca {
+        if self.status != CertificateStatus::Valid {
+            notes.push(self.describe_invalid_certificate());
+        } else if self.keeps_ca_certificate {
             notes.push(
                 "It is not a CA certificate, so it does not replace the key's CA certificate: both are kept. To renew a \
                  CA, sign with --ca."
@@ -237,48 +244,48 @@ impl Renewal {
                 state::text(session, *other, CKA_UNIQUE_ID)?
             ));
         }
-        self.finished_rotation(session, notes)
+        self.report_finished_rotation(session, notes)
     }
 
     /// Renames the key's expired and not yet valid certificates that are labelled `label`, by appending a suffix. A
     /// search for `label` then finds only the valid certificate.
-    fn relabel_invalid(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
+    fn relabel_invalid_certificates(&self, session: &Session, label: &str, notes: &mut Vec<String>) {
         for &other in self.kept.iter().filter(|other| label_of(session, **other) == label) {
-            let period = certificate_status(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
-            let state = match period {
+            let status = certificate_status(&AttributeReader { session, key: other }.bytes(CKA_VALUE));
+            let state = match status {
                 CertificateStatus::Valid => continue,
                 CertificateStatus::NotYetValid => "is not yet valid",
                 CertificateStatus::Expired => "has expired",
             };
-            let renamed = format!("{label}{}", period.label_suffix());
+            let renamed = format!("{label}{}", status.label_suffix());
             // Another user's certificate cannot be changed; `apply` then warns that the key has two.
             if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
-                let advice = if period == CertificateStatus::NotYetValid { IMPORT_AGAIN_ADVICE } else { "" };
+                let advice = if status == CertificateStatus::NotYetValid { IMPORT_AGAIN_ADVICE } else { "" };
                 notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
             }
         }
     }
 
-    fn invalid_note(&self) -> String {
+    fn describe_invalid_certificate(&self) -> String {
         let has_other = self.has_valid_in_file || !self.kept.is_empty();
-        let mut note = format!("The certificate {} {}.", self.label, self.invalid_reason());
+        let mut note = format!("The certificate {} {}.", self.label, self.describe_invalidity());
         if self.rotation.is_some() {
             note += " It is stored, but does not finish the rotation: the old key stays active.";
         } else if has_other {
             note += " It is stored beside the key's other certificate, and does not replace it.";
         }
-        if self.period == CertificateStatus::NotYetValid && (self.rotation.is_some() || has_other) {
+        if self.status == CertificateStatus::NotYetValid && (self.rotation.is_some() || has_other) {
             note += IMPORT_AGAIN_ADVICE;
         }
         note
     }
 
-    fn finished_rotation(
+    fn report_finished_rotation(
         &self,
         session: &Session,
         notes: &mut Vec<String>,
     ) -> Result<Option<FinishedRotation>, Failure> {
-        let Some(Rotation { active, pending }) = self.rotation else { return Ok(None) };
+        let Some(PendingRotation { active, pending }) = self.rotation else { return Ok(None) };
         if !is_retired(session, active)? {
             return Ok(None);
         }
@@ -306,8 +313,8 @@ fn certificate_status(der: &[u8]) -> CertificateStatus {
 /// token and has that label.
 fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<Option<String>, Failure> {
     let Some(label) = label_in(&certificate.subject) else { return Ok(None) };
-    let Ok(public_key_parts) = super::public_key(&certificate.public_key_info) else { return Ok(None) };
-    for key in find_stored(session, CKO_PRIVATE_KEY, &[public_key_parts.search_attribute])? {
+    let Ok(validated_key) = super::public_key(&certificate.public_key_info) else { return Ok(None) };
+    for key in find_stored(session, CKO_PRIVATE_KEY, &[validated_key.search_attribute])? {
         let key_label = names::display_name_when_active(session, key)?;
         if key_label.chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
             return Ok(Some(label));
@@ -318,7 +325,7 @@ fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<
 
 /// Returns whether `der` is a currently valid certificate that has the same key and subject as `new`, and that `new`
 /// could replace.
-fn is_valid_for(der: &[u8], new: &Certificate) -> bool {
+fn is_valid_alternative_to(der: &[u8], new: &Certificate) -> bool {
     let Some(other) = Certificate::parse_prefix(der) else { return false };
     other.public_key_info == new.public_key_info
         && certificate_status(der) == CertificateStatus::Valid
@@ -337,14 +344,17 @@ fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
 }
 
 /// Finds the user's pending rotation that this certificate would finish.
-fn find_pending_rotation(session: &Session, certificate: &Certificate) -> Result<Option<Rotation>, Failure> {
+fn find_pending_rotation(
+    session: &Session,
+    certificate: &Certificate,
+) -> Result<Option<PendingRotation>, Failure> {
     let info = &certificate.public_key_info;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
-    let term = super::public_key(info)
-        .map_or_else(|_| unindexed(), |public_key_parts| public_key_parts.search_attribute);
+    let term =
+        super::public_key(info).map_or_else(|_| unindexed(), |validated_key| validated_key.search_attribute);
     for pending in find_stored(session, CKO_PRIVATE_KEY, &[term])? {
         if let Some(active) = session.predecessor(pending)? {
-            return Ok(Some(Rotation { active, pending }));
+            return Ok(Some(PendingRotation { active, pending }));
         }
     }
     Ok(None)

@@ -18,19 +18,23 @@ impl ImportPlanner<'_> {
             Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
                 .next("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
-        let label = self.label(name);
-        let id = self.placing.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
-        let attributes = [Self::base(CKO_SECRET_KEY, kind, &label, &id), material].concat();
+        let label = self.choose_label(name);
+        let id = self.options.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
+        let attributes = [Self::base_template(CKO_SECRET_KEY, kind, &label, &id), material].concat();
         let check_value = check_value::default_for(&Object::new(attributes.clone()));
         match self.existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
-            Some(existing) => self.present.push(existing),
+            Some(existing) => self.existing_key_labels.push(existing),
             None => {
-                self.new.push(template(attributes, &self.placing.attributes, &self.placing.share_with));
+                self.new_objects.push(template(
+                    attributes,
+                    &self.options.attributes,
+                    &self.options.share_with,
+                ));
                 self.created.push(format!("secret {} bits", value.len() * 8));
-                self.report(&label, &id, None);
+                self.report_if_first(&label, &id, None);
             }
         }
-        self.first.get_or_insert((label, id));
+        self.first_object.get_or_insert((label, id));
         Ok(())
     }
 
@@ -59,7 +63,7 @@ impl ImportPlanner<'_> {
             terms.push((CKA_ID, Value::Bytes(id.to_vec())));
         }
         let Some(other) = find_stored(session, CKO_SECRET_KEY, &terms)?.pop().map(check_value_of) else {
-            self.absent.push(search_template(CKO_SECRET_KEY, &terms));
+            self.absent_templates.push(search_template(CKO_SECRET_KEY, &terms));
             return Ok(None);
         };
         if other.is_empty() {

@@ -31,7 +31,7 @@ pub fn plan_unwrap(
 ) -> Result<UnwrapPlan, Failure> {
     let planner = ImportPlanner::new(session, placing, fallback);
     let info = AttributeReader { session, key: session_key }.bytes(CKA_PUBLIC_KEY_INFO);
-    let label = planner.label(None);
+    let label = planner.choose_label(None);
     let found = match info.is_empty() {
         true => {
             let kinds = [CKA_KEY_TYPE, CKA_CHECK_VALUE, CKA_VALUE_LEN];
@@ -55,14 +55,16 @@ pub fn plan_unwrap(
             }
         }
         false => {
-            let public_key_parts = public_key(&info)?;
-            let (id, term) =
-                (planner.id(&public_key_parts)?, std::slice::from_ref(&public_key_parts.search_attribute));
+            let validated_key = public_key(&info)?;
+            let (id, term) = (
+                planner.choose_key_id(&validated_key)?,
+                std::slice::from_ref(&validated_key.search_attribute),
+            );
             let existing = find_stored(session, CKO_PRIVATE_KEY, term)?;
             let lacking = find_stored(session, CKO_PUBLIC_KEY, term)?.is_empty();
             let base = [
-                ImportPlanner::base(CKO_PUBLIC_KEY, public_key_parts.key_type, &label, &id),
-                public_key_parts.attributes,
+                ImportPlanner::base_template(CKO_PUBLIC_KEY, validated_key.key_type, &label, &id),
+                validated_key.attributes,
             ]
             .concat();
             let public = lacking.then(|| template(base, &[], &[]));
@@ -71,7 +73,7 @@ pub fn plan_unwrap(
                 absent: vec![search_template(CKO_PRIVATE_KEY, term)],
                 label,
                 id: Some(id),
-                description: format!("private {}", public_key_parts.description),
+                description: format!("private {}", validated_key.description),
                 present: !existing.is_empty(),
                 public,
             }

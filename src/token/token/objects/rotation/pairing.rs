@@ -1,5 +1,5 @@
-//! Finds certificates that programs would pair with the wrong key. Programs pair by CKA_ID or by label, and rarely
-//! compare the public keys. This needs no login.
+//! Finds certificates that programs would pair with the wrong key. Programs match a certificate to its key by CKA_ID or
+//! by label, and rarely compare the public keys. The search needs no login.
 
 use super::undecrypted::{PrivateKeyRecord, series_of};
 use crate::store::{ReadRecords, RecordKind, Store};
@@ -30,22 +30,22 @@ impl Token {
         let mut scopes = vec![Id::NONE];
         scopes.extend(store.list(RecordKind::User)?.iter().map(|user| user.id));
         let mut mismatched = Vec::new();
-        for opened in self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
-            let certificate = opened.key.object();
+        for decrypted in self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
+            let certificate = decrypted.key.object();
             if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
                 continue;
             }
-            for shared in [CKA_ID, CKA_LABEL] {
-                let name = (shared, Value::Bytes(certificate.bytes(shared).to_vec()));
-                if !certificate.bytes(shared).is_empty()
+            for attribute in [CKA_ID, CKA_LABEL] {
+                let name = (attribute, Value::Bytes(certificate.bytes(attribute).to_vec()));
+                if !certificate.bytes(attribute).is_empty()
                     && self.name_belongs_to_other_key(&store, &scopes, certificate, &name)?
                     && !self.is_issuer_in_chain(certificate, &name)?
                 {
                     let label = String::from_utf8_lossy(certificate.bytes(CKA_LABEL)).into_owned();
                     mismatched.push(MismatchedCertificate {
-                        id: opened.header.id,
+                        id: decrypted.header.id,
                         label,
-                        shared_attribute: shared,
+                        shared_attribute: attribute,
                     });
                     break;
                 }
@@ -64,9 +64,10 @@ impl Token {
         let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
         template.extend(attribute.cloned());
         let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve(access, handle));
-        resolved.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
+        resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
     }
 
+    /// Returns whether a search for `name`, a label or `CKA_ID`, finds keys but no active one that `certificate` certifies.
     fn name_belongs_to_other_key(
         &self,
         store: &Store,

@@ -42,12 +42,12 @@ impl Token {
         let Some(series) = Id::parse(&version::series(key.object())) else { return Ok(false) };
         let store = self.store()?;
         let active = active_version(&*store, series)?.unwrap_or(series);
-        let is_behind_active = active != found.header.id
+        let has_other_active_version = active != found.header.id
             && store.load(RecordKind::Object, active)?.is_some_and(|record| !is_retired(&record.header));
-        Ok(is_behind_active || self.has_active_predecessor(access, &key)?)
+        Ok(has_other_active_version || self.has_active_predecessor(access, &key)?)
     }
 
-    /// The pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
+    /// Returns the pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
     pub fn pending_versions(&self) -> Result<Vec<PendingVersion>> {
         let store = self.refreshed_store()?;
         let candidates = inactive_versions(&store)?;
@@ -70,7 +70,8 @@ impl Token {
                 None => (None, None),
             };
             let public_key = public_key.map(|id| self.open_record(&store, None, id)).transpose()?.flatten();
-            let label = public_key.as_ref().map_or(&[][..], |opened| opened.key.object().bytes(CKA_LABEL));
+            let label =
+                public_key.as_ref().map_or(&[][..], |decrypted| decrypted.key.object().bytes(CKA_LABEL));
             let label = String::from_utf8_lossy(label).into_owned();
             pending.push(PendingVersion { id, owner: self.name_of(owner)?, label, since });
         }
@@ -91,27 +92,28 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     all_series.extend(recorded_series(store)?);
     let mut inactive = BTreeMap::new();
     for series in all_series {
-        let expected = active_version(store, series)?.unwrap_or(series);
-        let Some(record) = store.load(RecordKind::Object, expected)? else { continue };
-        let mut live = version_headers(store, record.header.owner, series)?;
-        live.retain(|header| !is_retired(header));
+        let recorded_active = active_version(store, series)?.unwrap_or(series);
+        let Some(record) = store.load(RecordKind::Object, recorded_active)? else { continue };
+        let mut unretired = version_headers(store, record.header.owner, series)?;
+        unretired.retain(|header| !is_retired(header));
         // Older Strongroom versions do not record which key version is active. In that case pick the record with the
         // highest revision, because creating the pending version rewrote the active one.
-        let active = live.iter().max_by_key(|header| (header.id == expected, header.version));
+        let active = unretired.iter().max_by_key(|header| (header.id == recorded_active, header.version));
         let active = active.map(|header| header.id);
-        let others = live.iter().filter(|header| Some(header.id) != active && header.id != series);
+        let others = unretired.iter().filter(|header| Some(header.id) != active && header.id != series);
         inactive.extend(others.map(|header| (header.id, header.owner)));
     }
     Ok(inactive)
 }
 
+/// Records in `history` what an audit entry says about the state of one of the `candidates`.
 fn update_history(
     entry: &AuditEntry,
-    wanted: &BTreeMap<Id, Id>,
+    candidates: &BTreeMap<Id, Id>,
     history: &mut BTreeMap<Id, LoggedVersionState>,
 ) {
-    let object = |at: usize| entry.objects.get(at).and_then(|id| Id::parse(id.as_bytes()));
-    let Some(id) = object(0).filter(|id| wanted.contains_key(id)) else { return };
+    let object = |index: usize| entry.objects.get(index).and_then(|id| Id::parse(id.as_bytes()));
+    let Some(id) = object(0).filter(|id| candidates.contains_key(id)) else { return };
     let pending = || LoggedVersionState::Pending { since: entry.time.clone(), public_key: object(1) };
     if entry.event == Event::Rotate.name() {
         history.insert(

@@ -27,7 +27,7 @@ const USAGE_COUNTERPARTS: [(u64, u64); 3] =
     [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_SIGN, CKA_VERIFY)];
 
 /// Builds a prototype from a retired key, by restoring its former names and clearing the end date of its grace period.
-fn prototype(retired: &Object) -> Object {
+fn build_prototype(retired: &Object) -> Object {
     let mut key = retired.clone();
     let suffix = format!(".v{}", version::number(retired));
     for kind in version::NAME_ATTRIBUTES {
@@ -53,37 +53,37 @@ fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
 fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
     let Some(label) = strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
-    let mut earlier = family.iter().rev().map(|one| prototype(one.key.object()));
-    if let Some(active) = earlier.find(|one| strip_pending_suffix(one.bytes(CKA_LABEL)).is_none()) {
+    let mut earlier = family.iter().rev().map(|object| build_prototype(object.key.object()));
+    if let Some(active) = earlier.find(|object| strip_pending_suffix(object.bytes(CKA_LABEL)).is_none()) {
         version::inherit_id(key, &active);
     }
 }
 
 /// Gives the prototypes the usages that retirement removed. These are not stored, so they are inferred from the
 /// remaining ones.
-fn infer_uses(key: &mut Object, public: Option<&mut Object>) {
+fn infer_usages(key: &mut Object, public: Option<&mut Object>) {
     let grant = |object: &mut Object, usage, is_implied: bool| {
         if is_implied {
             object.set(usage, Value::Bool(true));
         }
     };
     if key.class() == CKO_SECRET_KEY {
-        for (lost, kept) in USAGE_COUNTERPARTS {
+        for (removed, kept) in USAGE_COUNTERPARTS {
             let is_implied = key.flag(kept);
-            grant(key, lost, is_implied);
+            grant(key, removed, is_implied);
         }
         return;
     }
-    let only_signed =
+    let was_signing_only =
         ![CKA_DECRYPT, CKA_UNWRAP, CKA_DERIVE, CKA_DECAPSULATE].iter().any(|usage| key.flag(*usage));
     let can_sign = !matches!(key.key_type(), Some(CKK_DH | CKK_EC_MONTGOMERY | CKK_ML_KEM));
     let verifies = public.as_ref().map(|public| public.flag(CKA_VERIFY));
-    grant(key, CKA_SIGN, can_sign && (only_signed || verifies.unwrap_or(true)));
+    grant(key, CKA_SIGN, can_sign && (was_signing_only || verifies.unwrap_or(true)));
     if let Some(public) = public {
-        for (lost, kept) in
+        for (removed, kept) in
             [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_ENCAPSULATE, CKA_DECAPSULATE)]
         {
-            grant(public, lost, key.flag(kept));
+            grant(public, removed, key.flag(kept));
         }
     }
 }
@@ -98,16 +98,16 @@ impl Token {
         compromised: bool,
     ) -> Result<RotatedKey> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let (store, from) = (self.store()?, newest.header.id);
-        let key_restrictions = self.restrictions(&store, newest.key.object(), from)?.unwrap_or_default();
+        let (store, old_id) = (self.store()?, newest.header.id);
+        let key_restrictions = self.restrictions(&store, newest.key.object(), old_id)?.unwrap_or_default();
         self.check_no_active_version(access, &newest, &key_restrictions)?;
         let number = 1 + key_restrictions.highest_number().max(version::number(newest.key.object()));
-        let mut key = prototype(newest.key.object());
+        let mut key = build_prototype(newest.key.object());
         let family = self.family(access, newest.key.object())?;
         adopt_key_names(&mut key, &family);
-        key_restrictions.apply_end_date(&mut key, from.0);
+        key_restrictions.apply_end_date(&mut key, old_id.0);
         let (mut rotations, orphans) = if key.class() == CKO_SECRET_KEY {
-            infer_uses(&mut key, None);
+            infer_usages(&mut key, None);
             (
                 vec![ObjectRotation::new(
                     Some(newest),
@@ -117,9 +117,9 @@ impl Token {
             )
         } else {
             let public_keys = self.all_public_keys(access, &newest.key)?;
-            let mut public = public_keys.first().map(|object| prototype(object.key.object()));
+            let mut public = public_keys.first().map(|object| build_prototype(object.key.object()));
             public.iter_mut().for_each(|public| adopt_key_names(public, &family));
-            infer_uses(&mut key, public.as_mut());
+            infer_usages(&mut key, public.as_mut());
             let orphans = self.orphaned_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) =
                 generate_next_key_pair(self.allowed(), (public.as_ref(), &key), login)?;
@@ -130,7 +130,8 @@ impl Token {
             rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
             attacks::check_new_object(self.allowed(), &rotation.new)?;
         }
-        let audit_entry = PendingAuditEntry::of(Event::Rotate).detail("from", from).detail("version", number);
+        let audit_entry =
+            PendingAuditEntry::of(Event::Rotate).detail("from", old_id).detail("version", number);
         let audit_entry =
             rotations.iter().fold(audit_entry, |audit_entry, rotation| audit_entry.object(rotation.id));
         let audit_entry = audit_entry.with_public_key_hashes(rotations.iter().map(|rotation| &rotation.new));
@@ -160,16 +161,19 @@ impl Token {
     ) -> Result<()> {
         let family = self.family(access, newest.key.object())?;
         // An active version may exist that the caller cannot see, because another user owns it and has not shared it.
-        let unseen = key_restrictions
+        let invisible_id = key_restrictions
             .active_version_id()
             .map(Id)
-            .filter(|id| family.iter().all(|one| one.header.id != *id));
-        let has_invisible_active_version =
-            unseen.map(|id| self.store()?.load(RecordKind::Object, id)).transpose()?.flatten().is_some();
+            .filter(|id| family.iter().all(|object| object.header.id != *id));
+        let has_invisible_active_version = invisible_id
+            .map(|id| self.store()?.load(RecordKind::Object, id))
+            .transpose()?
+            .flatten()
+            .is_some();
         let is_newest = family.last().is_some_and(|last| last.header.id == newest.header.id);
         if has_invisible_active_version
             || !is_newest
-            || !family.iter().all(|one| version::is_retired(one.key.object()))
+            || !family.iter().all(|object| version::is_retired(object.key.object()))
         {
             return Err(Error::ActionProhibited.because("a newer version has replaced this one"));
         }
@@ -186,11 +190,11 @@ impl Token {
     ) -> Result<Vec<DecryptedObject>> {
         let with_id = |class| -> Result<Vec<DecryptedObject>> {
             let id = key.bytes(CKA_ID);
-            let wanted = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_ID, Value::Bytes(id.to_vec()))];
-            let handles = if id.is_empty() { Vec::new() } else { self.find(access, &wanted)? };
+            let template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_ID, Value::Bytes(id.to_vec()))];
+            let handles = if id.is_empty() { Vec::new() } else { self.find(access, &template)? };
             handles
                 .into_iter()
-                .filter_map(|one| self.resolve(access, one).map(|(found, _)| found).transpose())
+                .filter_map(|object| self.resolve(access, object).map(|(found, _)| found).transpose())
                 .collect()
         };
         let mut orphans = public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
@@ -200,9 +204,9 @@ impl Token {
         if is_id_free {
             orphans.extend(with_id(CKO_PUBLIC_KEY)?);
         }
-        orphans.retain(|one| {
-            !version::is_retired(one.key.object())
-                && policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok()
+        orphans.retain(|object| {
+            !version::is_retired(object.key.object())
+                && policy::may(access, Operation::Rotate, &object.key, Some(object)).is_ok()
         });
         for orphan in orphans.clone() {
             orphans.extend(self.certificates(access, &orphan.key)?);
@@ -210,8 +214,8 @@ impl Token {
         if is_id_free {
             orphans.extend(with_id(CKO_CERTIFICATE)?);
         }
-        orphans.sort_by_key(|one| one.header.id);
-        orphans.dedup_by_key(|one| one.header.id);
+        orphans.sort_by_key(|object| object.header.id);
+        orphans.dedup_by_key(|object| object.header.id);
         Ok(orphans)
     }
 }
