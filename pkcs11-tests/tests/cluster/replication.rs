@@ -219,7 +219,7 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     hosts.etcd.put(&one, &altered);
     poll_until_some("A refuses it", || (hosts.status(A)["refused"].as_u64() > Some(refused)).then_some(()));
     let output = hosts.status(A)["last_error"].to_string();
-    assert!(output.contains("refused: altered"), "{output}");
+    assert!(output.contains("was refused: the value was altered"), "{output}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     poll_until_some("the right one is back", right);
     // Next: another record's value, an older value of the same record, a deletion, and junk.
@@ -365,7 +365,7 @@ fn cluster_commands_report_that_token_has_no_cluster() {
     let output = monitor.args(["cluster", "status", "--check", "--config"]).arg(&config).run();
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.code() == Some(3) && printed.starts_with("UNKNOWN - This token is no member"),
+        output.status.code() == Some(3) && printed.starts_with("UNKNOWN - This token is not a member"),
         "{printed}"
     );
     let (done, printed) = strongroom(&["cluster", "join"]);
