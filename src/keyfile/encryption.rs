@@ -13,7 +13,9 @@ use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
 use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
 
 /// The maximum KDF iteration count. The count comes from an untrusted file, so it must be limited.
-const MAX_ITERATIONS: u32 = 10_000_000;
+const MAX_ITERATIONS: u32 = if cfg!(fuzzing) { 8 } else { 10_000_000 };
+/// The maximum memory for scrypt, in bytes.
+const MAX_SCRYPT_MEMORY: u128 = if cfg!(fuzzing) { 1 << 16 } else { 1 << 30 };
 
 /// The OID prefix pkcs-12PbeIds (RFC 7292 §C). One more arc selects the cipher.
 const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
@@ -82,7 +84,7 @@ impl<'a> PbeScheme<'a> {
                 Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MAX_ITERATIONS,
                 Kdf::Scrypt(kdf) => {
                     let memory = u128::from(kdf.cost_parameter) * u128::from(kdf.block_size) * 128;
-                    memory <= 1 << 30 && kdf.parallelization <= 16
+                    memory <= MAX_SCRYPT_MEMORY && kdf.parallelization <= 16
                 }
                 _ => true,
             },

@@ -43,6 +43,8 @@ mod etcd;
 pub mod etcd_client;
 mod etcd_errors;
 mod etcd_view;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod host_status;
 mod in_process;
 pub mod join;

@@ -9,6 +9,8 @@ pub mod access_log;
 pub mod accounts;
 pub mod api;
 pub mod credentials;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod health;
 pub mod http;
 pub mod metrics;

@@ -28,6 +28,8 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use strongroom_base::error::{Error, Result};
 
+// The fuzz targets use the system's allocator, because AddressSanitizer cannot see the blocks of this one.
+#[cfg(not(fuzzing))]
 #[global_allocator]
 static HEAP: Heap = Heap;
 

@@ -9,6 +9,8 @@ mod arguments;
 mod attributes;
 mod calls;
 mod exchange;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod mechanisms;
 mod results;
 #[cfg(test)]

@@ -16,6 +16,8 @@ mod compare;
 mod contents;
 mod create;
 mod details;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod header;
 mod merge;
 mod notices;

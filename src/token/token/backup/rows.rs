@@ -76,7 +76,7 @@ pub fn read(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     row.map(Some).ok_or_else(unknown)
 }
 
-fn decode_identity(payload: &[u8]) -> Option<ExportedRow> {
+pub(super) fn decode_identity(payload: &[u8]) -> Option<ExportedRow> {
     let (token, rest) = payload.split_first_chunk::<16>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (ring, state) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;

@@ -1,0 +1,57 @@
+//! Enrolment lines and `--trust` lines in pasted text.
+//!
+//! Whatever is found must be found again, unchanged, after it was printed with its checksum.
+
+// The command is not a library, so its two files are compiled here, with the few items that they import.
+#[path = "../../../src/cli/enroll/checksum.rs"]
+mod checksum;
+#[allow(dead_code)]
+#[path = "../../../src/cli/enroll/pasted.rs"]
+mod pasted;
+
+pub(crate) mod output {
+    pub use strongroom_base::problem::Problem as Failure;
+
+    pub fn print_stderr(_: impl std::fmt::Display) {}
+}
+
+pub(crate) mod system {
+    pub const END_OF_INPUT: &str = "";
+}
+
+use checksum::ChecksumVerdict;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_model::config::Address;
+
+pub fn run(input: &[u8]) {
+    let text = strongroom_base::text::text(input).unwrap_or_else(|_| String::from_utf8_lossy(input).into());
+    if let Some(invitation) = Invitation::parse(&text) {
+        assert_eq!(Invitation::parse(&invitation.to_string()), Some(invitation));
+    }
+    if let Ok(line) = pasted::invitation(&text) {
+        let mut invitation = line.invitation;
+        checksum::add(&mut invitation);
+        let found = pasted::invitation(&format!("strongroom enroll {invitation}")).unwrap();
+        assert_eq!((found.invitation, found.verdict), (invitation, ChecksumVerdict::Intact));
+    }
+    if let Ok(keys) = pasted::host_keys(&text) {
+        assert_eq!(pasted::host_keys(&checksum::trust_line(&keys)).unwrap(), keys);
+    }
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let hosts =
+        ["hsm-a.example:9466", "192.0.2.1:9466", "[2001:db8::1]:7"].map(|host| Address::tls(host).unwrap());
+    let mut invitation = Invitation { hosts: hosts.to_vec(), slot: 3, code: [5; 16], host: [0xfb; 32] };
+    let without_checksum = invitation.to_string();
+    checksum::add(&mut invitation);
+    let trust = checksum::trust_line(&[[1; 32], [0xfe; 32]]);
+    let old_trust = format!("keys:{}", trust.rsplit(':').next().unwrap());
+    let forms = |line: String| {
+        let wrapped =
+            format!("At 10:30 you wrote:\n> strongroom enroll '{}\\\n> {}'.", &line[..30], &line[30..]);
+        let utf16 = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        [line.replace(',', " ").into_bytes(), line.into_bytes(), wrapped.into_bytes(), utf16]
+    };
+    [without_checksum, invitation.to_string(), trust, old_trust].into_iter().flat_map(forms).collect()
+}

@@ -1,0 +1,112 @@
+//! The entry points of the fuzz target for values from etcd. A panic is a finding.
+//!
+//! The first byte of an input says what the rest is. Except for `VALUE` and `JOIN_REQUEST`, it is encrypted and signed
+//! as a member would do it.
+#![allow(clippy::unwrap_used)]
+
+use crate::etcd::KeyValue;
+use crate::etcd_client::KeyChange;
+use crate::host_status::HostStatus;
+use crate::membership::Membership;
+use crate::replica::Replica;
+use crate::wire;
+use strongroom_base::error::{Error, Result};
+use strongroom_token::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow};
+use strongroom_token::{JoinRequest, Token};
+
+const PREFIX: &str = "fuzz/";
+
+/// An etcd key, a line break, and the value.
+const VALUE: u8 = 0;
+/// The plaintext of a value: a format version and a record.
+const RECORD: u8 = 1;
+/// A record's header, and the plaintext of its body.
+const BODY: u8 = 2;
+/// The plaintext of a member's status.
+const STATUS: u8 = 3;
+const JOIN_REQUEST: u8 = 4;
+
+/// Passes one input to a member of a cluster. Returns whether its token has changed.
+pub fn run(token: &Token, input: &[u8]) -> bool {
+    let mut replica = Replica::new(token, PREFIX).unwrap();
+    let member = &replica.member;
+    let pair = match input.split_first() {
+        Some((&VALUE, pair)) => {
+            let end = pair.iter().position(|byte| *byte == b'\n');
+            end.map(|end| (pair[..end].to_vec(), pair[end + 1..].to_vec()))
+        }
+        Some((&RECORD, plaintext)) => Some(pack(member, plaintext)),
+        Some((&BODY, record)) => {
+            encrypt_body(member, record).map(|row| pack(member, &wire::encode_plaintext(&row)))
+        }
+        Some((&STATUS, status)) => {
+            read_status(member, status);
+            None
+        }
+        Some((&JOIN_REQUEST, bytes)) => {
+            assert!(JoinRequest::decode(bytes).is_none_or(|request| request.encode() == bytes));
+            None
+        }
+        _ => None,
+    };
+    let Some((key, value)) = pair else { return false };
+    let (digest, is_valid) =
+        (member.store.digest_summary().unwrap(), member.unpack_record(&key, &value).is_ok());
+    let applied = replica.apply_changes(vec![KeyChange { key, value: Some(value), revision: 1 }]);
+    // Members are trusted with the content of records, so only they can cause an error.
+    assert!(is_valid || applied.is_ok(), "a rejected value stopped replication");
+    let is_changed = replica.member.store.digest_summary().unwrap() != digest;
+    assert!(is_valid || !is_changed, "a rejected value changed the token");
+    is_changed
+}
+
+/// Returns inputs for each layer of each of the token's records.
+pub fn seeds(token: &Token) -> Vec<Vec<u8>> {
+    let member = Membership::new(token, PREFIX).unwrap();
+    let status = serde_json::to_vec(&HostStatus::collect(token, &member.store).unwrap()).unwrap();
+    let request = JoinRequest::from_member(token.members().unwrap().remove(0)).encode();
+    let mut seeds = vec![[vec![STATUS], status].concat(), [vec![JOIN_REQUEST], request].concat()];
+    for id in member.store.all_ids().unwrap() {
+        let row = member.store.full_record(id).unwrap().unwrap();
+        let plaintext = wire::encode_plaintext(&row);
+        let (key, value) = pack(&member, &plaintext);
+        seeds.extend([[vec![VALUE], key, vec![b'\n'], value].concat(), [vec![RECORD], plaintext].concat()]);
+        if let Ok(body) = member.store.decrypt_body(&row.record, BodyKey::Seal) {
+            let newer = RecordHeader { version: row.record.header.version + 1, ..row.record.header };
+            seeds.push([&[BODY][..], &newer.to_bytes(), &body].concat());
+        }
+    }
+    seeds
+}
+
+/// Returns the etcd key and the value for a record's plaintext.
+fn pack(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let key = match plaintext.get(1..).and_then(RecordRow::decode) {
+        Some(row) => member.etcd_keys.key_for_record(&row),
+        None => member.etcd_keys.key_for(RecordKind::Object, member.signer.id),
+    };
+    let value = wire::pack(&member.store, &member.signer, &key, plaintext).unwrap();
+    (key, value)
+}
+
+/// Encrypts a body by storing it in a transaction that is then rolled back.
+fn encrypt_body(member: &Membership<'_>, record: &[u8]) -> Option<RecordRow> {
+    let (header, body) = record.split_first_chunk()?;
+    let (header, mut row) = (RecordHeader::from_bytes(header).ok()?, None);
+    let _: Result<()> = member.store.write(|change| {
+        let terms = change.full_record(header.id)?.map(|old| old.terms).unwrap_or_default();
+        change.put(header, BodyKey::Seal, body, &[])?;
+        row = change.full_record(header.id)?.map(|new| RecordRow { terms, ..new });
+        Err(Error::FunctionFailed)
+    });
+    row
+}
+
+fn read_status(member: &Membership<'_>, status: &[u8]) {
+    let key = member.etcd_keys.status(member.signer.id);
+    let value = wire::pack(&member.store, &member.signer, &key, status).unwrap();
+    let values = [KeyValue { key, value, ..KeyValue::default() }];
+    if let Some((_, status)) = HostStatus::find_published(member, &values, member.signer.id) {
+        let _ = status.matches_audit_log(&member.store);
+    }
+}

@@ -1,0 +1,150 @@
+//! The entry points of the fuzz target for backups. A panic is a finding.
+//!
+//! The first byte of an input says what the rest is. Anyone who knows a recovery public key can write a backup that
+//! decrypts, so the layers inside the encryption are untrusted too.
+#![allow(clippy::unwrap_used)]
+
+use super::header::{BackupFile, BackupHeader};
+use super::recipients::{BackupSecret, Recipient, RecipientSlot, RecoveryKey};
+use super::stream::{HashingFile, StreamEncryptor};
+use super::{BackupDestination, contents, rows};
+use crate::audit::chain::ChainVerifier;
+use crate::store::{ExportVerifier, ExportedRow, RecordHeader, RecordRow, TokenIdentity};
+use crate::token::audit::audit_key_seed;
+use crate::token::records::host;
+use crate::token::records::user::User;
+use crate::token::{Access, Token};
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::LazyLock;
+use std::time::SystemTime;
+use strongroom_base::format::hex;
+use strongroom_crypto::Secret;
+use strongroom_model::config::KdfCost;
+use strongroom_model::object::Object;
+use strongroom_model::object::restrictions::Restrictions;
+
+/// A whole backup file.
+const FILE: u8 = 0;
+/// The plaintext of the stream, which is encrypted behind a matching header.
+const ROWS: u8 = 1;
+/// A record's header, and the plaintext of its body.
+const RECORD: u8 = 2;
+/// The plaintext of audit entries, one on each line.
+const AUDIT_LOG: u8 = 3;
+
+/// A fixed recovery key, so that the corpus stays valid. No passphrase is tried, so Argon2id never runs.
+static RECOVERY_KEY: LazyLock<(Recipient, BackupSecret)> = LazyLock::new(|| {
+    let (private, public) = host::encryption_key_pair(&Secret::from(&[7; 32][..]));
+    (Recipient::Recovery(RecoveryKey(public)), BackupSecret::Recovery(private))
+});
+
+/// Runs one input. The file at `path` is overwritten.
+pub fn run(path: &Path, input: &[u8]) {
+    match input.split_first() {
+        Some((&FILE, file)) => {
+            fs::write(path, file).unwrap();
+            let is_intact = BackupFile::open(path).is_ok_and(|file| {
+                let _ = file.header.created_at();
+                file.header.recipients.iter().for_each(|slot| drop(slot.display_name()));
+                file.is_intact()
+            });
+            assert!(!is_valid(path) || is_intact, "a backup with a wrong checksum was accepted");
+        }
+        Some((&ROWS, rows)) => {
+            write_backup(path, rows);
+            is_valid(path);
+        }
+        Some((&RECORD, record)) => {
+            decode_record(record);
+        }
+        Some((&AUDIT_LOG, log)) => {
+            let mut chain = ChainVerifier::for_complete_log(String::new(), Some([9; 32]));
+            log.split(|byte| *byte == b'\n').for_each(|line| drop(chain.verify_line(line)));
+            chain.finish(None);
+        }
+        _ => {}
+    }
+}
+
+/// Backs the token up, and returns inputs for each layer of that backup.
+pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
+    let (destination, recipients) = (BackupDestination::File(path.to_owned()), [RECOVERY_KEY.0.clone()]);
+    token.back_up(officer, &destination, &recipients, SystemTime::now(), &mut |_, _| {}).unwrap();
+    let mut seeds = vec![[vec![FILE], fs::read(path).unwrap()].concat()];
+    let open = || BackupFile::open(path).unwrap().unlock(&RECOVERY_KEY.1).unwrap().1;
+    let (mut stream, mut verifier, mut log) = (open(), None, vec![AUDIT_LOG]);
+    while let Some(row) = rows::read(&mut stream).unwrap() {
+        match (row, &mut verifier) {
+            (ExportedRow::TokenIdentity(identity), _) => verifier = ExportVerifier::new(&identity).ok(),
+            (ExportedRow::Record(RecordRow { record, .. }), Some(verifier)) => {
+                let body = verifier.open(&record).ok();
+                seeds.extend(body.map(|body| [&[RECORD][..], &record.header.to_bytes(), &body].concat()));
+            }
+            (ExportedRow::Line(sequence, body), Some(verifier)) => {
+                log.extend([verifier.line(sequence, &body).unwrap(), vec![b'\n']].concat());
+            }
+            (_, None) => {}
+        }
+    }
+    let (mut stream, mut plaintext, mut byte) = (open(), vec![ROWS], [0]);
+    while stream.read(&mut byte).is_ok() {
+        plaintext.extend(byte);
+    }
+    write_backup(path, &plaintext[1..]);
+    assert!(is_valid(path), "the encrypted rows are not a valid backup");
+    seeds.extend([plaintext, log]);
+    seeds
+}
+
+fn is_valid(path: &Path) -> bool {
+    let mut check_round_trip = |_: &contents::ReadState, row: &ExportedRow| {
+        if let ExportedRow::Record(row) = row {
+            assert_eq!(RecordRow::decode(&row.encode()).as_ref(), Some(row));
+        }
+        Ok(())
+    };
+    contents::read(path, &RECOVERY_KEY.1, &mut |_, _| {}, &mut check_round_trip).is_ok()
+}
+
+/// Returns the token's identity, if it is the first of these rows.
+fn identity(rows: &[u8]) -> Option<TokenIdentity> {
+    let (length, rest) = rows.get(1..)?.split_first_chunk()?;
+    match rows::decode_identity(rest.get(..u32::from_le_bytes(*length) as usize)?)? {
+        ExportedRow::TokenIdentity(identity) => Some(identity),
+        _ => None,
+    }
+}
+
+fn write_backup(path: &Path, rows: &[u8]) {
+    let (identity, key) = (identity(rows), Secret::from(&[8; 32][..]));
+    let verifier = identity.as_ref().and_then(|identity| ExportVerifier::new(identity).ok());
+    let tip = verifier.map(|verifier| verifier.tip()).unwrap_or_default();
+    let token = identity.map_or(strongroom_model::Id::NONE, |identity| identity.token);
+    let unused_cost = KdfCost { memory_kib: 8, passes: 1 };
+    let header = BackupHeader {
+        token: token.to_string(),
+        label: String::new(),
+        made: String::new(),
+        sequence: tip.sequence,
+        hash: hex(&tip.hash),
+        host: None,
+        recipients: vec![RecipientSlot::new(&RECOVERY_KEY.0, unused_cost, token, &key).unwrap()],
+    };
+    let mut file = HashingFile::new(File::create(path).unwrap(), path);
+    file.write(&header.encode().unwrap()).unwrap();
+    let mut stream = StreamEncryptor::new(file, &key).unwrap();
+    stream.write(rows).unwrap();
+    stream.finish().unwrap();
+}
+
+/// Passes a body to each decoder that a restore could choose for it.
+fn decode_record(record: &[u8]) -> Option<()> {
+    let (header, body) = record.split_first_chunk()?;
+    let _ = (User::decode(RecordHeader::from_bytes(header).ok()?, &body.into()), Restrictions::decode(body));
+    let object = Object::decode(body).ok()?;
+    let _ = audit_key_seed(&object);
+    let encoded = object.encode();
+    assert_eq!(Object::decode(&encoded).unwrap().encode()[..], encoded[..]);
+    Some(())
+}
