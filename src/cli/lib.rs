@@ -1,5 +1,5 @@
-//! The `strongroom` command-line tool. Each command group has one file, and uses the session and token layers directly,
-//! never the C interface.
+//! The arguments, prompts and output of the `strongroom` command. Each command group has one file, and uses the session
+//! and token layers directly, never the C interface.
 //!
 //! To add a group, write a file with its commands and `impl Run`, and add a `mod` line and a row in `commands!` below.
 //! A command returns an `output::Output`, which is shown as a table or as JSON, or an `output::Failure`, which says
@@ -88,17 +88,38 @@ use output::CommandResult;
 use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
+use std::sync::{LazyLock, OnceLock};
 #[cfg(windows)]
 use windows::{serve, system};
 
+/// What differs between builds of the executable.
+pub struct BuildInfo {
+    /// The abbreviated Git commit that was built, if it is known.
+    pub commit: Option<&'static str>,
+    /// The contents of `libstrongroom.so`, if the executable embeds it.
+    pub library: Option<&'static [u8]>,
+}
+
+static BUILD_INFO: OnceLock<BuildInfo> = OnceLock::new();
+
+/// Returns the text of `--version`, such as `0.4.0 (1a2b3c4d5e6f)`.
+fn long_version() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| {
+        let commit = BUILD_INFO.get().and_then(|build| build.commit);
+        let suffix = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+        format!("{}{suffix}", env!("CARGO_PKG_VERSION"))
+    });
+    &TEXT
+}
+
 /// Manage a Strongroom token: its users, keys, certificates and backups.
 #[derive(Parser)]
-#[command(version, name = "strongroom", arg_required_else_help = true)]
+#[command(version, long_version = long_version(), name = "strongroom", arg_required_else_help = true)]
 #[cfg_attr(
     windows,
     command(bin_name = "strongroom", about = "Use keys of a Strongroom token on other hosts.")
 )]
-pub struct Arguments {
+struct Arguments {
     #[command(flatten)]
     options: Options,
     #[command(subcommand)]
@@ -141,7 +162,7 @@ impl Arguments {
 }
 
 /// The interface that every command implements.
-pub trait Run {
+trait Run {
     fn run(&self, context: &mut Context) -> CommandResult;
 }
 
@@ -150,7 +171,7 @@ macro_rules! commands {
         // There is only one value of this type, so its size does not matter.
         #[allow(clippy::large_enum_variant)]
         #[derive(clap::Subcommand)]
-        pub enum Command { $($(#[cfg($system)])? $(#[$meta])* $name($group),)* }
+        enum Command { $($(#[cfg($system)])? $(#[$meta])* $name($group),)* }
 
         impl Run for Command {
             fn run(&self, context: &mut Context) -> CommandResult {
@@ -163,7 +184,7 @@ macro_rules! commands {
 commands! {
     /// Create a token with an officer and a user, and show the next steps.
     Init(init::Init) if unix,
-    /// Show what the token is and what state it is in.
+    /// Show the token's identity and status.
     Status(status::Status),
     /// Check every record of the token's file.
     Verify(token::Verify) if unix,
@@ -185,10 +206,10 @@ commands! {
     /// Manage users and officers, their passwords and locks.
     #[command(subcommand)]
     User(user::Command) if unix,
-    /// Make, import, share, rotate and delete keys.
+    /// Create, import, share, rotate and delete keys.
     #[command(subcommand)]
     Key(key::Command),
-    /// Make, sign, import and show certificates.
+    /// Request, sign, import and show certificates.
     #[command(subcommand)]
     Certificate(certificate::Command),
     /// Reset a user's password with the approval of several officers (reset policy `quorum`).
@@ -207,7 +228,7 @@ commands! {
     /// Read, export and verify the audit log.
     #[command(subcommand)]
     Audit(audit::Command) if unix,
-    /// Make encrypted backups of the token, and restore them.
+    /// Create encrypted backups of the token, and restore them.
     #[command(subcommand)]
     Backup(backup::Command) if unix,
     /// List, rename and share the configured tokens.
@@ -219,7 +240,7 @@ commands! {
     /// List the algorithms that the token has (PKCS#11 mechanisms).
     #[command(subcommand)]
     Mechanism(mechanism::Command),
-    /// Check the installation, its files and its programs, and say what is wrong.
+    /// Diagnose problems with the installation, its files and its programs.
     Doctor(doctor::Doctor),
     /// List the certificates, keys and clients that expire soon; exits with 3 if any needs renewing.
     Expiring(expiring::Expiring),
@@ -233,14 +254,16 @@ commands! {
     Completions(generate::Completions) if unix,
     /// Print the manual page, or write all of them into a directory.
     Man(generate::Man) if unix,
-    /// Put the PKCS#11 library where programs find it, after `cargo install`.
+    /// Install the PKCS#11 library where programs find it, after `cargo install`.
     InstallLibrary(library::InstallLibrary) if unix,
     /// Let Windows' programs use keys of the token: the provider, certificates, the password.
     #[command(subcommand)]
     Windows(windows::Command) if windows,
 }
 
-fn main() -> ExitCode {
+/// Runs the command that the process's arguments name, and returns its exit code.
+pub fn run(build: BuildInfo) -> ExitCode {
+    BUILD_INFO.get_or_init(|| build);
     #[cfg(unix)]
     strongroom_replication::register();
     output::install_collecting_logger();

@@ -1,10 +1,10 @@
 //! `strongroom install-library`: installs the PKCS#11 library. Cargo installs only executables, so a binary from `cargo
 //! install` embeds the library.
 
-use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::output_file::PendingFile;
+use crate::{BUILD_INFO, Run};
 use rustix::process::geteuid;
 use serde_json::json;
 use std::fs::Permissions;
@@ -12,11 +12,6 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use strongroom_model::config::base_directory;
-
-#[cfg(not(any(strongroom_workspace, doc)))]
-const LIBRARY: Option<&[u8]> = Some(include_bytes!(env!("LIBRARY")));
-#[cfg(any(strongroom_workspace, doc))]
-const LIBRARY: Option<&[u8]> = None;
 
 /// Install the PKCS#11 library where programs find it. Needed after `cargo install`.
 #[derive(clap::Args)]
@@ -28,9 +23,9 @@ pub struct InstallLibrary {
 
 impl Run for InstallLibrary {
     fn run(&self, _: &mut Context) -> CommandResult {
-        let library = LIBRARY.ok_or_else(|| {
-            Failure::new("This build does not embed the library; it is installed as a separate file.")
-                .next("`strongroom doctor` shows where the library is.")
+        let library = BUILD_INFO.get().and_then(|build| build.library).ok_or_else(|| {
+            Failure::new("This build does not embed the library: it lacks the Cargo feature `embed-library`.")
+                .next("Packages install the library as a separate file, and `strongroom doctor` shows its path.")
         })?;
         let default_prefix = match geteuid().is_root() {
             true => PathBuf::from("/usr/local"),
