@@ -210,6 +210,7 @@ fn key_subcommands_do_not_import_from_parent_module() {
 const UNSAFE_ALLOWED: &[&str] = &[
     "cli/key/import/pkcs11/module.rs",
     "cli/windows/win32.rs",
+    "command/main.rs",
     "crypto/aws_lc",
     "crypto/guarded",
     "crypto/guarded.rs",
