@@ -7,8 +7,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
 
 pub const MANUFACTURER: &str = "Strongroom";
-/// The library version, which is also reported as the hardware version.
-pub const VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
+/// The hardware and firmware version of slots and tokens. It is the same in every release, so that a token looks the
+/// same through every host.
+pub const HARDWARE_VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
 /// The maximum length of C_Initialize's configuration string, in bytes.
 const MAX_CONFIG_LENGTH: usize = 4096;
 
@@ -66,7 +67,10 @@ c_functions! {
             manufacturerID: padded(MANUFACTURER),
             flags: 0,
             libraryDescription: padded("Strongroom software HSM"),
-            libraryVersion: VERSION,
+            libraryVersion: CK_VERSION {
+                major: env!("CARGO_PKG_VERSION_MAJOR").parse().unwrap_or_default(),
+                minor: env!("CARGO_PKG_VERSION_MINOR").parse().unwrap_or_default(),
+            },
         };
         write(pInfo, info)
     }

@@ -1,6 +1,6 @@
 //! Slots, tokens and mechanisms (PKCS#11 3.2 §5.5).
 
-use super::general::{MANUFACTURER, VERSION};
+use super::general::{HARDWARE_VERSION, MANUFACTURER};
 use super::memory::{expect_list, field, padded, secret, write, write_list};
 use super::{c_functions, non_null, remote, trace};
 use cryptoki_sys::*;
@@ -28,8 +28,8 @@ fn token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO {
         ulFreePublicMemory: CK_UNAVAILABLE_INFORMATION,
         ulTotalPrivateMemory: CK_UNAVAILABLE_INFORMATION,
         ulFreePrivateMemory: CK_UNAVAILABLE_INFORMATION,
-        hardwareVersion: VERSION,
-        firmwareVersion: VERSION,
+        hardwareVersion: HARDWARE_VERSION,
+        firmwareVersion: HARDWARE_VERSION,
         utcTime: [b' '; 16],
     }
 }
@@ -49,8 +49,8 @@ c_functions! {
             slotDescription: padded(&format!("Strongroom slot {slotID}")),
             manufacturerID: padded(MANUFACTURER),
             flags,
-            hardwareVersion: VERSION,
-            firmwareVersion: VERSION,
+            hardwareVersion: HARDWARE_VERSION,
+            firmwareVersion: HARDWARE_VERSION,
         };
         write(pInfo, info)
     }
