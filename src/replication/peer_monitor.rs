@@ -228,7 +228,7 @@ mod tests {
         HostStatus { revision, pending, digest: digest.into(), ..HostStatus::default() }
     }
 
-    /// Threat model, "Etcd and other hosts": the same, towards a host that is new
+    /// Threat model, "etcd and cluster members": controls etcd while a new host joins
     #[test]
     fn digests_are_compared_only_between_caught_up_hosts() {
         let local = status(10, "one", 0);

@@ -403,8 +403,8 @@ mod tests {
     }
 
     /// A removed host still has its own key and the secrets of its time. The members have gone on to a new epoch.
-    /// Threat model, "Etcd and other hosts": has a removed host with all its keys
-    /// Threat model, "Etcd and other hosts": the same, towards a member that was away since before the removal
+    /// Threat model, "etcd and cluster members": has a removed host with all its keys
+    /// Threat model, "etcd and cluster members": has a removed host, and a member has been offline since before the removal
     #[test]
     fn removed_host_can_neither_write_nor_decrypt_new_values() {
         let directory = tempfile::tempdir().unwrap();

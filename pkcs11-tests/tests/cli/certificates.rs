@@ -173,7 +173,8 @@ fn documented_key_export_commands_work() {
     let vault = CliFixture::new();
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/certificates.md");
     let page = std::fs::read_to_string(page).expect("the page");
-    let part = page.split("\n## ").find(|part| part.starts_with("Take a key out again")).expect("its part");
+    let part =
+        page.split("\n## ").find(|part| part.starts_with("Exporting a private key")).expect("its part");
     let commands: String =
         part.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     vault.run_shell(&commands);

@@ -75,9 +75,9 @@ ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); conn
     syswrite(S, "?"); sysread(S, $answer, 4096); print $answer'
 "#;
 
-/// Threat model, "A terminal that is logged in": a program in this terminal
-/// Threat model, "A terminal that is logged in": another program of the same account
-/// Threat model, "A terminal that is logged in": another account that is not root
+/// Threat model, "A logged-in terminal": a program in this terminal
+/// Threat model, "A logged-in terminal": another program of the same account
+/// Threat model, "A logged-in terminal": another account that is not root
 #[test]
 fn only_programs_of_its_terminal_and_account_get_the_password() {
     let vault = vault();

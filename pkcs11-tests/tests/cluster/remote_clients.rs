@@ -177,7 +177,7 @@ fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
     assert_eq!(sign(&later, later.user(), key), CKR_OK);
 }
 
-/// Threat model, "Clients on other machines": a removed host with its keys
+/// Threat model, "Remote clients": a removed host with its keys
 #[test]
 fn membership_changes_and_client_revocations_propagate() {
     let mut cluster = Cluster::with_two_hosts();

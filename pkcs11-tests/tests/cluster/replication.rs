@@ -196,7 +196,7 @@ fn partitioned_host_keeps_serving() {
     hosts.strongroom(A, &["user", "delete", "dora"], "");
 }
 
-/// Threat model, "Etcd and other hosts": runs etcd, or has its disks or a host's certificate
+/// Threat model, "etcd and cluster members": controls etcd, or has its disks or a host's etcd certificate
 /// Values in etcd are altered, replayed, moved, deleted and forged. Each is rejected, and members that have the correct
 /// value write it again.
 #[test]

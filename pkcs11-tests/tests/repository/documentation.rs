@@ -147,9 +147,9 @@ fn each_row_of_the_threat_model_has_a_test() {
         }
     }
     // Skip each table's header row, and the section that only explains the key hierarchy.
-    let titles = ["somebody", "policy"];
+    let titles = ["the attacker", "policy"];
     rows.retain(|(section, cell)| {
-        section != "The keys to a key" && !titles.iter().any(|title| cell.starts_with(title))
+        section != "The key hierarchy" && !titles.iter().any(|title| cell.starts_with(title))
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
     for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| files(ending)) {

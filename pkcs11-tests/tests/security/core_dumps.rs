@@ -243,7 +243,7 @@ fn report_leaks(module: &Module, secrets: &[MaskedSecret]) {
     }
 }
 
-/// Threat model, "The memory of a program": a core dump
+/// Threat model, "Process memory": a core dump
 #[test]
 fn a_dump_holds_no_secret() {
     let (_directory, config) = cheap_config();

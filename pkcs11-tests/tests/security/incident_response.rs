@@ -260,7 +260,7 @@ fn guess_officer_pin(module: &Module) -> CK_SESSION_HANDLE {
     session
 }
 
-/// Threat model, "Clients on other machines": a client's key
+/// Threat model, "Remote clients": a client's key
 #[test]
 fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
     let mut site = Deployment::new();

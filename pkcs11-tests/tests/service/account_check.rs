@@ -51,7 +51,7 @@ fn probe_slot(module: &Module, config: &Path) -> (bool, CK_RV) {
     (info.flags & CKF_TOKEN_PRESENT != 0, opened)
 }
 
-/// Threat model, "A service": the socket's folder, to write
+/// Threat model, "The service": write access to the socket's directory
 #[test]
 fn only_the_configured_service_account_is_trusted() {
     let directory = tempfile::tempdir().expect("a folder");

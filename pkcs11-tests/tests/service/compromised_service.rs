@@ -50,7 +50,7 @@ fn mechanism_flags(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
     kinds[..count as usize].iter().map(flags).collect()
 }
 
-/// Threat model, "A service": the service's memory
+/// Threat model, "The service": the service's memory
 #[test]
 fn compromised_service_can_write_only_to_output_buffers() {
     let (directory, config) = cheap_config();

@@ -167,7 +167,7 @@ fn count_in_process_memory(process: u32, wanted: &[u8]) -> usize {
     times
 }
 
-/// Threat model, "A service": the memory of a program that uses the service
+/// Threat model, "The service": the memory of a program that uses the service
 #[test]
 fn key_value_never_enters_the_clients_memory() {
     let (_directory, _config, service) = start_service();

@@ -171,7 +171,7 @@ fn client(service: &Service, account: u32) -> Role {
     client
 }
 
-/// Threat model, "A service": the program's account, without a PIN
+/// Threat model, "The service": the program's account, without a PIN
 #[test]
 #[ignore = "needs root"]
 fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
@@ -203,7 +203,7 @@ fn as_root_connections_are_reserved_for_root() {
     assert_eq!(root.request("mac it"), "0");
 }
 
-/// Threat model, "A service": the program's account, without a PIN
+/// Threat model, "The service": the program's account, without a PIN
 #[test]
 #[ignore = "needs root"]
 fn as_root_other_accounts_cannot_create_or_reset_a_token() {

@@ -111,7 +111,7 @@ fn enrolment_keeps_the_existing_local_token() {
     );
 }
 
-/// Threat model, "Clients on other machines": the line that `serve enroll` printed
+/// Threat model, "Remote clients": the enrolment line that `serve enroll` printed
 #[test]
 fn invitation_is_single_use_and_expires_after_an_hour() {
     let mut site = Deployment::new(1);
@@ -139,7 +139,7 @@ fn invitation_is_single_use_and_expires_after_an_hour() {
     run_for_json(&first, &["key", "list"]);
 }
 
-/// Threat model, "Clients on other machines": a client's key
+/// Threat model, "Remote clients": a client's key
 #[test]
 fn client_is_limited_to_its_users_and_slot() {
     let site = Deployment::new(0);
@@ -260,7 +260,7 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     assert_eq!(sign(&module, session, key), CKR_OK);
 }
 
-/// Threat model, "Clients on other machines": the network between clients and hosts
+/// Threat model, "Remote clients": the network between clients and hosts
 #[test]
 fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
     let (site, other) = (Deployment::new(1), Deployment::new(1));

@@ -111,7 +111,7 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
     }
 }
 
-/// Threat model, "A service": a sealed session key, from a program's memory
+/// Threat model, "The service": a sealed session key from a program's memory
 #[test]
 fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
     let (_directory, config) = new_token();

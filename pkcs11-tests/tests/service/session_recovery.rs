@@ -523,7 +523,7 @@ fn officer_can_force_a_logout() {
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
 }
 
-/// Threat model, "A service": the secret by which a program's login comes back
+/// Threat model, "The service": a program's resumption secret
 #[test]
 fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
     let mut program = ClientFixture::new(direct_connection);

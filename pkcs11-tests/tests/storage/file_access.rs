@@ -217,7 +217,7 @@ fn deleting_wal_files_loses_no_data() {
 
 /// The service is not dumpable, which hides its memory from its own account, but also the descriptors in `/proc`
 /// through which other processes reach a deleted file.
-/// Threat model, "A service": the service's account
+/// Threat model, "The service": the service's account
 #[test]
 fn service_is_not_dumpable_and_recovers_from_deleted_wal_files() {
     let mut place = TokenFixture::new();

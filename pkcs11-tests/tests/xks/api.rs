@@ -180,7 +180,7 @@ fn curl_signs_and_is_served() {
     assert!(ran.status.success() && output.contains("AES_256"), "{output}");
 }
 
-/// Threat model, "AWS KMS": a key store's credentials: the file for KMS's console
+/// Threat model, "AWS KMS": a key store's credentials (the file for the KMS console)
 #[test]
 fn key_stores_of_different_users_are_isolated() {
     let fixture = KeyStore::new();

@@ -118,7 +118,7 @@ fn recreated_store_has_new_credentials() {
 
 /// Another user creates objects that imitate a key store's, both public and private, and transfers them to the stores'
 /// owner.
-/// Threat model, "AWS KMS": a user's login to the token, and not that of the stores' owner
+/// Threat model, "AWS KMS": a login to the token as a user who does not own the key stores
 #[test]
 fn objects_forged_by_another_user_are_ignored() {
     const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;

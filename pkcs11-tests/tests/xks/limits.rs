@@ -30,7 +30,7 @@ fn raise_open_file_limit() {
 }
 
 /// An eighth of `memory_mib` allows 128 unauthenticated connections. Further ones evict the oldest.
-/// Threat model, "AWS KMS": a way to the port, and nothing else
+/// Threat model, "AWS KMS": network access to the port, and nothing else
 #[test]
 fn unauthenticated_connections_are_capped() {
     let fixture = KeyStore::new();

@@ -218,7 +218,7 @@ fn expired_request_is_rejected() {
 }
 
 /// Two legitimate requests can be byte-identical, because their timestamps have a resolution of one second.
-/// Threat model, "AWS KMS": the server's private key, and the network between
+/// Threat model, "AWS KMS": the proxy's private TLS key, and the network to KMS
 #[test]
 fn duplicate_request_is_accepted_only_briefly() {
     let fixture = KeyStore::new();

@@ -66,7 +66,7 @@ fn added_and_removed_keys_take_effect_without_restart() {
     wait_for_status(&mut kms, &ExternalKeyStore::read(&vault.path("new.json"), REGION).health(), 200);
 }
 
-/// Threat model, "AWS KMS": the KMS key, in AWS
+/// Threat model, "AWS KMS": access to the KMS key in AWS
 #[test]
 fn suspended_key_rejects_all_operations() {
     let fixture = KeyStore::new();

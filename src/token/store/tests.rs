@@ -139,7 +139,7 @@ fn a_failed_write_changes_nothing() {
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
-/// Threat model, "Write access": nothing else
+/// Threat model, "Tampering with the token file": nothing else
 #[test]
 fn tampered_record_is_rejected_and_others_stay_readable() {
     let attacks = [

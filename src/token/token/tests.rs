@@ -196,7 +196,7 @@ fn changes_by_other_processes_are_visible() {
     assert_eq!(here.info().unwrap().label, "anew");
 }
 
-/// Threat model, "The token's file": the file
+/// Threat model, "A stolen token file": the file
 #[test]
 fn token_file_is_unreadable_without_seal_key() {
     let fixture = TokenFixture::new();

@@ -178,7 +178,7 @@ fn library_is_reset_and_reused_after_application_ends() {
     assert!(size_of::<Library>() < 1024, "a thousand clients have one each");
 }
 
-/// Threat model, "A service": the program's account, without a PIN
+/// Threat model, "The service": the program's account, without a PIN
 #[test]
 fn application_can_log_in_only_as_permitted_users() {
     let (_directory, host) = host();

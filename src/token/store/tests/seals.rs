@@ -185,8 +185,8 @@ fn seal_count_is_limited() {
 }
 
 /// The old key opens a copy of the file made before the rotation, but not a copy made after it.
-/// Threat model, "A rotated seal": a copy of the file from after the rotation
-/// Threat model, "A rotated seal": a copy of the file from before
+/// Threat model, "An old seal key": a copy of the file from after the rotation
+/// Threat model, "An old seal key": a copy of the file from before the rotation
 #[test]
 fn rotated_key_opens_only_older_copies() {
     let (directory, config, store) = new_store();

@@ -185,8 +185,8 @@ fn full_restore_on_new_host_uses_new_seal() {
     assert_eq!(entry.details["backup_sequence"], contents.tip.sequence.to_string());
 }
 
-/// Threat model, "A backup": the backup
-/// Threat model, "A backup": also its passphrase or recovery key
+/// Threat model, "Backups": the backup
+/// Threat model, "Backups": also its passphrase or recovery key
 #[test]
 fn private_objects_stay_encrypted_inside_backup() {
     let fixture = BackupFixture::new();
@@ -215,7 +215,7 @@ fn private_objects_stay_encrypted_inside_backup() {
     assert!(!contains(&opened, b"private name"), "and no private object");
 }
 
-/// Threat model, "A backup": also an officer's password, with reset policy `keeps`, and a program of their own
+/// Threat model, "Backups": also an officer's password and an offline tool, under the policy `keeps`
 #[test]
 fn officer_password_decrypts_backup_under_key_escrow() {
     let fixture = BackupFixture::new();

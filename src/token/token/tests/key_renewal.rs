@@ -45,8 +45,8 @@ fn count_in_file(fixture: &TokenFixture, of: &[Vec<u8>]) -> usize {
     of.iter().filter(|one| bytes.windows(one.len()).any(|at| at == one.as_slice())).count()
 }
 
-/// Threat model, "A password that somebody knew": gave a user the password, and the user keeps it
-/// Threat model, "A password that somebody knew": gave the password, and the user has changed it since
+/// Threat model, "A known password": set a temporary password that the user still uses
+/// Threat model, "A known password": set a temporary password that the user has replaced
 #[test]
 fn replacing_temporary_password_locks_out_whoever_set_it() {
     for policy in POLICIES {
@@ -91,7 +91,7 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
     }
 }
 
-/// Threat model, "A password that somebody knew": knew a password that the user had chosen, and the user has changed it since
+/// Threat model, "A known password": knew a password that the user chose and has since changed
 #[test]
 fn leaked_chosen_password_still_exposes_keys_after_plain_change() {
     let fixture = fixture_with_objects(ResetPolicy::Destroys, &[]);

@@ -158,9 +158,9 @@ pub const OTHER: (Role, &str) = (Role::Officer, "other");
 pub const THIRD: (Role, &str) = (Role::Officer, "third");
 pub const BOB: (Role, &str) = (Role::User, "bob");
 
-/// Threat model, "The token's file": the file and the seal key
-/// Threat model, "The token's file": also a user's password
-/// Threat model, "AWS KMS": the service's account or memory
+/// Threat model, "A stolen token file": the file and the seal key
+/// Threat model, "A stolen token file": also a user's password
+/// Threat model, "AWS KMS": the proxy's account or memory
 #[test]
 fn file_seal_key_and_unrelated_password_decrypt_nothing() {
     for policy in [ResetPolicy::Keeps, QUORUM, ResetPolicy::Destroys] {
@@ -173,10 +173,10 @@ fn file_seal_key_and_unrelated_password_decrypt_nothing() {
     }
 }
 
-/// Threat model, "The token's file": also an officer's password
-/// Threat model, "An officer's password": `keeps` (default)
-/// Threat model, "An officer's password": `quorum`
-/// Threat model, "An officer's password": `destroys`
+/// Threat model, "A stolen token file": also an officer's password
+/// Threat model, "A compromised officer": `keeps` (default)
+/// Threat model, "A compromised officer": `quorum`
+/// Threat model, "A compromised officer": `destroys`
 #[test]
 fn reset_policy_limits_what_officers_can_decrypt_offline() {
     // This is the limit of a software token: with `keeps`, one officer's password is enough.

@@ -68,7 +68,7 @@ fn can_use_key(token: &Token, login: &Arc<Login>, label: &str) -> bool {
     found.first().is_some_and(|found| token.key(access(login), *found).is_ok())
 }
 
-/// Threat model, "Write access": the seal key
+/// Threat model, "Tampering with the token file": the seal key
 #[test]
 fn login_encrypts_nothing_for_a_forged_public_key() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
@@ -97,7 +97,7 @@ fn login_encrypts_nothing_for_a_forged_public_key() {
     }
 }
 
-/// Threat model, "Write access": the seal key
+/// Threat model, "Tampering with the token file": the seal key
 #[test]
 fn forged_public_key_exposes_only_newly_shared_objects() {
     let fixture = TokenFixture::new();
@@ -130,7 +130,7 @@ fn forged_public_key_exposes_only_newly_shared_objects() {
     assert!(attacker.can_decrypt_anything(&token), "if this is closed, the threat model can say so");
 }
 
-/// Threat model, "Etcd and other hosts": is a member
+/// Threat model, "etcd and cluster members": controls a current member
 #[test]
 fn compromised_member_cannot_obtain_user_keys() {
     let fixture = TokenFixture::new();

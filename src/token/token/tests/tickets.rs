@@ -17,7 +17,7 @@ fn is_ticket_rejected(token: &Token, ticket: &[u8], client: &Client) -> bool {
     token.log_in_by_ticket(ticket, client, None).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
-/// Threat model, "Clients on other machines": also a ticket, from the memory of a program there
+/// Threat model, "Remote clients": also a login ticket from a program's memory
 #[test]
 fn ticket_is_valid_only_for_its_client_until_logout() {
     let fixture = TokenFixture::new();

@@ -546,7 +546,7 @@ fn restored_share_omits_stale_index_terms() {
     assert_intact(&token);
 }
 
-/// Threat model, "A backup": the public half of a recovery key, and write access to the folder
+/// Threat model, "Backups": a public recovery key, and write access to the backup directory
 #[test]
 fn forged_backup_is_rejected_by_audit_key() {
     let (fixture, forger) = (BackupFixture::new(), BackupFixture::new());
