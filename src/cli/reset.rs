@@ -69,8 +69,9 @@ fn change(
 ) -> CommandResult {
     let officer = context.officer(false)?;
     let token = context.ready_token()?;
-    operation(token, officer.access(), name)
-        .map_err(|error| user_change_error(context, error, &format!("Nothing was changed for {name}")))?;
+    operation(token, officer.access(), name).map_err(|error| {
+        user_change_error(context, error, &format!("The request for {name} was rejected"))
+    })?;
     let sentence = token.user(name)?.map_or("", |user| success_message(&user));
     Ok(Output::message(sentence, json!({ "username": name })))
 }

@@ -40,7 +40,10 @@ impl LookupPermit {
         let permit = LookupPermit;
         match LOOKUPS_IN_FLIGHT.fetch_add(1, Ordering::Relaxed) {
             0..MAX_CONCURRENT_LOOKUPS => Ok(permit),
-            _ => Err(io::Error::new(io::ErrorKind::TimedOut, "the system's host name lookup timed out")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "too many earlier host name lookups are still running",
+            )),
         }
     }
 }

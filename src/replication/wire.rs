@@ -48,6 +48,7 @@ impl fmt::Display for ValueRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ValueRejection::Invalid(reason) => write!(f, "{reason}"),
+            // Do not reword this text: `recognition.rs` compares it with what hosts of release 0.1.0 publish.
             ValueRejection::UnknownSigner(id) => {
                 write!(f, "signed by {id}, who is not a member of this cluster")
             }

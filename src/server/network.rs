@@ -203,7 +203,7 @@ struct HandshakeVerifier {
 
 impl std::fmt::Debug for HandshakeVerifier {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        to.write_str("Door")
+        to.write_str("HandshakeVerifier")
     }
 }
 

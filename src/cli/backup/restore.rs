@@ -149,10 +149,20 @@ fn unusable_token_failure(path: &Path) -> Failure {
     ))
 }
 
+/// Formats a count with its noun, such as "1 user" or "2 users".
+fn format_count(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
 fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {
     let RestoreOutcome { created_token: new, users, objects, skipped: left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
-    let mut sentence = format!("{users} users and {objects} objects were restored to {where_to}.");
+    let mut sentence = format!(
+        "Restored {} and {} to {where_to}.",
+        format_count(users, "user"),
+        format_count(objects, "object")
+    );
     if left_out > 0 {
         sentence += &format!(
             "\n{left_out} objects were skipped: they now have a different owner or different data keys."
@@ -178,11 +188,16 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
     let mut lines = vec![match what {
         RestoreScope::User(name) => {
             format!(
-                "{name} and {objects} objects were restored to the token {}, as of {day}.",
+                "Restored {name} and {} to the token {}, as of {day}.",
+                format_count(objects, "object"),
                 path.display()
             )
         }
-        _ => format!("{objects} objects were restored to the token {}, as of {day}.", path.display()),
+        _ => format!(
+            "Restored {} to the token {}, as of {day}.",
+            format_count(objects, "object"),
+            path.display()
+        ),
     }];
     let is_notable = |object: &&RestoredObject| {
         object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
@@ -250,7 +265,11 @@ fn describe_object(object: &RestoredObject) -> String {
 fn merged(restored: RestoreOutcome) -> Output {
     let RestoreOutcome { users, objects, skipped: left_out, merged, .. } = restored;
     let MergeCounts { same, updated, newer, destroyed, unknown, removed, pending } = merged;
-    let mut sentence = format!("{users} users and {objects} objects were restored to the cluster.");
+    let mut sentence = format!(
+        "Restored {} and {} to the cluster.",
+        format_count(users, "user"),
+        format_count(objects, "object")
+    );
     let left = [
         (updated, "records were older in the cluster, and were updated from the backup."),
         (same, "already match the backup."),

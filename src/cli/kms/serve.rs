@@ -92,7 +92,7 @@ impl Serve {
             context.ready_token()?;
         }
         // Without `[[kms.user]]`, this call logs in. Treat a failure as a configuration error, so that systemd does not
-        // restart the service: repeating a wrong password would lock the user.
+        // restart the service: the password would still be wrong.
         let proxy_users = proxy_users(context, &config).map_err(mark_as_config_error)?;
         // From here on, each user is a separate PKCS#11 application.
         context.close();

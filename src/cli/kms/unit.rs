@@ -39,7 +39,7 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
         "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK}{}\n\
          [Service]\nType=notify\n{owner}ExecStart={}\n{credentials}\
          Restart=always\nRestartSec=2\n\
-         # A restart does not help after a wrong configuration, and with a wrong password it would lock the user.\n{}\
+         # A restart does not help if the configuration or the password is wrong.\n{}\
          # Port 443 without root.\n\
          AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
          UMask=0077\nLimitNOFILE=100000\n\

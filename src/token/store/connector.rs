@@ -131,7 +131,7 @@ impl Connector {
     /// If the WAL in use has been unlinked or replaced, returns its proper path and a path through which it can still
     /// be read.
     pub fn unlinked_wal(&self) -> Option<(PathBuf, PathBuf)> {
-        vfs::stray_log(self.file?)
+        vfs::find_unlinked_wal(self.file?)
     }
 
     /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.

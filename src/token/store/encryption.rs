@@ -1,9 +1,9 @@
 //! Encryption of record bodies and audit lines, with keys derived from the token's key ring (`key_ring.rs`).
 //!
-//! A body is a 16-byte salt followed by the AES-256-GCM ciphertext and tag. The key is HMAC(base key, salt) and the
-//! nonce is zero: every salt gives a fresh key, so no key and nonce pair repeats. The associated data is the token id
-//! and all header fields; for an audit line, it is the token id, "audit" and the sequence number (u64 LE). A private
-//! object restored by an officer is encrypted twice: see `restored.rs`.
+//! A body is a 16-byte salt followed by the AES-256-GCM ciphertext and tag. The key is
+//! HMAC(base key, "record" || salt) and the nonce is zero: every salt gives a fresh key, so no key and nonce pair
+//! repeats. The associated data is the token id and all header fields; for an audit line, it is the token id, "audit"
+//! and the sequence number (u64 LE). A private object restored by an officer is encrypted twice: see `restored.rs`.
 
 use super::change::AccountGeneration;
 use super::key_ring::{CachedRing, KeyRing};

@@ -23,7 +23,7 @@ pub mod work_counter;
 
 pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
 pub use marker_locks::is_used_by_others;
-pub use shared_wal::{find_unlinked_wal as stray_log, holds_unlinked_wal_alone};
+pub use shared_wal::{find_unlinked_wal, holds_unlinked_wal_alone};
 pub use wal_hooks::conflict;
 
 use rusqlite::ffi;

@@ -333,7 +333,7 @@ impl Token {
         match &missing[..] {
             [] => Ok(destination),
             [first, ..] => Err(prohibited_error(format_args!(
-                "the destination first needs these users, who own or use the object: {}; run `strongroom user \
+                "the destination lacks these owners or users of the object: {}; run `strongroom user \
                  replicate {first} --to-slot NUMBER`",
                 missing.join(", ")
             ))),
