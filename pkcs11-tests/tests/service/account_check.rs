@@ -25,7 +25,7 @@ fn start_service_as(socket: &Path, account: u32) -> Arc<AtomicUsize> {
     let (socket, message_count) = (socket.to_owned(), Arc::new(AtomicUsize::new(0)));
     let counted = Arc::clone(&message_count);
     let started = std::thread::spawn(move || {
-        // SAFETY: the kernel changes the account of this thread only, and of those that it starts.
+        // SAFETY: the raw system call changes the UID of this thread only, and of the threads that it starts later.
         let changed = unsafe { libc::syscall(libc::SYS_setresuid, account, account, account) };
         assert_eq!(changed, 0);
         start_mock_service(&socket, move |message| {

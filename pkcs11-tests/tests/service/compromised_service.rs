@@ -66,7 +66,8 @@ fn compromised_service_can_write_only_to_output_buffers() {
             return pass(message);
         }
         let call = Call::read(message);
-        // A repeated Init call may be deferred until the next call, when its memory is no longer valid.
+        // The client may defer a repeated Init call until the next call, when the Init call's arguments are no longer
+        // valid. So only the first occurrence of each call is replayed.
         let first =
             call.memory.first().and_then(|(_, _, content)| content.as_ref()?.first_chunk::<8>().copied());
         let is_programs = call.name.starts_with("C_") && !LOCAL_FUNCTIONS.contains(&&*call.name);
@@ -86,8 +87,8 @@ fn compromised_service_can_write_only_to_output_buffers() {
     let calls = parameters::calls(&mechanism_flags(&life.module));
     life.end();
     let mut found = found.lock().expect("findings");
-    // Runs in another thread, which has its own heap, so that the heap holding these parameters does not change
-    // meanwhile.
+    // Replay the calls on another thread. That thread allocates from a separate heap, so the heap that holds these
+    // parameters does not change during the replay.
     let repeated = || {
         calls
             .iter()

@@ -38,9 +38,10 @@ use std::time::{Duration, Instant};
 use step::{Step, step};
 use target::Target;
 
-/// The seeds that always run through services. Each costs one to two seconds of CPU time in a debug build.
+/// The default number of seeds to run against the services. Each seed costs one to two seconds of CPU time in a debug
+/// build.
 const FIXED_SEEDS: u64 = 3;
-/// The seeds that must reach all required functions and situations.
+/// The number of seeds that together must cover all required functions and situations.
 const COVERAGE_SEEDS: u64 = 8;
 const STEPS_PER_SEQUENCE: usize = 300;
 
@@ -52,7 +53,7 @@ const REQUIRED_FUNCTIONS: &str = "C_OpenSession C_CloseSession C_CloseAllSession
     C_SignEncryptUpdate C_SignMessage C_VerifyMessage C_EncryptMessage C_DecryptMessage C_SessionCancel \
     C_GetOperationState C_SetOperationState C_Finalize search probe fork exit restart stop";
 
-/// They must also reach each of these codes and situations.
+/// The return codes and situations that the coverage seeds must each reach at least once.
 const REQUIRED_SITUATIONS: &str = "CKR_ARGUMENTS_BAD, CKR_BUFFER_TOO_SMALL, CKR_KEY_HANDLE_INVALID, \
     CKR_OBJECT_HANDLE_INVALID, CKR_OPERATION_ACTIVE, CKR_OPERATION_NOT_INITIALIZED, CKR_PIN_INCORRECT, \
     CKR_SESSION_HANDLE_INVALID, CKR_USER_NOT_LOGGED_IN, C_SignUpdate CKR_USER_NOT_LOGGED_IN, repeated Init, \
@@ -120,7 +121,8 @@ fn tolerated_differences_match_the_manual() {
     assert_eq!(allowed::documented_identifiers(), allowed::ROWS.map(|(identifier, _)| identifier));
 }
 
-/// Coverage is checked here because it is deterministic: at a service, a tolerated difference alters the later steps.
+/// Coverage is checked with two local slots, because that run is deterministic. With a service, a tolerated difference
+/// changes the steps that are generated after it.
 #[test]
 fn two_local_slots_agree_and_the_generator_covers_all_actions() {
     let coverage = explore(&mut ["local", "local"].map(Target::new), 0..COVERAGE_SEEDS);
@@ -161,7 +163,7 @@ fn env_list(variable: &str, default: &str) -> Vec<String> {
     text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-/// The local slot, followed by those to compare with it.
+/// Creates the local target, followed by the targets that `EQUIVALENCE_TARGETS` selects for comparison with it.
 fn chosen_targets() -> Vec<Target> {
     let others = env_list("EQUIVALENCE_TARGETS", "socket,hosts");
     ["local"].into_iter().chain(others.iter().map(String::as_str)).map(Target::new).collect()

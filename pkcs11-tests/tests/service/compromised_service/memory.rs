@@ -4,7 +4,7 @@ use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 
 /// Reads the value at this address.
 pub fn value<T: Copy>(address: u64) -> T {
-    // SAFETY: the tests pass addresses of their own, where such a value is. No alignment is asked for.
+    // SAFETY: the tests pass only addresses in this process that hold a valid `T`. The read needs no alignment.
     unsafe { with_exposed_provenance::<T>(address as usize).read_unaligned() }
 }
 
@@ -14,6 +14,7 @@ pub fn read(address: u64, length: usize) -> Vec<u8> {
 
 pub fn write(address: u64, bytes: &[u8]) {
     let place = with_exposed_provenance_mut(address as usize);
-    // SAFETY: memory of the tests' own programs, which wait meanwhile.
+    // SAFETY: the address is in a buffer of this test process, and the thread that owns the buffer is blocked during
+    // the write.
     unsafe { std::ptr::copy(bytes.as_ptr(), place, bytes.len()) };
 }

@@ -8,7 +8,8 @@ use std::mem::offset_of;
 #[derive(Clone, Copy, Debug)]
 pub struct OutputBuffer {
     pub start: u64,
-    /// The capacity in items, and the size of one item. A size of 0 means that the items need not be written.
+    /// `count` is the buffer's capacity in items, and `size` is the size of one item in bytes. A size of 0 means that
+    /// the function need not write the items.
     pub count: u64,
     pub size: u64,
     /// The address to which the function writes the item count. `None` if it fills the whole buffer.
@@ -25,7 +26,7 @@ pub struct Outputs {
 }
 
 const WORD_SIZE: u64 = 8;
-/// `C_GetAttributeValue` returns the remaining attributes with all of these codes (§5.7.5).
+/// The return codes with which `C_GetAttributeValue` still fills in all the attributes that it can read (§5.7.5).
 const ATTRIBUTE_RETURN_CODES: &[CK_RV] =
     &[CKR_OK, CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
 
@@ -39,7 +40,7 @@ impl Outputs {
         self.regions.extend((start != 0).then_some((start, length as u64)));
     }
 
-    /// Like [`Outputs::value`], for an output that every successful call writes in full.
+    /// Adds a fixed-size output that every successful call must write in full.
     fn add_fixed_output(&mut self, start: u64, length: usize) {
         self.buffer(OutputBuffer { start, count: length as u64, size: 1, length: None, codes: &[CKR_OK] });
     }
@@ -156,7 +157,7 @@ impl Outputs {
     }
 }
 
-/// The outputs of a call with these arguments.
+/// Returns the memory regions that the function `name` may write when called with these arguments.
 pub fn of(name: &str, arguments: &[u64]) -> Outputs {
     let mut all = Outputs::default();
     match name {

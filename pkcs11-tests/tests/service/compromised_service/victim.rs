@@ -44,7 +44,8 @@ impl Victim {
                 return message.iter().map(|byte| byte | 0x81).collect();
             }
             let (call, mut script) = (Call::read(message), shared.lock().expect("a script"));
-            // The library's internal requests: opening a session, and making a login resumable.
+            // These are the library's internal requests, which open a session or make a login resumable. They always
+            // succeed, and consume no scripted response.
             let own = match &*call.name {
                 "C_OpenSession" => Some(call.words[4]),
                 name if !name.starts_with("C_") => Some(0),
@@ -92,7 +93,8 @@ impl Victim {
         type Function = unsafe extern "C" fn(u64, u64, u64, u64, u64, u64, u64, u64, u64, u64) -> CK_RV;
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
-        // Otherwise the library would restore the objects of earlier calls, and consume the scripted response for that.
+        // Close all sessions first. Otherwise the library would restore the objects of earlier calls, and that request
+        // would consume the scripted response.
         self.script.lock().expect("a script").responses.clear();
         assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
         all[0] = if SLOT_FUNCTIONS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
@@ -128,7 +130,7 @@ impl Victim {
         let mut places = vec![(self.canary.as_ptr() as u64, self.canary.len())];
         for (start, length, content) in &request.memory {
             places.extend([(*start, *length), (start - 1, 1), (start + *length as u64, 1)]);
-            // Structures: their pointers, lengths and types.
+            // The memory may hold a structure, so also target each 8-byte field: pointers, lengths and types.
             let fields = if content.is_some() { length.min(&256) / 8 } else { 0 };
             places.extend((0..fields).map(|field| (start + 8 * field as u64, 8)));
         }

@@ -28,7 +28,7 @@ const MAX_REPLAYED_BYTES: usize = 64 << 10;
 const KEY_ERRORS: [&str; 3] =
     ["CKR_KEY_HANDLE_INVALID", "CKR_KEY_FUNCTION_NOT_PERMITTED", "CKR_KEY_INDIGESTIBLE"];
 
-/// The identifiers in the manual's table.
+/// Returns the identifiers of the differences that the table in `docs/differences.md` lists.
 pub fn documented_identifiers() -> Vec<&'static str> {
     let manual = include_str!("../../../../docs/differences.md");
     let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
@@ -45,7 +45,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     }
     let (local, remote) = (local.code(), remote.code());
     if step.function() == "C_SetOperationState" {
-        // A lost key or state is noticed before the keys that the call names are checked.
+        // A remote slot reports a lost key or saved state before it checks the key arguments of the call.
         let is_valid_state =
             ["CKR_OK", "CKR_KEY_NEEDED", "CKR_KEY_NOT_NEEDED", "CKR_KEY_CHANGED"].contains(&local);
         return restore_tolerance(model, step, remote).filter(|_| is_valid_state);
@@ -55,7 +55,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
         return None;
     }
-    // An operation that has ended does not block the next one, and cannot be saved.
+    // If the remote operation was lost, it no longer blocks a new operation, and its state cannot be saved.
     let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
         || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
     let wants_pin_again = is_context_login

@@ -7,7 +7,8 @@ use super::step::{Outcome, Purpose, Step, step};
 use super::target::{Process, Target};
 use std::collections::BTreeMap;
 
-/// How often each function, return code, pair of both and tolerated difference occurred.
+/// Occurrence counts for each return code, each combination of function and return code, each situation and each
+/// tolerated difference.
 pub type Coverage = BTreeMap<String, usize>;
 
 pub struct Comparison<'a> {
@@ -58,7 +59,8 @@ impl<'a> Comparison<'a> {
         self.slots.iter().any(|(target, _)| target.uses_both_hosts())
     }
 
-    /// Returns the local outcome, or `None` if the step was skipped or its difference tolerated.
+    /// Runs one step in all slots and compares the outcomes. Returns the local outcome, or `None` if the step was
+    /// skipped or a difference was tolerated.
     pub fn run(&mut self, step: &Step) -> ComparisonResult<Option<Outcome>> {
         if !self.model.permits(step) {
             return Ok(None);
@@ -105,7 +107,8 @@ impl<'a> Comparison<'a> {
         self.slots.iter_mut().map(|(_, process)| process.receive()).collect()
     }
 
-    /// Returns whether a difference was tolerated.
+    /// Compares each slot's outcome with the local one. Returns whether a documented difference was tolerated, and
+    /// fails on any other difference.
     fn compare(
         &mut self,
         step: &Step,

@@ -35,16 +35,16 @@ const ACTIONS: [(&str, usize, Action); 19] = [
 
 pub struct Generator {
     pub rng: SeededRng,
-    /// Names from [`ACTIONS`]; also `threads` and `mistakes`.
+    /// The disabled features: action names from [`ACTIONS`], or `threads` or `mistakes`.
     disabled: Vec<String>,
     plans: Vec<VecDeque<Step>>,
     /// Steps that run before any plan continues.
     urgent: VecDeque<Step>,
-    /// The index of the plan of the last step.
+    /// The index in `plans` of the plan that supplied the most recent step.
     current: usize,
     name_counter: usize,
     steps_left_in_child: usize,
-    /// The last workload of each session, to be repeated.
+    /// The most recent workload of each session, kept so that the generator can repeat it.
     pub last_workloads: BTreeMap<String, Workload>,
     /// Workloads whose outputs can be verified or decrypted.
     pub reversible: Vec<Workload>,
@@ -100,7 +100,8 @@ impl Generator {
         self.add_threads(step)
     }
 
-    /// Reacts to an outcome as a program would, most of the time.
+    /// Queues the follow-up steps with which a real application would usually react to this outcome, such as a login
+    /// after `CKR_USER_NOT_LOGGED_IN`.
     pub fn observe(&mut self, model: &Model, step: &Step, outcome: &Outcome) {
         let session = step.get("session");
         match (step.function(), outcome.code()) {
@@ -139,7 +140,7 @@ impl Generator {
         }))
     }
 
-    /// Whether a plan has further calls for this operation.
+    /// Returns whether any pending plan still has calls for this session's operation.
     pub fn is_planned(&self, session: &str, purpose: Purpose) -> bool {
         self.plans
             .iter()

@@ -18,7 +18,7 @@ pub struct Model {
     pub saved_states: Vec<SavedState>,
     /// The length of each named output.
     output_lengths: BTreeMap<String, usize>,
-    /// In a forked child: the state of the parent, which waits.
+    /// In a forked child, the model of the parent process, which is waiting for the child to exit.
     pub parent: Option<Box<Model>>,
 }
 
@@ -48,9 +48,9 @@ pub struct Operation {
     pub keys: Vec<String>,
     pub bytes: usize,
     pub has_pin: bool,
-    /// One of its keys was destroyed or made unusable.
+    /// Whether one of the operation's keys was destroyed or made unusable.
     pub has_lost_key: bool,
-    /// It was restored from a state that was not among the most recent ones.
+    /// Whether the operation was restored from a saved state older than the 16 most recent ones.
     pub is_from_old_state: bool,
     /// Whether the operation was active during a restart, failover or fork.
     pub is_disrupted: bool,
@@ -66,8 +66,8 @@ pub struct SavedState {
 }
 
 impl Model {
-    /// Whether a step may run. A child does not change token objects: its parent may notice that up to 50 ms late,
-    /// even with a local slot.
+    /// Returns whether a step may run in the current state. A forked child must not change token objects, because its
+    /// parent may see the change up to 50 ms late, even with a local slot.
     pub fn permits(&self, step: &Step) -> bool {
         let names_token_object = self.objects.get(step.get("key")).is_some_and(|key| key.session.is_none());
         let is_child = self.parent.is_some();
@@ -80,7 +80,8 @@ impl Model {
         }
     }
 
-    /// The saved state that a C_SetOperationState names, and whether it is older than the last 16.
+    /// Returns the saved state that a `C_SetOperationState` step refers to, and whether that state is older than the 16
+    /// most recent ones.
     pub fn saved_state(&self, step: &Step) -> Option<(&SavedState, bool)> {
         let name = step.get("data").strip_prefix('@')?;
         let (age, state) =

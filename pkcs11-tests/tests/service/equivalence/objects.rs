@@ -11,7 +11,8 @@ use pkcs11_tests::{Result, call, check};
 use sha2::{Digest, Sha256};
 use std::ptr::null_mut;
 
-/// The attributes that steps set, read and search by. Flags are written as 0 or 1, the first two as text.
+/// The attributes that steps can set, read and search by. In a step, `label` and `id` are written as text, and the
+/// boolean attributes as 0 or 1.
 const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
     ("label", CKA_LABEL),
     ("id", CKA_ID),
@@ -28,7 +29,7 @@ const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
 const PROVENANCE_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 5] =
     [CKA_CLASS, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE, CKA_KEY_GEN_MECHANISM];
 
-/// The class, type and usage of a secret key of this kind.
+/// Returns the template (class, key type and usage flags) for a secret key of this kind.
 pub fn secret_key(kind: &str) -> Vec<Attribute> {
     let (key_type, usage): (_, &[_]) = match kind {
         "hmac" => (CKK_GENERIC_SECRET, &[CKA_SIGN, CKA_VERIFY]),
@@ -81,7 +82,7 @@ impl Program {
                 Ok(found) => return Some((CKR_OK, self.names(&found))),
                 Err(code) => code,
             },
-            // Finds the handle of a token key again after C_Initialize.
+            // Looks up the handle of a token key again after `C_Initialize` has invalidated the old handle.
             "lookup" => match module.find(session, &given) {
                 Ok(found) => {
                     self.handles.extend(found.first().map(|handle| (step.get("as").to_owned(), *handle)));
@@ -145,7 +146,8 @@ impl Program {
         Ok(pair.private)
     }
 
-    /// Reads the attributes of one `set`. Some are sensitive or missing, which is compared, too.
+    /// Reads the group of attributes that the step's `set` argument names. The outcome also records which attributes
+    /// are sensitive or missing.
     fn read_attributes(&self, session: CK_ULONG, object: CK_ULONG, step: &Step) -> (CK_RV, String) {
         let kinds = match step.get("set") {
             "value" => vec![CKA_VALUE],

@@ -18,7 +18,7 @@ pub struct Signing {
     data: Vec<u8>,
 }
 
-/// Short values in hexadecimal; the length and a hash of longer ones.
+/// Formats a value for comparison: in hexadecimal if it is short, and otherwise as its length and a truncated hash.
 pub fn fingerprint(value: &[u8]) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     if value.len() <= 8 {
@@ -54,7 +54,8 @@ struct Buffers {
     tag: [u8; 16],
 }
 
-/// Calls the function with this name, if it is one of those listed. Each list is followed by its arguments.
+/// Calls the PKCS#11 function with the given name, or returns `None` if it is not listed. Each bracketed list of
+/// functions is followed by the arguments that they take.
 macro_rules! call_named {
     ($module:expr, $name:expr, $([$($function:ident)*] $arguments:tt)*) => {
         match $name {
@@ -66,8 +67,8 @@ macro_rules! call_named {
 }
 
 impl Program {
-    /// The bytes that an argument stands for: a length, or `@name` for an earlier output, of which `half=1` and
-    /// `half=2` select a part.
+    /// Returns the input bytes for a step's argument. A number gives that many bytes of a fixed pattern. `@name` gives
+    /// an earlier output, or its first or second half with `half=1` or `half=2`.
     pub fn input(&self, step: &Step, argument: &str) -> Vec<u8> {
         let Some(name) = step.get(argument).strip_prefix('@') else {
             let length = if step.get(argument) == "null" { 5 } else { step.number(argument) };
@@ -190,8 +191,8 @@ impl Program {
         None
     }
 
-    /// Encrypts fixed data with a generated key. The ciphertext differs between slots, so this reports which of the
-    /// earlier ones it equals: a key and its copies must always give the same.
+    /// Encrypts fixed data with a generated key. Generated keys differ between slots, so this reports the index of the
+    /// ciphertext among the distinct ones seen so far. A key and its copies must always give the same index.
     fn probe(&mut self, step: &Step) -> (CK_RV, String) {
         let (session, key) = (step.get("session"), step.get("key"));
         self.outputs.remove("probe");
@@ -210,5 +211,6 @@ impl Program {
     }
 }
 
-/// Reported for a signature that is not over the accepted data. This is a failure even if all slots agree.
+/// Reported when a signature does not verify against the data that the module accepted. This is a failure even if all
+/// slots agree.
 pub const INVALID_SIGNATURE: &str = "SIGNATURE-OVER-OTHER-DATA";

@@ -14,13 +14,13 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
-/// What an undefined name stands for.
+/// The handle that is used when a step refers to a session or object name that was never defined.
 const INVALID_HANDLE: CK_ULONG = 0x7fff_fff1;
 
 pub struct Program {
     pub module: &'static Module,
     config: PathBuf,
-    /// The handles of sessions and objects, by name. They stay here after they became invalid.
+    /// The handles of sessions and objects, by name. Entries are kept after their handles become invalid.
     pub handles: HashMap<String, CK_ULONG>,
     open_sessions: Vec<CK_SESSION_HANDLE>,
     /// Signatures, ciphertexts, wrapped keys and saved states, by name.
@@ -43,7 +43,7 @@ pub fn run(token_config: &Path, config: &Path) {
     module.initialize(config).expect("C_Initialize");
     let mut program = Program::new(module, config);
     let mut is_child = false;
-    // A step is sent only after the previous reply, so the buffer is empty at a fork.
+    // The test sends a step only after the reply to the previous one, so a fork never duplicates buffered input.
     for line in BufReader::new(&socket).lines() {
         let step = Step(line.expect("a step"));
         match step.function() {
@@ -60,7 +60,7 @@ pub fn run(token_config: &Path, config: &Path) {
         }
     }
     if is_child {
-        // SAFETY: ends the child without the parent's exit handlers.
+        // SAFETY: `_exit` has no preconditions. It ends the child without running the parent's exit handlers.
         unsafe { libc::_exit(0) };
     }
 }
@@ -89,7 +89,7 @@ impl Program {
         }
     }
 
-    /// The handle that an argument names. CK_INVALID_HANDLE if the step lacks the argument.
+    /// Returns the handle that a step's argument refers to, or `CK_INVALID_HANDLE` if the step has no such argument.
     pub fn handle(&self, step: &Step, argument: &str) -> CK_ULONG {
         let undefined = if step.has(argument) { INVALID_HANDLE } else { CK_INVALID_HANDLE };
         self.handles.get(step.get(argument)).copied().unwrap_or(undefined)
@@ -136,7 +136,7 @@ impl Program {
     fn session_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
         let (module, session) = (self.module, self.handle(step, "session"));
         let code = match step.function() {
-            // The test restarts services meanwhile.
+            // These steps need no action here: the parent test process stops and starts the services.
             "restart" | "stop" | "start" | "idle" => CKR_OK,
             "forget" => {
                 self.outputs.remove(step.get("output"));

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 /// Arguments that the shrinker tries to remove from each step.
 const OPTIONAL_ARGUMENTS: [&str; 2] = ["requests", "thread"];
 
-/// The shortest sequence found within `limit` in which the same function still differs in the same return codes.
+/// Returns the shortest sequence found within the time limit that still fails in the same function with the same pair
+/// of return codes.
 pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration) -> Difference {
     let deadline = Instant::now() + limit;
     let mut attempt = |shortest: &mut Difference, steps: &[Step]| {
@@ -24,12 +25,12 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
             .map(|found| *shortest = *found)
             .is_some()
     };
-    // Whole classes of steps first: restarts and threads make each attempt slow.
+    // First try to remove whole classes of steps, because restarts and threads make each attempt slow.
     let simplifications: [fn(&Step) -> Option<Step>; 5] = [
         |step| Some(step.without("requests").without("thread")),
         |step| (!matches!(step.function(), "restart" | "stop" | "start")).then(|| step.clone()),
         |step| (!matches!(step.function(), "fork" | "exit")).then(|| step.clone()),
-        // Which host a client prefers is random, so this makes a failure repeatable.
+        // A client picks its preferred host at random, so restarting both hosts makes a failure reproducible.
         |step| Some(if step.has("host") { step.with("host", "both") } else { step.clone() }),
         |step| step.purposes().is_empty().then(|| step.clone()),
     ];
@@ -41,7 +42,7 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
     let mut steps = shortest.steps();
     steps.retain(|step| step.purposes().is_empty() || step.get("session") == session);
     attempt(&mut shortest, &steps);
-    // Then the steps that should have changed nothing.
+    // Next, try to remove the steps that should have had no effect: failed calls and queries.
     let has_no_effect: [fn(&Step, &Outcome) -> bool; 2] = [
         |_, outcome| !outcome.is_ok(),
         |step, _| step.function().starts_with("C_Get") && !step.has("as") || step.has("buffer"),

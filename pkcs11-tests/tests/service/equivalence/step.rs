@@ -57,7 +57,7 @@ impl Step {
         self.0.split(' ').next().unwrap_or_default()
     }
 
-    /// An argument, or the empty string.
+    /// Returns the value of the named argument, or the empty string if the step has no such argument.
     pub fn get(&self, name: &str) -> &str {
         self.0.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
@@ -66,7 +66,7 @@ impl Step {
         !self.get(name).is_empty()
     }
 
-    /// A numeric argument, or 0.
+    /// Returns the value of the named argument as a number, or 0 if it is missing or not numeric.
     pub fn number(&self, name: &str) -> usize {
         self.get(name).parse().unwrap_or(0)
     }
@@ -80,7 +80,8 @@ impl Step {
         step!("{} {name}={value}", self.without(name))
     }
 
-    /// The operations that this call begins, continues or ends: two for a dual function, none for other calls.
+    /// Returns the kinds of operation that this call begins, continues or ends. A dual function has two, and a
+    /// non-cryptographic call has none.
     pub fn purposes(&self) -> Vec<Purpose> {
         let function = if self.function() == "probe" { "C_Encrypt" } else { self.function() };
         let is_named = |purpose: &Purpose| {

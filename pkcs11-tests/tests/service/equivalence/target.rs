@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-/// Longer than the client's timeout for its service.
+/// How long to wait for the outcome of a step. It must exceed the time that the client waits for its service.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 enum Services {
@@ -34,7 +34,7 @@ pub struct Target {
 impl Target {
     /// `name` is `local`, `socket` or `hosts`; or `other-defaults`, a local slot that is deliberately not equivalent.
     pub fn new(name: &str) -> Target {
-        // On a disk, half of the time would go to fsync.
+        // Prefer a directory in memory: on a disk, `fsync` would take half of the test's time.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let directory = directory.expect("a temporary folder");
         let config = directory.path().join("config.toml");
@@ -89,8 +89,9 @@ impl Target {
         Process { child, socket: BufReader::new(ours) }
     }
 
-    /// Carries out `restart`, `stop` and `start`, with `host=0`, `1` or `both`. A stopped host stays down until the
-    /// next of these steps, so one host always runs. The only service at a socket is restarted at once.
+    /// Executes a `restart`, `stop` or `start` step on the hosts that it selects (`host=0`, `1` or `both`). A stopped
+    /// host stays down until the next such step, so one host is always running. A Unix socket target has only one
+    /// service, which is restarted immediately.
     pub fn apply(&mut self, step: &Step) {
         if !matches!(step.function(), "restart" | "stop" | "start") {
             return;
@@ -134,7 +135,7 @@ impl Target {
     }
 }
 
-/// A running `program::run`. It is killed with its forked child when this is dropped.
+/// A child process that runs the program under test. Dropping this kills the process and any child that it forked.
 pub struct Process {
     child: Child,
     socket: BufReader<UnixStream>,

@@ -4,7 +4,7 @@ use super::generator::Generator;
 use super::model::{Model, Object};
 use super::step::{Purpose, Step, step};
 
-/// One operation from its Init to its result.
+/// A description of one cryptographic operation, from its Init call to its result.
 #[derive(Clone)]
 pub struct Workload {
     purpose: Purpose,
@@ -12,7 +12,7 @@ pub struct Workload {
     key: String,
     /// The `data` argument of each part.
     parts: Vec<String>,
-    /// The name of the output; for a verification, of the signature.
+    /// The name under which the output is stored. For a verification, this is the name of the signature to verify.
     output: String,
 }
 
@@ -30,7 +30,8 @@ impl Workload {
         updates.map(|update| if is_cipher { update.with("as", &self.output) } else { update }).collect()
     }
 
-    /// The last call: `C_SignFinal` for the suffix `Final`, and `C_Sign` for none.
+    /// Builds the step that finishes the operation. For a signature, this is `C_SignFinal` if `suffix` is `Final`, and
+    /// `C_Sign` if it is empty.
     fn last(&self, session: &str, suffix: &str) -> Step {
         let result = if self.purpose == Purpose::Verify { "signature=@" } else { "as=" };
         step!("C_{:?}{suffix} session={session} {result}{}", self.purpose, self.output)
@@ -164,13 +165,14 @@ impl Generator {
         Some(Workload { purpose, mechanism, key, parts, output: self.name('v') })
     }
 
-    /// Prefers keys with CKA_ALWAYS_AUTHENTICATE, whose operations have the most states.
+    /// Picks a signing key. Keys with `CKA_ALWAYS_AUTHENTICATE` are preferred, because their operations have the most
+    /// states.
     fn signing_key<'a>(&mut self, model: &'a Model) -> Option<(&'a String, &'a Object)> {
         let preferred = self.pick(model.objects.iter().filter(|(_, key)| key.always_authenticate));
         preferred.filter(|_| self.with_probability(30)).or_else(|| self.object(model, &["aes", "hmac", "ec"]))
     }
 
-    /// Verifies or decrypts a recent output.
+    /// Chooses a workload that verifies a recent signature or decrypts a recent ciphertext.
     fn reverse(&mut self, is_usable: impl Fn(&Workload) -> bool) -> Option<Workload> {
         let recent: Vec<_> =
             self.reversible.iter().rev().filter(|done| is_usable(done)).take(4).cloned().collect();
@@ -188,7 +190,8 @@ impl Generator {
         Workload { purpose: Purpose::Decrypt, parts, output: self.name('v'), ..done }
     }
 
-    /// Encrypts while digesting or signing, and then reverses both.
+    /// Plans a dual-function operation: encrypt while digesting or signing, and then decrypt while digesting or
+    /// verifying.
     pub fn dual_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Digest, Purpose::Sign]);
         let Some((mut other, mut cipher)) =
