@@ -63,7 +63,7 @@ fn keys_wrapped_by_openssl_are_imported() {
             vault.read(&format!("{name}.pub")).trim_ascii()
         );
     }
-    // An AES key: what it encrypts, openssl decrypts.
+    // Import an AES key, and check that openssl decrypts what the key encrypts.
     vault.openssl("rand -out aes 32");
     vault.write("blob", wrap_by_openssl(&vault, "aes", "sha256", 32));
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "aes"];
@@ -94,7 +94,7 @@ fn openssl_unwraps_keys_wrapped_by_token() {
         &[&pair[..], &["--private-label", "out", "--private-attributes", "extractable=true"]].concat(),
     );
     let wrap = ["key", "wrap", "rsa-aes", "--payload", "out", "--wrapping", "receiver", "--path", "wrapped"];
-    // An imported key wraps only after an officer has trusted it.
+    // An imported key can wrap other keys only after an officer has marked it as trusted.
     assert!(vault.expect_failure(1, &wrap).contains("foreign_wrapping_keys"));
     let receiver = || vault.json(&["key", "info", "receiver", "--class", "public"]);
     assert_eq!(receiver()["trusted"], false);
@@ -117,7 +117,7 @@ fn openssl_unwraps_keys_wrapped_by_token() {
         vault.checked_output(&["key", "generate-file", "out"])
     );
     assert_eq!(vault.audit_events("wrap").len(), 1);
-    // Another owner's key, an unextractable one, and a key that may not wrap.
+    // Wrapping fails if the wrapping key lacks `CKA_WRAP`, or if the payload key is not extractable.
     let sealed = ["key", "generate-symmetric", "aes", "--label", "sealed", "--key-length-bytes", "32"];
     vault.checked_output(&[&sealed[..], &["--share-with", "bob"]].concat());
     let aes = ["key", "wrap", "aes-zero-pad", "--wrapping", "sealed", "--payload"];
@@ -174,12 +174,12 @@ fn wrap_for_works_without_a_token() {
     vault.checked_output(&import);
     vault.assert_signature_verifies("own", "ecdsa-sha256", "own.pub");
     assert_eq!(vault.json(&["key", "info", "own", "--user", "bob"])["owner"], "user");
-    // A second import finds that the key is there.
+    // A second import reports the key as a duplicate.
     assert!(vault.expect_failure(1, &import).contains("It is there already, as own"));
     let again = vault.json(&[&import[..], &["--skip-existing"]].concat());
     assert_eq!(again["imported"], false);
     assert_eq!(vault.keys().iter().filter(|key| key["label"] == "own").count(), 2);
-    // A secret, in hex.
+    // Wrap and import a hex-encoded secret key.
     std::fs::write(customer.path().join("key.hex"), "00112233 44556677\n8899aabbccddeeff\n").expect("file");
     std::fs::remove_file(blob).expect("remove");
     alone(&["key", "wrap-for", "transport.pem", "key.hex", "--secret", "--encoding", "hex", "--path", blob]);

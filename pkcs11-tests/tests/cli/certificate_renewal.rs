@@ -9,7 +9,7 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
-/// Creates a token with the key `web`, and the CA `root` in files beside it.
+/// Creates a token with the key `web`, and an openssl CA in the files `root.key` and `root.crt`.
 fn vault_with_ca() -> CliFixture {
     let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out root.key");
@@ -55,7 +55,7 @@ fn renewed_certificate_replaces_the_old_one() {
     let second = certificates(&vault);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert!(second[0].0 == "www" && second[0].1 > first[0].1, "{second:?}");
-    // A reissue that ends earlier is a renewal, too. `--beside` replaces nothing.
+    // A reissued certificate replaces the old one even if it expires earlier. With `--beside`, both are kept.
     vault.checked_output(&["certificate", "import", "early.crt"]);
     let reissued = certificates(&vault);
     assert!(reissued.len() == 1 && reissued[0].0 == "www" && reissued[0].1 < first[0].1, "{reissued:?}");
@@ -81,7 +81,7 @@ fn import_keeps_certificates_of_other_keys() {
     vault.checked_output(&["certificate", "import", "web.crt"]);
     vault.checked_output(&["certificate", "import", "other.crt"]);
     assert_eq!(certificates(&vault).len(), 2, "of one name and issuer, for two keys");
-    // A chain in the wrong order: each certificate gets the id of its own key.
+    // Even if the chain is in the wrong order, each certificate gets the `CKA_ID` of its own key.
     let chain = ["root.crt", "renewed.crt"];
     issue(&vault, "web", 30, chain[1]);
     let both = chain.map(|file| std::fs::read_to_string(vault.path(file)).expect("a certificate")).concat();
@@ -96,7 +96,7 @@ fn import_keeps_certificates_of_other_keys() {
 #[test]
 fn imported_certificate_gets_the_id_of_its_key() {
     let vault = vault_with_ca();
-    // Generated without a `CKA_ID`, as in OpenBao's manual.
+    // Generate a key pair without a `CKA_ID`, as OpenBao's manual does.
     vault.pkcs11_tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "shop"]);
     let shop = vault.json(&["key", "info", "shop"])["key_id"].clone();
     assert_eq!(shop.as_str().map(str::len), Some(40));
@@ -198,7 +198,7 @@ fn expired_or_future_certificate_does_not_replace_a_valid_one() {
     assert!(output.contains("is not valid before") && output.contains("expired at"), "{output}");
     assert_eq!(labels(&vault), ["web", "web.expired", "web.upcoming"]);
     assert_current_certificate(&vault, "strongroom", "now.crt");
-    // A search by CKA_ID finds the valid one first, although it was issued today.
+    // A search by `CKA_ID` returns the currently valid certificate first, even though its validity only began today.
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
     vault.pkcs11_tool(&["--read-object", "--type", "cert", "--id", &id, "--output-file", "found.der"]);
     run_script(&vault, "openssl x509 -in found.der | cmp - now.crt");
@@ -223,7 +223,7 @@ fn a_valid_certificate_takes_the_label_from_a_future_one() {
     run_script(&vault, "later +21d certificate import future.crt");
     assert_eq!(labels(&vault), ["web"]);
     assert_current_certificate(&vault, "strongroom", "future.crt");
-    // Both in one file, in either order.
+    // Import both certificates from one file, in either order.
     run_script(&vault, "strongroom certificate delete web");
     for files in ["future.crt now.crt", "now.crt future.crt"] {
         run_script(&vault, &format!("cat {files} >both.pem; strongroom certificate import both.pem"));
@@ -299,11 +299,11 @@ fn certificates_are_replicated_to_a_clone_with_their_key() {
     };
     run_script(&vault, &(rotate("3.crt") + "; replicate web; far certificate export web.v1 | cmp - 2.crt"));
     assert_current_certificate(&vault, "far", "3.crt");
-    // The clone's certificate is one that this token no longer has.
+    // The clone still holds a certificate that has been deleted from the source token.
     run_script(&vault, &(rotate("4.crt") + "; strongroom certificate delete web.v2; replicate web"));
     assert_current_certificate(&vault, "far", "4.crt");
     run_script(&vault, "far certificate export web.v2 | cmp - 3.crt");
-    // An officer cannot decrypt the key.
+    // Replication also works for an officer, who cannot decrypt the key.
     run_script(&vault, &(rotate("5.crt") + "; strongroom certificate delete web.v3"));
     let id = vault.json(&["key", "info", "web"])["id"].as_str().expect("an id").to_owned();
     run_script(&vault, &format!("STRONGROOM_DESTINATION_PIN=correct-horse replicate {id} --user so"));

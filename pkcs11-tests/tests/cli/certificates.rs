@@ -1,5 +1,5 @@
-//! `strongroom certificate request` and `self-sign`: openssl verifies what the token's keys signed, and makes
-//! certificates from the requests.
+//! Tests `strongroom certificate request` and `self-sign`. openssl verifies the signatures, and issues certificates
+//! from the requests.
 
 mod expiry;
 mod lifecycle;
@@ -90,7 +90,7 @@ fn ca_signs_certificate_requests() {
         assert_eq!((&shown["subject"], &shown["names"][0]), (&"CN=leaf".into(), &"www.example.org".into()));
         assert_eq!((&shown["ca"], &shown["state"]), (&false.into(), &"valid".into()));
 
-        // An intermediate CA, which may not issue further CA certificates.
+        // Create an intermediate CA, which is not allowed to issue further CA certificates.
         vault.checked_output(&["key", "create", "below"]);
         vault.write("below.csr", vault.checked_output(&["certificate", "request", "below"]));
         vault.write("below.crt", vault.checked_output(&["certificate", "sign", kind, "below.csr", "--ca"]));
@@ -102,7 +102,7 @@ fn ca_signs_certificate_requests() {
         );
         vault.checked_output(&["key", "delete", "below", "--with-public", "--yes"]);
     }
-    // A request that was altered, and a CA's certificate of another key.
+    // Signing fails if the request was tampered with, or if the CA certificate belongs to a different key.
     let der = vault.openssl("req -in leaf.csr -outform der");
     let name = der.windows(4).position(|part| part == b"leaf").expect("its name");
     vault.write("altered", [&der[..name], b"LEAF", &der[name + 4..]].concat());

@@ -33,7 +33,7 @@ fn init_creates_a_token_and_suggests_working_commands() {
     }
     let again = run_shell(home.path(), "strongroom init");
     assert!(combined_output(&again).contains("is already initialised"), "{}", combined_output(&again));
-    // A password that is too short leaves nothing behind.
+    // If `init` rejects a password as too short, it leaves no partial token, so a second `init` succeeds.
     let other = tempfile::tempdir().expect("folder");
     let short = run_shell(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
     assert_eq!(short.status.code(), Some(1));
@@ -220,7 +220,7 @@ fn as_root_a_group_shares_a_token() {
     }
     done(0, &["seal", "rotate"]);
     done(second, &["key", "list"]);
-    // The third user has a token in their own home directory.
+    // Give the user outside the group a token in their home directory.
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("folder");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
@@ -249,7 +249,7 @@ fn as_root_a_group_shares_a_token() {
     done(first, &["backup", "restore", backup.to_str().expect("path"), "--passphrase-file", "words"]);
     done(second, &["key", "list"]);
     is_shared(&at("hsm"));
-    // The same rule as PostgreSQL's for its keys: the group may read the file only if root owns it.
+    // The group may read the seal file only if root owns that file. PostgreSQL has the same rule for its key files.
     chown(at("hsm/token.seal"), Some(first), None).expect("chown");
     assert!(combined_output(&run(first, group, &["key", "list"])).contains("may be read by others"));
 }
@@ -307,7 +307,7 @@ fn as_root_the_owner_keeps_everything() {
     done(OWNER, "./strongroom key list");
 }
 
-/// A new Ed25519 key.
+/// Generates an Ed25519 private key with openssl, and returns it as PEM.
 fn generate_pem_key() -> Vec<u8> {
     let made = Command::new("openssl").args(["genpkey", "-algorithm", "ed25519"]).output();
     made.expect("openssl must be installed").stdout

@@ -8,7 +8,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Makes a key pair with openssl: NAME.pem and NAME.pub.
+/// Generates a key pair with openssl, and writes it to `NAME.pem` and `NAME.pub`.
 fn generate_key_pair(vault: &CliFixture, name: &str, algorithm: &str) {
     vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
     vault.openssl(&format!("pkey -in {name}.pem -pubout -out {name}.pub"));
@@ -178,7 +178,7 @@ fn invalid_pkcs12_files_are_rejected() {
     vault.checked_output(&["key", "import", "pkcs12", "good.p12"]);
 }
 
-/// The same file with the first occurrence of some bytes replaced.
+/// Returns a copy of `bytes` with the first occurrence of `pattern` replaced.
 fn replace_first(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
     let at = whole.windows(what.len()).position(|window| window == what).expect("the bytes");
     [&whole[..at], with, &whole[at + what.len()..]].concat()
@@ -265,7 +265,7 @@ fn different_secret_key_with_same_label_is_not_a_duplicate() {
     assert_eq!(labels(&vault), ["data"]);
     vault.checked_output(&["key", "rotate", "data"]);
     assert_eq!(outcome(&import("one.bin", "aes")), "there already", "as an earlier version");
-    // Programs tell keys of one label apart by their CKA_ID.
+    // Keys may share a label if their `CKA_ID` differs, because applications can still distinguish them.
     let with_id = [&import("other.bin", "aes")[..], &["--id", "02"]].concat();
     assert_eq!([outcome(&with_id), outcome(&with_id)], ["imported", "there already"]);
 }
@@ -315,7 +315,7 @@ fn malformed_key_files_are_rejected() {
             .expect_failure(2, &["key", "import", "pem", "ec.pem", "--attributes", "token=false"])
             .contains("would be destroyed")
     );
-    // If the second block is cut, the first is not imported either.
+    // If the second PEM block is truncated, the first is not imported either.
     vault.write("half", [&pem[..], &pem[..pem.len() - 40]].concat());
     refused("half", "it is truncated");
     let der = vault.openssl("pkcs8 -topk8 -nocrypt -in ec.pem -outform DER");
@@ -448,7 +448,7 @@ fn directory_import_continues_past_a_bad_file() {
     vault.expect_failure(2, &["key", "import", "pem", "many", "--label", "all"]);
 }
 
-/// Builds `c/steps.c`.
+/// Compiles `c/steps.c`, the `LD_PRELOAD` library that injects I/O faults, and returns its path.
 fn build_fault_injector(vault: &CliFixture) -> PathBuf {
     let (source, built) =
         (PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("c/steps.c"), vault.path("steps.so"));
@@ -467,7 +467,7 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
         let vault = CliFixture::new();
         let (names, steps) = (generate_key_files(&vault, 12), build_fault_injector(&vault));
         let mut cut = 0;
-        // These I/O steps fall within the login, the first keys and the last keys.
+        // Inject the fault at I/O calls that occur during the login, the first imports and the last imports.
         for at in [3, 15, 25, 35, 45] {
             let mut command = vault.command(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
             let token = vault.path("token.db").canonicalize().expect("token");
@@ -488,7 +488,7 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
                 let halves = rows.iter().filter(|row| row["label"] == **name).count();
                 assert!(halves == 0 || halves == 2, "{mode} {at}: {name} has {halves}");
             }
-            // Every key that was reported as imported is there.
+            // A key exists in the token exactly if the command reported it as imported or already present.
             if let Ok(answer) = serde_json::from_slice::<serde_json::Value>(&ran.stdout) {
                 let shown = [&answer["data"]["files"], &answer["shown"]["files"]];
                 for row in shown.into_iter().filter_map(|rows| rows.as_array()).flatten() {

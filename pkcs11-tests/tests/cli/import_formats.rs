@@ -38,12 +38,12 @@ fn openssh_keys_are_imported() {
     vault.checked_output(&["key", "import", "rfc4716"]);
 }
 
-/// A text in UTF-16, with a byte-order mark or without.
+/// Encodes text as UTF-16, prefixed with the byte-order mark `mark`, which may be empty.
 fn utf16(text: &str, mark: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     [mark, &text.encode_utf16().flat_map(bytes).collect::<Vec<_>>()].concat()
 }
 
-/// Writes a PEM text in another form.
+/// A function that converts PEM text to a different encoding or layout.
 type PemEncoder = fn(&str) -> Vec<u8>;
 
 #[test]
@@ -84,7 +84,7 @@ fn file_format_is_detected_from_content() {
         let there = vault.expect_failure(1, &["key", "import", name]);
         assert!(there.contains("It is there already, as own."), "{name}: {there}");
     }
-    // `key import pem` still works, and the word `pem` is no longer an error for a file of another kind.
+    // `key import pem` detects the format too, so it accepts a PKCS#12 file.
     vault.checked_output(&["key", "import", "pem", "own.p12", "--skip-existing"]);
     vault.openssl("genpkey -algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048 -out pss.pem");
     vault.checked_output(&["key", "import", "pss.pem"]);
@@ -288,7 +288,7 @@ fn pkcs7_in_ber_is_read() {
     );
     vault.openssl(&format!("cms {sign} -outform PEM -out cms.pem"));
     vault.openssl(&format!("smime {sign} -outform PEM -out pkcs7.pem"));
-    // A definite length that is longer than it must be.
+    // Use a non-minimal length encoding, which BER allows and DER does not.
     let der = vault.openssl("crl2pkcs7 -nocrl -certfile own.crt -outform DER");
     vault.write("long.der", [&[0x30, 0x84, 0, 0], &der[2..]].concat());
     for file in ["own.crt", "cms.pem", "pkcs7.pem", "long.der"] {
@@ -373,7 +373,7 @@ fn truncated_files_are_called_truncated() {
     let reasons: Vec<_> = output.lines().filter(|line| line.contains(".key: ")).collect();
     assert_eq!(reasons.len(), count, "{output}");
     reasons.iter().for_each(|reason| assert!(reason.contains("it is truncated"), "{reason}"));
-    // A binary file that was copied as text. Serial number 10 is a line feed.
+    // Simulate a DER file corrupted by LF to CRLF conversion. The serial number 10 ensures that it contains an LF byte.
     vault.write(
         "text.der",
         crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use pkcs11_tests::cli::CliFixture;
 use serde_json::json;
 
-/// Writes `NAME.pem` with a new private key, and `NAME.crt`.
+/// Writes a new private key to `NAME.pem`, and a self-signed certificate to `NAME.crt`.
 fn generate_key_and_certificate(vault: &CliFixture, name: &str, algorithm: &str) {
     vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
     vault.openssl(&format!("req -x509 -new -key {name}.pem -subj /CN={name} -days 30 -out {name}.crt"));
@@ -213,7 +213,7 @@ fn certificate_is_imported_for_an_existing_key() {
     );
 }
 
-/// A line may start with options, as sshd allows.
+/// An `authorized_keys` line may start with options, as sshd allows.
 #[test]
 fn authorized_keys() {
     let vault = CliFixture::new();

@@ -23,7 +23,7 @@ struct LifecycleFixture {
     _folder: tempfile::TempDir,
 }
 
-/// A token where the owner is logged in, and bob is another user.
+/// Returns the shared token fixture. The key owner is logged in, and a second user, bob, exists.
 fn shared_fixture() -> &'static LifecycleFixture {
     static FIXTURE: OnceLock<LifecycleFixture> = OnceLock::new();
     FIXTURE.get_or_init(|| {
@@ -59,7 +59,7 @@ type SinglePartFunction =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
 fn operation_functions(module: &Module, name: &str) -> (Option<InitFunction>, Option<SinglePartFunction>) {
-    // SAFETY: the table is the module's.
+    // SAFETY: `module.list` points to the function list of the loaded module.
     let list = unsafe { &*module.list };
     match name {
         "sign" => (list.C_SignInit, list.C_Sign),
@@ -80,9 +80,9 @@ fn run_operation(
     let (begin, work) = operation_functions(module, what);
     let (mut out, mut length) = (vec![0; 5000], 5000);
     let (at, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
-    // SAFETY: the functions are the module's, the buffers are as long as they say.
+    // SAFETY: the function belongs to the loaded module, and the mechanism outlives the call.
     check(unsafe { begin.expect("begin")(session, &mut mechanism(kind), key) })?;
-    // SAFETY: as above.
+    // SAFETY: the function belongs to the loaded module, and both buffers have the lengths that are passed.
     check(unsafe { work.expect("work")(session, at, size, out.as_mut_ptr(), &mut length) })?;
     out.truncate(length as usize);
     Ok(out)
@@ -324,7 +324,7 @@ fn a_killed_rotation_leaves_one_key() {
     let writing: Vec<_> = (1..=names.len()).filter(|step| writes(&names[step - 1])).collect();
     let (mut rotated, mut killed) = (2, 0);
     for step in steps::select_faults(writing) {
-        // If others write meanwhile, the rotation may take fewer steps and survive.
+        // If other tests write concurrently, the rotation may need fewer I/O calls and finish before it is killed.
         killed += u32::from(!run_with_fault_injection(&at.config, &preloaded, &words, "kill", step).0);
         let found = [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY].map(|class| find(open_session(), label, class).len());
         assert_eq!(found, [1, 1], "step {step}: {}", names[step - 1]);

@@ -45,7 +45,7 @@ impl LargeFileFixture {
             assert_eq!(libc::wait4(child.id() as i32, &mut status, 0, used.as_mut_ptr()), child.id() as i32);
             used.assume_init()
         };
-        // It was waited for already.
+        // `wait4` has already reaped the child, so the result is ignored.
         let _ = child.wait();
         assert_eq!(status, 0, "{config}: {line}");
         assert!(used.ru_maxrss < MAX_MEMORY_KIB, "{config}: {line}: {} KiB", used.ru_maxrss);
@@ -124,7 +124,7 @@ fn failed_write_keeps_the_existing_output_file() {
     std::fs::set_permissions(vault.path("sealed"), Permissions::from_mode(0o640)).expect("permissions");
     let line = ["crypto", "encrypt", "aes", "--data-path", "plain", "--out", "sealed"];
     let mut full = vault.command(&line);
-    // SAFETY: only system calls between fork and exec.
+    // SAFETY: the closure runs between fork and exec, and only makes system calls.
     unsafe {
         full.pre_exec(|| {
             let most = libc::rlimit { rlim_cur: 2 << 20, rlim_max: 2 << 20 };

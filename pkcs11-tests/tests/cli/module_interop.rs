@@ -142,7 +142,7 @@ fn verify_distinguishes_retired_version_from_forgery() {
     let signature = vault.checked_output(&["crypto", "sign", "web", "--data", "a text"]);
     vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     let verify = |key, data| ["crypto", "verify", key, "--data", data, "--signature", &signature];
-    // It is not accepted: the key may have been rotated because it was stolen.
+    // The old version's signature is rejected, because the key may have been rotated after a compromise.
     let output = vault.expect_failure(1, &verify("web", "a text"));
     assert!(output.contains("web.v1") && output.contains("CKR_SIGNATURE_INVALID"), "{output}");
     assert!(!vault.expect_failure(1, &verify("web", "b text")).contains("web.v1"));

@@ -60,7 +60,7 @@ fn no_option_is_ignored_and_suggested_commands_parse() {
     let (queue, results) = (Mutex::new(cases.iter()), Mutex::new((Vec::new(), BTreeSet::new())));
     let next = || queue.lock().expect("queue").next();
     std::thread::scope(|scope| {
-        // Commands wait for the disk about as long as they compute.
+        // Use six threads, because the commands spend about half of their time waiting for the disk.
         for _ in 0..6 {
             scope.spawn(|| {
                 while let Some((is_first, case)) = next() {
@@ -79,7 +79,7 @@ fn no_option_is_ignored_and_suggested_commands_parse() {
     assert_no_failures(&faults);
 }
 
-/// Runs one case, each time from the same state.
+/// Checks one case of `cases.txt`. Every run starts from a copy of the same sandbox.
 struct CaseChecker<'a> {
     case: &'a Case,
     start: Sandbox,
@@ -124,7 +124,7 @@ impl<'a> CaseChecker<'a> {
             .iter()
             .any(|trial| matches!(trial.expectation, Expectation::Effect | Expectation::OtherFailure))
         {
-            // Otherwise any option would seem to have an effect.
+            // The baseline must be reproducible, or every option would appear to change the result.
             let again = self.run("", line, then.as_deref());
             let expectation =
                 format!("give the same result twice, and first gave\n{}\n", baseline.normalized());

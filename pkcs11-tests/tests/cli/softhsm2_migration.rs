@@ -94,7 +94,7 @@ fn keys_and_certificates_are_imported() {
         let write = "--write-object aes --type secrkey --key-type AES:32 --extractable";
         new.pkcs11_tool(&format!("{write} --label {label} --id {id}{more}"));
     }
-    // This length is not a multiple of the key wrap block size.
+    // The length of this key, 20 bytes, is not a multiple of the key wrap block size.
     new.pkcs11_tool("--keygen --key-type GENERIC:20 --label mac --id a5 --extractable --sensitive");
     let before = new.pkcs11_tool("--list-objects");
 

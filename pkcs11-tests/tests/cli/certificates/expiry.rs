@@ -1,11 +1,11 @@
-//! Warnings before something expires: `expiring`, `certificate list` and `doctor`.
+//! Tests the expiry warnings of the commands `expiring`, `certificate list` and `doctor`.
 
 use super::CliFixture;
 use pkcs11_tests::clock::SHIFTED;
 use pkcs11_tests::service::Service;
 use serde_json::Value as Json;
 
-/// The exit code of `expiring`, and its rows as `kind name state`.
+/// Runs an `expiring` command, and returns its exit code and its rows, each formatted as `kind name state`.
 fn expiring(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
     let output = vault.run_shell(&format!("{SHIFTED}\n{command} --json && echo 0 || echo $?"));
     let (answer, code) = output.trim_end().rsplit_once('\n').expect("two lines");

@@ -14,8 +14,8 @@ fn with_root() -> CliFixture {
     vault
 }
 
-/// Like [`with_root`], plus two certificates for the issuing CA: one from the root for 20 days, and a self-signed one
-/// that expires later.
+/// Creates a token with a root CA, and two certificates for the issuing CA: one signed by the root and valid for 20
+/// days, and a self-signed one that expires later.
 fn with_two_certificates_of_the_issuing_ca() -> CliFixture {
     let vault = with_root();
     vault.run_shell(

@@ -1,8 +1,9 @@
-//! Distinguished names as output and input, and the names that a new request or certificate gets by default.
+//! Tests how distinguished names are printed and parsed, and the default subject and host names of new requests and
+//! certificates.
 
 use super::{CliFixture, text};
 
-/// The subject of a certificate as OpenSSL reads it, with each value as its DER.
+/// Returns the subject of a certificate or request as OpenSSL prints it, with each value as hex-encoded DER.
 fn exact_subject(vault: &CliFixture, kind: &str, file: &str) -> String {
     text(vault.openssl(&format!("{kind} -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der,oid")))
 }
@@ -52,7 +53,8 @@ fn a_printed_subject_reads_back_as_the_same_name() {
 #[test]
 fn renewed_ca_keeps_subject_encoding_and_key_identifier() {
     let vault = CliFixture::new();
-    // PrintableString and BMPString where the command would write UTF8String, and an unusual key identifier.
+    // The old certificate has an unusual key identifier. Its subject uses PrintableString and BMPString, whereas
+    // `strongroom` would write UTF8String.
     vault.write("old.cnf", "[req]\ndistinguished_name = dn\nstring_mask = pkix\n[dn]\n");
     vault.run_shell(
         "openssl req -x509 -config old.cnf -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -utf8 \

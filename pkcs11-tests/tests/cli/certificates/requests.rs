@@ -1,9 +1,9 @@
-//! The requests that `certificate sign` accepts and refuses, and the files that the certificate commands read and write.
+//! Tests which requests `certificate sign` accepts, and the input and output files of the certificate commands.
 
 use super::{CliFixture, text};
 use std::os::unix::fs::PermissionsExt;
 
-/// A vault with the CA `ca`, whose certificate is labelled `Root`.
+/// Creates a token with the CA key `ca`, whose certificate is labelled `Root`.
 fn with_ca() -> CliFixture {
     let vault = CliFixture::new();
     vault.run_shell(
@@ -15,7 +15,7 @@ fn with_ca() -> CliFixture {
 
 const SIGN: [&str; 4] = ["certificate", "sign", "ca", "request"];
 
-/// A DER element.
+/// Encodes a DER element from a tag and the concatenation of `parts`.
 fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let header = match u16::try_from(contents.len()).expect("a short element").to_be_bytes() {
@@ -59,7 +59,8 @@ fn every_secure_signature_algorithm_is_accepted() {
     vault.run_shell("strongroom key create pq --type ML-DSA-44; strongroom certificate request pq >request");
     vault.checked_output(&SIGN);
 
-    // Old certbot's version number, no attributes, and sha256WithRSAEncryption without its NULL.
+    // Build a request with three quirks that must be tolerated: the version number that old certbot wrote, no
+    // attributes field, and sha256WithRSAEncryption without its NULL parameter.
     let key = vault.openssl("pkey -in rsa -pubout -outform der");
     let name = element(0x30, &[&element(0x31, &[&element(0x30, &[b"\x06\x03\x55\x04\x03\x0c\x01a"])])]);
     let info = element(0x30, &[&[2, 1, 2], &name, &key]);
@@ -162,7 +163,7 @@ fn sign_prints_summary_and_overwrites_only_with_force() {
 #[test]
 fn a_chain_is_exported_by_the_label_of_its_key() {
     let vault = with_ca();
-    // The decoy has the issuing CA's name and lasts longer, but did not sign.
+    // The decoy certificate has the issuing CA's subject and expires later, but its key did not sign `web.pem`.
     vault.run_shell(
         "for key in issuing decoy web; do strongroom key create $key; done
          for key in issuing decoy; do strongroom certificate request $key --subject CN=Issuing --out $key.csr; done

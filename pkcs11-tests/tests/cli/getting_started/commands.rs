@@ -1,18 +1,18 @@
-//! Output files, prompts, lists and password files of the everyday commands.
+//! Tests the output files, prompts, listings and password files of the most common commands.
 
 use super::run_shell;
 use pkcs11_tests::cli::combined_output;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Runs a line that must succeed, and returns what it printed.
+/// Runs a shell command line, asserts that it succeeds, and returns its output.
 fn expect_success(home: &Path, line: &str) -> String {
     let ran = run_shell(home, line);
     assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
     combined_output(&ran)
 }
 
-/// Runs a line that must fail with this exit code, and returns what it printed.
+/// Runs a shell command line, asserts that it exits with `code`, and returns its output.
 fn expect_failure(home: &Path, code: i32, line: &str) -> String {
     let ran = run_shell(home, line);
     assert_eq!(ran.status.code(), Some(code), "{line}: {}", combined_output(&ran));
@@ -29,7 +29,7 @@ fn empty_home() -> tempfile::TempDir {
     home
 }
 
-/// A home with a token, and the keys `signing` and `data`.
+/// Creates a home directory with a token that holds the keys `signing` and `data`.
 fn home_with_keys() -> tempfile::TempDir {
     let home = empty_home();
     expect_success(
@@ -88,7 +88,8 @@ fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
     );
 }
 
-/// Runs a line at a terminal, which `script` provides, with these lines typed ahead. Returns what the terminal shows.
+/// Runs a command line in a pseudo-terminal (using `script`) with `typed` as its input, and returns the terminal
+/// output.
 fn run_in_terminal(home: &Path, typed: &str, line: &str) -> String {
     let ran = run_shell(home, &format!("printf '{typed}' | TERM=xterm script -qec '{line}' /dev/null"));
     combined_output(&ran)
@@ -138,7 +139,8 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
 fn verify_recognises_der_and_needs_no_password() {
     let home = home_with_keys();
     let home = home.path();
-    // The officer's password stays in the environment; that must not trigger a prompt for the user's.
+    // The officer's password is still set in the environment. This must not make `verify` prompt for the user's
+    // password.
     let verify = "env -u STRONGROOM_PASSWORD strongroom crypto verify signing --signature-path";
     for (format, other) in [("der", "raw"), ("raw", "der")] {
         expect_success(

@@ -21,7 +21,8 @@ const PLACEHOLDER_VALUES: [(&str, &str); 6] = [
     ("CO|CU", "CO"),
 ];
 
-/// The command lines in a text, without the program's name: those in backticks, and indented ones on a line of their own.
+/// Extracts the `strongroom` command lines from a text, without the program name. It finds those in backticks, and
+/// those indented on a separate line.
 pub fn extract_command_lines(text: &str) -> Vec<String> {
     static LINE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"(?m)`strongroom ([^`]+)`|^  strongroom (.+)$").expect("pattern"));
@@ -29,7 +30,7 @@ pub fn extract_command_lines(text: &str) -> Vec<String> {
     lines.map(|line| line.as_str().replace('\n', " ")).collect()
 }
 
-/// The words of a line up to a pipe or a redirection, with samples for placeholders.
+/// Splits a command line into words up to the first pipe or redirection, and replaces placeholders with sample values.
 fn split_words(line: &str) -> Vec<&str> {
     let sample =
         |word| PLACEHOLDER_VALUES.iter().find(|(name, _)| *name == word).map_or(word, |(_, sample)| *sample);
@@ -79,7 +80,7 @@ pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
     faults
 }
 
-/// The text of the Rust files in a folder, without their unit tests.
+/// Appends the Rust source files under `directory` to `text`, without their unit tests.
 fn append_sources(directory: &Path, text: &mut String) {
     for path in std::fs::read_dir(directory).expect("folder").flatten().map(|entry| entry.path()) {
         if path.is_dir() {
@@ -98,7 +99,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
     let replace = |text: &str, pattern: &str, by: &str| {
         Regex::new(pattern).expect("pattern").replace_all(text, by).into_owned()
     };
-    // Comments are for developers; those that clap turns into help are read from the help.
+    // Remove comments. Doc comments that clap turns into help text are checked through `--help` below.
     let text = replace(&text, r"(?m)^ *//.*\n", "");
     let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
     let mut lines = BTreeSet::new();

@@ -8,7 +8,7 @@ pub enum Requirement {
     Nothing,
     Configuration,
     Slot,
-    /// A slot, and something that the sandbox lacks, such as etcd. The command fails before a login.
+    /// The command needs a slot and a resource that the sandbox lacks, such as etcd. It fails before logging in.
     ExternalResource,
     #[default]
     Login,
@@ -24,7 +24,7 @@ pub enum Expectation {
     TestedIn(String),
 }
 
-/// One option, tried on a case.
+/// An option to add to a case's command line, with the expected effect.
 #[derive(Clone)]
 pub struct OptionTrial {
     /// The option, its values, and other options that it needs.
@@ -37,7 +37,7 @@ impl OptionTrial {
         self.words.split(' ').next().unwrap_or_default()
     }
 
-    /// Adds the words to a command line. They replace the same option and its value there.
+    /// Returns the case's command line with this option added. If the line already has the option, it is replaced.
     pub fn applied_to(&self, case: &Case) -> String {
         let mut words: Vec<_> = case.line.split(' ').collect();
         // The global `--role` is accepted only before the command.

@@ -9,7 +9,7 @@ fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// One field of each row of a list.
+/// Returns the value of `field` from each row of a JSON listing.
 fn column(list: &Value, field: &str) -> Vec<String> {
     let rows = list.as_object().and_then(|fields| fields.values().find_map(Value::as_array)).expect("rows");
     rows.iter().map(|row| text(&row[field])).collect()
@@ -68,7 +68,7 @@ fn a_key_without_a_label_has_the_name_that_the_list_shows() {
     run_batch(&sandbox, &[format!("key info {name}"), format!("crypto sign {name} --data x")]);
 }
 
-/// The values that Tab offers after these words.
+/// Returns the shell completions that are offered after `words`.
 fn completions(sandbox: &Sandbox, words: &str) -> Vec<String> {
     let offered = sandbox.output(&format!("STRONGROOM_COMPLETE=fish strongroom -- strongroom {words} ''"));
     offered.lines().filter_map(|line| line.split('\t').next()).map(str::to_owned).collect()
@@ -84,7 +84,7 @@ fn key_types_curves_and_attributes_round_trip() {
     );
     let parses = types.iter().map(|name| format!("key create k --type {name}")).collect();
     super::assert_no_failures(&advice::parse_failures(&parses));
-    // Large RSA keys take seconds.
+    // Skip RSA, because generating a large key takes seconds.
     types.retain(|name| !name.starts_with("RSA"));
     let pair = |label: &str, kind: &str| {
         format!("key generate-asymmetric-pair {kind} --public-label {label} --private-label {label}")

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, OnceLock};
 
-/// What every warning about an ignored option says after the option's name.
+/// The text that follows the option's name in every warning about an ignored option.
 const NO_EFFECT_WARNING: &str = "has no effect";
 
 pub struct Sandbox(tempfile::TempDir);
@@ -34,7 +34,8 @@ impl ScriptOutput {
         self.stderr.starts_with("error: ")
     }
 
-    /// Everything that can be compared between runs. Times, ids and other random values are masked.
+    /// Returns the status, output and file names in a form that can be compared between runs. Times, ids and other
+    /// random values are masked.
     pub fn normalized(&self) -> String {
         static VOLATILE: LazyLock<Regex> = LazyLock::new(|| {
             let time = r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}T[0-9:.]+Z";
@@ -48,7 +49,7 @@ impl ScriptOutput {
     }
 }
 
-/// The state from which every case starts: see `fixture.sh`.
+/// Returns the sandbox from which every case starts. `fixture.sh` sets it up.
 pub fn fixture() -> &'static Sandbox {
     static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
     FIXTURE.get_or_init(|| {
@@ -98,7 +99,7 @@ impl Sandbox {
         }
     }
 
-    /// The standard output of a script in which every command must succeed.
+    /// Runs a script in which every command must succeed, and returns its standard output.
     pub fn output(&self, script: &str) -> String {
         let run = self.run(&format!("set -eo pipefail\n{script}"));
         assert!(run.succeeded, "{script}\n{}", run.text());

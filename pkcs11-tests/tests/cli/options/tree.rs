@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 #[derive(Default)]
 pub struct CommandTree {
-    /// The commands that do something themselves, such as `key list` and `serve`, with their own options.
+    /// Maps each runnable command, such as `key list` or `serve`, to its non-global options.
     pub runnable: BTreeMap<String, BTreeSet<String>>,
     pub global_options: BTreeSet<String>,
     /// The help text of every command and group.
@@ -51,7 +51,7 @@ impl CommandTree {
         self.help.insert(command.to_owned(), help);
     }
 
-    /// The longest run of leading words that names a command or a group.
+    /// Returns the longest prefix of `line` that names a command or a command group.
     pub fn command_of(&self, line: &str) -> String {
         let words: Vec<_> = line.split_whitespace().collect();
         let mut candidates = (0..=words.len()).rev().map(|count| words[..count].join(" "));
