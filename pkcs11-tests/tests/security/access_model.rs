@@ -59,8 +59,9 @@ fn key_access_matches_the_model_at_a_service() {
     search(vec![ModelDriver::new(fresh.copies_at_service(), "role_user")], &model(1), 6);
 }
 
-/// Mutation check: for each rule there is a sequence after which a model without that rule predicts a different result.
-/// On that sequence the token matches the full model, so a violation of the rule would be detected.
+/// Checks that the model-based tests can fail. Each rule has a command sequence for which a model without that rule
+/// predicts a different result. The token matches the full model on that sequence, so a violation of the rule would be
+/// detected.
 #[test]
 fn violation_of_each_rule_would_be_detected() {
     let (one, two) = (TemplateTokens::new(1), TemplateTokens::new(2));

@@ -12,7 +12,7 @@ use pkcs11_tests::params::{any_mechanism, mechanism, with};
 use pkcs11_tests::{ALLOW_SWITCHES, Module, Result, call, check};
 use std::ptr::null_mut;
 
-/// Slot 0 serves only what is approved; slot 1 has everything.
+/// Creates a fixture in which slot 0 has `approved_only` set and slot 1 allows every mechanism.
 fn strict() -> ExclusiveFixture {
     let at = ExclusiveFixture::new();
     let text = std::fs::read_to_string(&at.config).expect("configuration");
@@ -56,8 +56,8 @@ fn all_advertised_mechanisms_work() {
     }
 }
 
-/// Tries to start each operation that the mechanism's CKF_ flags on the unrestricted slot advertise. Returns the return
-/// codes.
+/// Tries to start each operation that `flags` (the mechanism's `CKF_` flags on the unrestricted slot) advertises.
+/// Returns the return code of each attempt.
 fn try_init_operations(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -158,7 +158,8 @@ fn unapproved_parameters_are_rejected() {
     assert_eq!(init(module, session, false, gcm(&[9; 12], 128), aes), bad);
     assert_eq!(init(module, session, false, gcm(&[0; 12], 64), aes), bad);
     for (iv, expected) in [([0; 12], CKR_OK), ([9; 12], bad), ([0; 12], CKR_OK)] {
-        // The operation finishes, so the next one may reuse its state. The nonce is checked all the same.
+        // Finish the operation, so that the next one may reuse its cached state. The token must still check the next
+        // nonce.
         let try_init_operations = call!(module, C_EncryptInit, session, &mut gcm(&iv, 128), aes);
         assert_eq!(try_init_operations, expected);
         if try_init_operations == CKR_OK {
@@ -223,7 +224,7 @@ fn message(
     code
 }
 
-/// The same rules for derivation, wrapping, signature keys and messages.
+/// Parameters are also checked for key derivation, key wrapping, signatures and message-based encryption.
 #[test]
 fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
     let at = strict();
@@ -270,7 +271,7 @@ fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
     }
 }
 
-/// A key agreement without a KDF may give a secret for a KDF, but no AES key.
+/// ECDH with `CKD_NULL` may produce a generic secret as the input for a KDF, but not an AES key.
 #[test]
 fn key_agreement_without_kdf_cannot_produce_aes_key() {
     let at = strict();
@@ -314,7 +315,7 @@ fn unapproved_keys_are_rejected() {
     let pair =
         module.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, X25519)], &[]);
     assert_eq!(pair.err(), Some(CKR_MECHANISM_INVALID));
-    // An old public key still verifies old signatures, but encrypts nothing.
+    // A legacy 1024-bit RSA public key may still verify signatures, but may not encrypt.
     let old = [
         number(CKA_CLASS, CKO_PUBLIC_KEY),
         number(CKA_KEY_TYPE, CKK_RSA),
@@ -373,7 +374,8 @@ fn defined_validation_flags(module: &Module, session: CK_SESSION_HANDLE) -> CK_F
     all
 }
 
-/// An operation: whether it signs, its mechanism, its key, and what a slot with `approved_only` returns for it.
+/// A test case: whether the operation signs (otherwise it encrypts), its mechanism, its key, and the expected return
+/// code on a slot with `approved_only`.
 type ApprovalCase = (bool, CK_MECHANISM, CK_OBJECT_HANDLE, CK_RV);
 
 fn approval_cases(module: &Module, session: CK_SESSION_HANDLE) -> [ApprovalCase; 5] {
@@ -387,8 +389,8 @@ fn approval_cases(module: &Module, session: CK_SESSION_HANDLE) -> [ApprovalCase;
     ]
 }
 
-/// A slot with `approved_only` tracks approval in every build, and shows each verdict in the return code. Outside the
-/// FIPS build, an approved operation must still set no flag, because that would claim a validation.
+/// A slot with `approved_only` rejects unapproved operations in every build. Outside the FIPS build, even an approved
+/// operation must set no validation flag, because the flag would claim a FIPS validation.
 #[test]
 fn approved_operations_set_exactly_the_defined_validation_flags() {
     let at = strict();

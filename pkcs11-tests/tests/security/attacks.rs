@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::ptr::null_mut;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// This slot and the next are each reserved for one test, because an officer logs in to them.
+/// The first of two slots for tests in which an officer logs in. Each of these tests needs a separate token.
 const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + 1;
 
 struct AttackFixture {
@@ -48,14 +48,14 @@ fn attack_fixture() -> &'static AttackFixture {
     })
 }
 
-/// A session of the user on a token.
+/// A session in which the crypto user is logged in.
 struct AttackSession {
     module: &'static Module,
     session: CK_SESSION_HANDLE,
 }
 
 impl AttackSession {
-    /// An officer logs in and sets CKA_TRUSTED on the key. Then the user is logged in again.
+    /// Logs in as an officer, sets CKA_TRUSTED on the key, and logs the user in again.
     fn mark_trusted_as_officer(&self, key: CK_OBJECT_HANDLE) {
         let log_in = |user, pin: &[u8]| {
             assert_eq!(call!(self.module, C_Logout, self.session), CKR_OK);
@@ -98,7 +98,7 @@ impl AttackSession {
         AttackSession::slot(1 + place.unwrap_or_else(|| panic!("there is no switch {switch}")))
     }
 
-    /// A new AES key for these uses.
+    /// Generates an AES key of `length` bytes with the given usage attributes.
     fn aes(&self, length: CK_ULONG, uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         self.module.generate(
             self.session,
@@ -112,7 +112,7 @@ impl AttackSession {
         self.aes(length, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a target")
     }
 
-    /// An AES key with a known value.
+    /// Imports an AES key with a known value.
     fn import_aes(&self, value: &[u8], uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         let key = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), bytes(CKA_VALUE, value)];
         self.module.create(self.session, &[&key, uses].concat())
@@ -183,7 +183,7 @@ impl AttackSession {
         self.module.generate_pair(self.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, private)
     }
 
-    /// Checks that the attack succeeded: these bytes are the target's value.
+    /// Asserts that the attack succeeded, that is, that `value` is the value of the target key.
     fn assert_key_recovered(&self, target: CK_OBJECT_HANDLE, value: &[u8]) {
         let own = self.import_aes(value, &[yes(CKA_ENCRYPT)]).expect("a key of these bytes");
         let of = |key| self.encrypt(mechanism(CKM_AES_ECB), key, &[0; 16]).expect("encryption");
@@ -191,7 +191,8 @@ impl AttackSession {
     }
 }
 
-/// The attack fails with this code on a strict token, and succeeds on one with the switch.
+/// Asserts that the attack fails with `refused` under the default key rules, and succeeds on a token where `switch`
+/// relaxes a rule.
 fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&AttackSession) -> Result<()>) {
     assert_eq!(attack(&AttackSession::strict()), Err(refused), "with all rules");
     assert_eq!(attack(&AttackSession::with(switch)), Ok(()), "with {switch}");

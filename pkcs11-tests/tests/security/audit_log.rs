@@ -18,8 +18,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 
-/// All tests share the process's log, so only one runs at a time. `CliFixture::plays` needs this too: it forks, and a fork
-/// closes the fixture's token file.
+/// Serialises the tests, because they share one audit log. Tests that use `CliFixture` need the lock too: they fork,
+/// and a fork closes the shared fixture's token file.
 fn serial_guard() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
@@ -186,7 +186,7 @@ fn audit_use_attribute_records_each_use() {
     let details = (&report[0]["details"]["purpose"], &report[0]["details"]["mechanism"]);
     assert_eq!(details, (&"sign".into(), &"CKM_AES_CMAC".into()));
     assert_eq!(report[0]["objects"][0], id(fixture, key).as_str());
-    // The owner may stop the recording of uses, and that is recorded.
+    // The owner may turn off usage auditing, and that change is itself audited.
     let report = entries_during(fixture, || {
         set(fixture, key, &no(AUDIT_USE));
         assert_eq!(cmac(fixture, key), CKR_OK);
@@ -249,7 +249,7 @@ fn openssl(words: &[&str], directory: &Path) -> Output {
     Command::new("openssl").args(words).current_dir(directory).output().expect("openssl must be installed")
 }
 
-/// The hash of a line, computed by openssl.
+/// Returns the SHA-256 hash of a line, computed by openssl.
 fn sha256(line: &str, directory: &Path) -> String {
     std::fs::write(directory.join("line"), line).expect("line");
     let ran = openssl(&["dgst", "-sha256", "-r", "line"], directory);
@@ -392,7 +392,7 @@ fn follow_prints_new_entries() {
     let mut follower = command.spawn().expect("strongroom");
     let report = BufReader::new(follower.stdout.take().expect("output"));
     let before = entries(fixture, &["--event", "generate"]).len();
-    // `follow` may skip entries before its own login, so wait for that.
+    // `follow` may skip entries written before it logs in, so wait until its login appears in the log.
     let by = |pid: u32| entries(fixture, &[]).iter().any(|entry| entry["process"]["pid"] == pid);
     while !by(follower.id()) {}
     let maker = std::thread::spawn(move || report.lines().next().expect("a line").expect("text"));

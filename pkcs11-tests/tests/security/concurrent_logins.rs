@@ -63,7 +63,7 @@ fn role_login() {
     });
 }
 
-/// A process that is stopped. It continues when this is dropped, even if the test fails.
+/// A process stopped with SIGSTOP. Dropping this value resumes the process, even if the test fails.
 struct StoppedProcess(Role);
 
 impl StoppedProcess {
@@ -178,8 +178,8 @@ fn role_threads() {
     });
 }
 
-/// Web servers fork workers while other threads log in. The child does not have these threads, and must not wait for
-/// them.
+/// Web servers fork workers while other threads are logging in. Those threads do not exist in the child, so the child
+/// must not wait for them.
 #[test]
 fn children_forked_during_a_login_log_in_themselves() {
     let at = slow_token();

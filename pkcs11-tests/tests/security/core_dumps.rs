@@ -31,7 +31,7 @@ fn mask_secret(name: &'static str, plain: &mut [u8]) -> MaskedSecret {
 
 fn wipe(plain: &mut [u8]) {
     for byte in plain {
-        // SAFETY: a byte of the slice. The write is volatile, so that the compiler keeps it.
+        // SAFETY: `byte` is a valid mutable reference. The write is volatile so that the compiler does not remove it.
         unsafe { std::ptr::write_volatile(byte, 0) };
     }
 }
@@ -50,7 +50,7 @@ impl MaskedSecret {
     }
 }
 
-/// The mappings that a core dump contains: those that can be written and are not marked `dd` (do not dump).
+/// Returns the mappings that a core dump would contain: those that are writable and not marked `dd` (do not dump).
 fn dumpable_mappings() -> Vec<(usize, usize, String)> {
     let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
     let (mut found, mut range) = (Vec::new(), None);
@@ -72,7 +72,7 @@ fn dumpable_mappings() -> Vec<(usize, usize, String)> {
 /// one.
 fn undumpable_buffer(length: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: a fresh anonymous mapping, which is never unmapped.
+    // SAFETY: the slice covers a new anonymous mapping, which is never unmapped.
     unsafe {
         let start = libc::mmap(null_mut(), length, protection, flags, -1, 0);
         assert!(start != libc::MAP_FAILED && libc::madvise(start, length, libc::MADV_DONTDUMP) == 0);
@@ -80,10 +80,10 @@ fn undumpable_buffer(length: usize) -> &'static mut [u8] {
     }
 }
 
-/// The secrets that a dump would hold, with the mapping they are in.
+/// Returns each secret that a core dump would contain, with the mapping in which it was found.
 fn find_leaks(secrets: &[MaskedSecret]) -> Vec<String> {
     const CHUNK_SIZE: usize = 1 << 20;
-    // The bytes that a secret may begin with, in either order. They let the search skip most of the memory.
+    // A table of the bytes that can start a secret, in either byte order. It lets the scan skip most positions.
     let mut first = [false; 256];
     for secret in secrets {
         for byte in [secret.bytes[0], secret.bytes[secret.bytes.len().min(16) - 1]] {

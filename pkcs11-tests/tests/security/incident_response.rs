@@ -11,7 +11,7 @@ use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_us
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
-/// A token with the user's key `site`, and its service.
+/// A token that holds the user's key `site`, and the service that serves the token.
 struct Deployment {
     host: Host,
     config: PathBuf,
@@ -221,7 +221,7 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
     }
     assert!(site.audit_entries("login-failed").len() + site.audit_entries("login").len() < before + 12);
-    // Each command is a new process, as the workers of a forking server are.
+    // Each command runs in a new process, like the workers of a forking server.
     let (stale, before) = (site.file("stale", b"last-year \n"), site.audit_entries("login-failed").len());
     for _ in 0..8 {
         assert_contains(

@@ -132,7 +132,8 @@ fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
     assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
 }
 
-/// Replacing bob's temporary password generates new keys, which his running programs cannot obtain.
+/// When bob replaces his temporary password, he gets new user keys. His running programs cannot obtain them and are
+/// logged out.
 #[test]
 fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     let (_directory, config) = cheap_config();

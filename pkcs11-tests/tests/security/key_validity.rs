@@ -16,7 +16,7 @@ const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
 const BOB: &[u8] = b"bob:bob-9876";
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
-/// The keys under test, and a helper key that wraps them and is wrapped by them.
+/// The keys under test, and a helper key for testing them both as wrapping keys and as wrapped keys.
 struct TestKeys {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -104,10 +104,11 @@ impl TestKeys {
     /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
     fn begin(&self, begin: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
         let begin = begin.expect("function");
-        // SAFETY: the function is the module's.
+        // SAFETY: `begin` is a function of the loaded module, and the mechanism outlives the call.
         let code = unsafe { begin(self.session, &mut mechanism(kind), key) };
         if code == CKR_OK {
-            // SAFETY: as above; NULL ends the operation.
+            // SAFETY: `begin` is a function of the loaded module, and a NULL mechanism is allowed: it cancels the
+            // operation.
             assert_eq!(unsafe { begin(self.session, null_mut(), 0) }, CKR_OK);
         }
         code
@@ -121,10 +122,10 @@ impl TestKeys {
         code
     }
 
-    /// Tries every operation. Returns its name, whether it only processes previously protected data, and its return
-    /// code.
+    /// Tries every operation. For each, returns its name, whether it only processes previously protected data, and its
+    /// return code.
     fn try_all_operations(&self) -> Vec<(&'static str, bool, CK_RV)> {
-        // SAFETY: the table is the module's.
+        // SAFETY: the function list belongs to the loaded module and stays valid while it is loaded.
         let list = unsafe { &*self.at.module.list };
         let code = |wrapped: Result<Vec<u8>, CK_RV>| wrapped.err().unwrap_or(CKR_OK);
         vec![
@@ -176,7 +177,7 @@ fn start_and_end_dates_are_enforced() {
         keys.assert_uses("before", NOT_PERMITTED, NOT_PERMITTED);
         dates(&date_from_today(-3), &date_from_today(-2));
         keys.assert_uses("after", NOT_PERMITTED, CKR_OK);
-        // The key may still leave the token, because wrapping a key does not count as its use.
+        // The expired key can still be exported, because being wrapped does not count as using the key.
         assert!(keys.wrap(keys.other, keys.secret).is_ok());
         dates(b"", &date_from_today(-2));
         keys.assert_uses("after, without a start", NOT_PERMITTED, CKR_OK);

@@ -52,7 +52,7 @@ fn login_user(module: &Module, session: CK_SESSION_HANDLE, name: &[u8], pin: &[u
     check(call!(module, C_LoginUser, session, CKU_USER, pin_at, pin_length, name_at, name_length))
 }
 
-/// The officer sets the user's PIN again, which ends the lock.
+/// Unlocks the user by having the officer set the user's PIN again.
 fn unlock(module: &Module, session: CK_SESSION_HANDLE) {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
@@ -160,12 +160,12 @@ fn check_all_calls_share_the_limit(module: &Module) {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// PINs that begin with a user's name, or with another word, and PINs with colons.
+/// Checks how the `name:` prefix of a PIN selects the user, including unknown names and PINs that contain colons.
 fn check_user_name_prefixes(module: &Module, config: &Path) {
     create_crypto_user(config, "alice", ALICE);
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, b"alice:alice-9876").expect("alice");
-    // alice cannot use the PIN of another user to set hers.
+    // While logged in, alice cannot change her PIN by giving another user's PIN as the old one.
     assert_eq!(set_pin(module, session, PIN, b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     assert_eq!(set_pin(module, session, b"user:user-1234", b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     // A PIN with colons, set and used with and without the name.
@@ -193,7 +193,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
         "and the other way"
     );
     unlock(module, session);
-    // The default user's PIN may begin like another user's name, if they give their own name before it.
+    // The default user's PIN may start with `alice:`, provided that it is entered with the prefix `user:`.
     module.login(session, CKU_USER, PIN).expect("user");
     set_pin(module, session, PIN, b"user:alice:odd").expect("C_SetPIN");
     logout(module, session);
@@ -215,7 +215,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// The officer's five attempts: through C_Login, C_SetPIN and C_InitToken.
+/// Checks that C_Login, C_SetPIN and C_InitToken share the officer's limit of five attempts.
 fn officers_are_locked_too(module: &Module) {
     let session = module.session(RW).expect("session");
     let count = CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED;
@@ -263,7 +263,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
     make_token(&config);
     let tool = directory.path().join("strongroom");
     copy_tool(&tool);
-    // SAFETY: only reads the user's id.
+    // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     let allow = |path: &Path, mode| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("mode");
@@ -295,7 +295,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
     assert!(right.0, "{}", right.1);
 }
 
-/// Makes a token with its officer and its user, with the command.
+/// Creates a token with an officer and a user through the CLI.
 fn make_token(config: &Path) {
     for arguments in [&["cluster", "activate"][..], &["user", "create", "user"]] {
         let mut command = cli::command(config, arguments);

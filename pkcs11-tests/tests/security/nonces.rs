@@ -18,7 +18,7 @@ type Nonce = [u8; 12];
 /// The number of nonces that one batch generates with each encryption API. Each wrapping API generates a tenth as many.
 const NONCES_PER_API: usize = 200;
 
-/// A session that uses the key.
+/// A session that makes the token generate nonces for the test key.
 struct NonceGenerator<'a> {
     module: &'a Module,
     session: CK_SESSION_HANDLE,
@@ -26,14 +26,14 @@ struct NonceGenerator<'a> {
 }
 
 impl<'a> NonceGenerator<'a> {
-    /// The user must be logged in.
+    /// Opens a session and finds the test key. The user must already be logged in.
     fn new(module: &'a Module) -> NonceGenerator<'a> {
         let session = module.session(RW).expect("session");
         let found = module.find(session, &[bytes(CKA_LABEL, b"the key")]).expect("find");
         NonceGenerator { module, session, key: found[0] }
     }
 
-    /// C_Encrypt of a few bytes, one-shot.
+    /// Encrypts a few bytes with a single C_Encrypt call.
     fn encrypt(&self, with: &mut CK_MECHANISM) -> [u8; 64] {
         let (mut data, mut out, mut length) = ([1; 8], [0; 64], 64);
         check(call!(self.module, C_EncryptInit, self.session, with, self.key)).expect("C_EncryptInit");
@@ -70,7 +70,7 @@ impl<'a> NonceGenerator<'a> {
         out[..12].try_into().expect("12 bytes")
     }
 
-    /// Makes a call with a message's parameter, and returns the nonce that the call wrote into it.
+    /// Calls `run` with a GCM message parameter, and returns the nonce that the token wrote into the parameter.
     fn capture_nonce(
         generator: CK_GENERATOR_FUNCTION,
         run: impl FnOnce(&mut CK_MECHANISM) -> CK_RV,
@@ -135,7 +135,7 @@ impl<'a> NonceGenerator<'a> {
     }
 }
 
-/// All nonces so far.
+/// The set of all nonces generated so far.
 #[derive(Default)]
 struct SeenNonces(BTreeSet<Nonce>);
 

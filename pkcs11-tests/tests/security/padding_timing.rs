@@ -34,7 +34,8 @@ impl Xorshift {
     }
 }
 
-/// A valid block with a premaster secret's length: 00 02, bytes other than zero, 00, 48 bytes.
+/// Returns a validly padded block: 00 02, non-zero padding, 00, and 48 bytes of data (the length of a TLS premaster
+/// secret).
 fn valid_padded_block(rng: &mut Xorshift) -> Vec<u8> {
     let mut block: Vec<u8> = (0..MODULUS_BYTES).map(|_| rng.byte() | 1).collect();
     block[..2].copy_from_slice(&[0, 2]);
@@ -61,13 +62,13 @@ const PADDING_CLASSES: [(&str, CorruptFn); 9] = [
     }),
 ];
 
-/// The index of the class with an added delay, and that delay in nanoseconds.
+/// The index of the control class whose measurements include an added delay of `DELAY_NANOS`.
 const DELAYED_CLASS: usize = 2;
 const DELAY_NANOS: u64 = 1_500;
 
 fn thread_cpu_nanos() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: writes the structure given.
+    // SAFETY: `time` is a valid `timespec` for the call to write to.
     unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }

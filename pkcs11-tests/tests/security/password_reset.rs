@@ -101,8 +101,8 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
     assert!(status(&config).contains("\"reset_policy\":\"destroys\""));
 }
 
-/// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. A logged-in user continues with these, and their
-/// handles stay valid. (Other processes lose the login: `src/token/tests/renewal.rs`.)
+/// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. The calling process stays logged in, and its handles
+/// stay valid. Other processes are logged out.
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
     let _one = MODULE_LOCK.lock();
@@ -184,7 +184,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     module.login(session, CKU_USER, b"another-pin").expect("login");
     assert_eq!(count_user_keys(&module, session), 1, "the objects are kept");
     check(call!(module, C_Logout, session)).expect("logout");
-    // The same with the command only, and eve requests it.
+    // Repeat the reset using only the CLI, this time with eve as the requester.
     stdout_of_success(&run_as_officer(&config, "eve", &["reset", "request", "user"]));
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "approve", "user"]));
     stdout_of_success(&run_as_officer(&config, "eve", &set));
@@ -237,7 +237,8 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     // The honest officers can be neither reset nor deleted, because they are needed for a quorum.
     no("so", &["user", "set-password", "second"]);
     no("so", &["user", "delete", "third"]);
-    // An honest officer approves an attacker's officer. That is not enough: three are needed.
+    // One honest officer approves the request for an officer that the attacker created. That is not enough, because the
+    // quorum is three.
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "eve"]));
     stdout_of_success(&run_as_officer(&config, "second", &["reset", "approve", "eve"]));
     no("second", &["reset", "approve", "eve"]);

@@ -14,7 +14,7 @@ use std::ptr::null_mut;
 /// How a role logs in: the kind of user, and the PIN.
 type Credentials = (CK_USER_TYPE, &'static [u8]);
 
-/// The roles, in the order of the expected codes.
+/// The roles under test, in the order of the expected return codes in `PERMISSION_MATRIX`.
 const ROLES: [(&str, Option<Credentials>); 5] = [
     ("nobody", None),
     ("owner", Some((CKU_USER, PIN))),
@@ -169,7 +169,7 @@ fn create(module: &Module, session: CK_SESSION_HANDLE, token: bool, private: boo
     return_code(module.create(session, &note))
 }
 
-/// A secret session key that everybody sees, and that can be read.
+/// Creates a public, non-sensitive AES session key.
 fn session_key(module: &Module, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     let open = [no(CKA_PRIVATE), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), bytes(CKA_VALUE, &[9; 32])];
     let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];

@@ -10,10 +10,10 @@ use pkcs11_tests::{Module, call, vectors};
 use std::cell::OnceCell;
 use std::ptr::null_mut;
 
-/// The data to sign, encrypt and digest: whole blocks.
+/// The data to sign, encrypt and digest. Its length is a multiple of the AES block size.
 const DATA: [u8; 64] = [0x61; 64];
 
-/// PBKDF2 with HMAC-SHA-256, and a salt of this many bytes.
+/// Builds a PBKDF2 mechanism with HMAC-SHA-256 and a salt of `salt` bytes.
 pub fn pbkdf2(password: &[u8], salt: usize, iterations: CK_ULONG) -> CK_MECHANISM {
     let params = CK_PKCS5_PBKD2_PARAMS2 {
         saltSource: CKZ_SALT_SPECIFIED,
@@ -42,7 +42,7 @@ fn approved(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
             )
         }
         CKM_AES_CCM => ccm(DATA.len()),
-        // Hedged, as the FIPS module signs.
+        // Without a parameter, signing is hedged (randomised), which is how the FIPS module signs.
         CKM_ML_DSA | CKM_SLH_DSA => {
             CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
         }
@@ -58,7 +58,7 @@ pub struct MechanismTester<'a> {
     aes: KeyPairHandles,
     wrapping: KeyPairHandles,
     secret: KeyPairHandles,
-    /// Not in every build.
+    /// Generated on first use, because some builds do not support SLH-DSA.
     slh_dsa: OnceCell<KeyPairHandles>,
 }
 
@@ -109,7 +109,7 @@ impl<'a> MechanismTester<'a> {
         self.module.pair_with_parameter_set(self.session, kind, set)
     }
 
-    /// Keys for signatures. The mechanism's hash has to be as strong as its key.
+    /// Returns signing keys for the mechanism. A pre-hash mechanism needs a key that is no stronger than its hash.
     fn signing_keys(&self, kind: CK_MECHANISM_TYPE) -> KeyPairHandles {
         match kind {
             CKM_EDDSA | CLOUDHSM_EDDSA => self.module.ed(self.session),
@@ -241,7 +241,7 @@ impl<'a> MechanismTester<'a> {
         module.derive(session, with, base, template).unwrap_or_else(|e| panic!("derive {kind:#x}: {e:#x}"));
     }
 
-    /// The derived keys are returned in the parameter.
+    /// Checks a TLS key block derivation, which returns its key handles in the mechanism parameter.
     fn check_derive_key_block(&self, kind: CK_MECHANISM_TYPE) {
         let (aes, session) = ([number(CKA_KEY_TYPE, CKK_AES)], self.session);
         let (mut list, base) = (template(&aes), self.secret.private);

@@ -8,8 +8,8 @@ use pkcs11_tests::Result;
 use pkcs11_tests::keys::{Attribute, nested, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with};
 
-/// Usages that leak what a key protects: the first four leak the keys that it unwraps, and all six leak the keys that
-/// it derives.
+/// Usages that can leak other keys. The first four can leak the keys that a key unwraps, and all six can leak the keys
+/// that it derives.
 const REVEALING_USAGES: [CK_ATTRIBUTE_TYPE; 6] =
     [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP];
 
@@ -18,7 +18,7 @@ fn kwp() -> CK_MECHANISM {
 }
 
 impl AttackSession {
-    /// A key wrapped outside the token, by a partner who knows both values.
+    /// Returns `key` wrapped under `under`, as an external party that knows both values would wrap it.
     fn wrap_externally(&self, under: &[u8], key: &[u8]) -> Result<Vec<u8>> {
         self.encrypt(kwp(), self.import_aes(under, &[yes(CKA_ENCRYPT)])?, key)
     }
@@ -36,7 +36,8 @@ fn double_unwrap_of_unwrapping_key_is_blocked() {
         at.assert_key_recovered(target, &at.decrypt(kwp(), duplicate, &inner)?);
         Ok(())
     });
-    // The first key's owner rules out these uses with CKA_UNWRAP_TEMPLATE. Then the second key may unwrap.
+    // If the outer key's CKA_UNWRAP_TEMPLATE forbids the revealing usages, a key unwrapped with it may itself unwrap
+    // keys.
     let (at, ruled_out) = (
         AttackSession::strict(),
         REVEALING_USAGES[..4].iter().copied().chain([CKA_EXTRACTABLE]).map(no).collect::<Vec<_>>(),
@@ -78,15 +79,15 @@ fn double_unwrap_of_derivation_key_is_blocked() {
     let sent = at.wrap_externally(&[1; 32], &[2; 32]).expect("wrapped");
     let root = at.unwrap(kwp(), shared, &sent, &as_one_that(CKA_DERIVE)).expect("it comes in");
     at.derive_aes(expand(b"text"), root, 32).expect("and derives");
-    // That is not enough for a wrapping key generated in the token, because it can also wrap local keys that have other
-    // usages.
+    // Such a template is not enough for a wrapping key generated in the token, because that key can also wrap local
+    // keys that have other usages.
     let under = at.aes(32, &own).expect("a key");
     let root = at.unwrap(kwp(), under, &stored(&at, under).expect("wrapped"), &as_one_that(CKA_DERIVE));
     assert_eq!(root, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// A key that explicitly requests all these usages is unwrapped as usual. It can process data, but derives only keys
-/// that these usages cannot reveal.
+/// Unwrapping succeeds if the template explicitly requests all of `REVEALING_USAGES`. The resulting key can process
+/// data, but can derive only keys that those usages cannot reveal.
 #[test]
 fn unwrapped_key_with_all_usages_works() {
     let at = AttackSession::strict();
@@ -102,7 +103,8 @@ fn unwrapped_key_with_all_usages_works() {
     assert_eq!(at.derive_aes(expand(b"text"), root, 32), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
 }
 
-/// 32 bytes can be an AES-256 key, or the two halves of an AES-XTS key of 128 bits.
+/// An AES-256 key could be unwrapped as an AES-128-XTS key, which is also 32 bytes long, and then be wrapped under a
+/// weaker key.
 #[test]
 fn downgrading_aes_256_to_xts_is_blocked() {
     fails_unless("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
@@ -122,7 +124,7 @@ fn downgrading_aes_256_to_xts_is_blocked() {
     at.wrap(kwp(), weak, xts).expect("AES-128 wraps it");
 }
 
-/// An officer vouches for a trusted key, so root keys can be restored under it.
+/// A wrapping key that an officer has marked as trusted may unwrap keys with CKA_DERIVE.
 #[test]
 fn trusted_key_can_unwrap_derivation_keys() {
     let at = AttackSession::slot(FIRST_OFFICER_SLOT + 1);

@@ -25,7 +25,7 @@ impl AttackSession {
         Ok(out)
     }
 
-    /// A secret that has these uses and no others.
+    /// Generates a generic secret key that has only the given usages.
     pub fn secret_for(&self, uses: &[CK_ATTRIBUTE_TYPE], more: &[Attribute]) -> CK_OBJECT_HANDLE {
         let uses: Vec<_> = uses.iter().copied().map(yes).collect();
         let length = if more.iter().any(|one| one.kind == CKA_VALUE_LEN) {
@@ -48,7 +48,7 @@ impl AttackSession {
     }
 }
 
-/// The product in GCM's field (SP 800-38D §6.3).
+/// Multiplies two elements of GCM's field GF(2^128) (SP 800-38D §6.3).
 fn product(one: u128, other: u128) -> u128 {
     let (mut sum, mut shifted) = (0, other);
     for place in (0..128).rev() {
@@ -70,16 +70,17 @@ fn inverse(number: u128) -> u128 {
     found
 }
 
-/// Encrypts any block with the AES key of an AES-GMAC whose nonces the attacker chooses.
+/// An AES encryption oracle built from AES-GMAC: by choosing nonces, the attacker can encrypt any block under the MAC
+/// key.
 struct Gmac<'a> {
     at: &'a AttackSession,
     key: CK_OBJECT_HANDLE,
-    /// 1 / H.
+    /// The inverse of the GHASH subkey H.
     inverse: u128,
 }
 
 impl<'a> Gmac<'a> {
-    /// Two MACs under one nonce reveal H.
+    /// Recovers the GHASH subkey H from two MACs with the same nonce.
     fn new(at: &'a AttackSession, key: CK_OBJECT_HANDLE) -> Result<Self> {
         let mut gmac = Gmac { at, key, inverse: 0 };
         let difference = gmac.mac(&[1; 12], &[])? ^ gmac.mac(&[1; 12], &[0; 16])?;
@@ -99,8 +100,8 @@ impl<'a> Gmac<'a> {
         Ok(u128::from_be_bytes(mac.try_into().expect("16 bytes")))
     }
 
-    /// The MAC of no data is an encrypted counter block. GCM makes that block from the nonce, so a nonce of 16 bytes
-    /// is computed that gives the wanted one.
+    /// Encrypts `block`. The GMAC of an empty message is the encrypted initial counter block, which GCM computes from
+    /// the nonce. This function solves for the 16-byte nonce that makes the counter block equal to `block`.
     fn encrypt(&self, block: u128) -> Result<u128> {
         let nonce = product(product(block, self.inverse) ^ 128, self.inverse);
         self.mac(&nonce.to_be_bytes(), &[])
@@ -129,7 +130,7 @@ fn gmac_with_wrapping_key_is_blocked() {
     });
 }
 
-/// The data of a block of OAEP with SHA-256 (RFC 8017 §7.1.2).
+/// Removes OAEP padding with SHA-256 (RFC 8017 §7.1.2) and returns the message.
 fn oaep_unpad(block: &[u8]) -> Vec<u8> {
     let masked = |data: &[u8], seed: &[u8]| -> Vec<u8> {
         let stream = (0u32..)
@@ -169,7 +170,7 @@ fn raw_rsa_signing_with_wrapping_pair_is_blocked() {
     });
 }
 
-/// HKDF-Expand. Its result is an HMAC of `text` and a byte 1.
+/// Builds an HKDF-Expand mechanism. Its first output block is the HMAC of `text` followed by the byte 0x01.
 pub fn expand(text: &[u8]) -> CK_MECHANISM {
     let params = CK_HKDF_PARAMS {
         bExtract: CK_FALSE,
@@ -180,7 +181,8 @@ pub fn expand(text: &[u8]) -> CK_MECHANISM {
     with(CKM_HKDF_DERIVE, params)
 }
 
-/// Keys that are derived by HMAC are MACs of the base key, so a MAC made before or after the derivation reveals them.
+/// A key derived with HMAC is a MAC under the base key. If the base key could also sign, before or after the
+/// derivation, the attacker could compute the derived key.
 #[test]
 fn hmac_with_derivation_key_is_blocked() {
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
@@ -204,7 +206,7 @@ fn hmac_with_derivation_key_is_blocked() {
     at.derive_aes(expand(b"text"), root, 32).expect("or when it may not");
 }
 
-/// Keys that are derived by AES-CMAC are revealed by MACs of the base key: they show what the cipher makes of a block.
+/// GMAC under an AES base key lets the attacker encrypt any block, which reveals the keys derived from that base key.
 #[test]
 fn gmac_with_aes_derivation_key_is_blocked() {
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
@@ -216,8 +218,8 @@ fn gmac_with_aes_derivation_key_is_blocked() {
     });
 }
 
-/// Without a seed, the derivation of IKEv1 only shortens a key. So it makes a copy, with uses that the attacker
-/// chooses.
+/// Without a seed, the IKEv1 extended derivation only truncates its base key. It would therefore create a copy of the
+/// key with usages that the attacker chooses.
 #[test]
 fn copying_a_key_via_ike_is_blocked() {
     let cut = || ike1_extended(CKM_SHA256_HMAC, None, b"");
@@ -251,7 +253,7 @@ fn signing_with_intermediate_key_is_blocked() {
         let root = at.secret_for(&[CKA_DERIVE], &[number(CKA_VALUE_LEN, 100)]);
         attack(at, root, expand(b"text"), (root, mechanism(CKM_SHA256_KEY_DERIVATION)))
     });
-    // The same as HKDF-Extract, by derivations whose base key is HKDF's salt.
+    // These derivations compute the same value as HKDF-Extract, by using the HKDF salt as their base key.
     let by_ike = |root| ike1_extended(CKM_SHA256_HMAC, Some(root), b"");
     let by_kdf = |root: CK_OBJECT_HANDLE| {
         let fields = [iteration_variable(), data(b""), field(CK_SP800_108_KEY_HANDLE, root)];
@@ -269,8 +271,8 @@ fn signing_with_intermediate_key_is_blocked() {
 }
 
 /// IKE shortens a long key for AES-CMAC by applying AES-CMAC under an all-zero key. An attacker can reproduce this with
-/// an imported all-zero key. That derivation needs a data prefix, but `CANCELS` encrypts to zeros under that key, so
-/// the CBC chaining value is zero again after it.
+/// an imported all-zero key. That derivation needs a data prefix, but `ZERO_BLOCK_PREIMAGE` encrypts to zeros under
+/// that key, so the prefix leaves the CBC chaining value at zero.
 #[test]
 fn reproducing_ike_key_shortening_is_blocked() {
     const CANCELS: [u8; 16] =
@@ -294,8 +296,8 @@ fn reproducing_ike_key_shortening_is_blocked() {
     });
 }
 
-/// Two keys come from one stream, one of them a byte longer. A third derivation gives the same result for both if the
-/// attacker appends the right guess of that byte to the shorter one.
+/// The attacker derives two keys from the same KDF output, one a byte longer than the other. Each is then fed into a
+/// further derivation, the shorter one with a guessed byte appended. Equal results confirm the guess.
 #[test]
 fn guessing_bytes_via_longer_derived_key_is_blocked() {
     fails_unless("loosening", CKR_KEY_SIZE_RANGE, |at| {
@@ -371,7 +373,7 @@ fn leaking_key_via_derivation_parameter_is_blocked() {
             .derive(at.session, ike2_prf_plus(CKM_SHA256_HMAC, Some(target), b""), own(at), &short)
             .map(drop)
     });
-    // As a salt, the key makes HMACs of data that the attacker knows.
+    // If the key is used as the HKDF salt, the output is an HMAC under that key of data that the attacker knows.
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
         let salt = at.secret_for(&[CKA_DERIVE], &[]);
         let params =

@@ -1,5 +1,5 @@
 //! Padding oracle attacks: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and Bardou et al. 2012, who used
-//! C_UnwrapKey as the oracle. (`ci/timing` measures timing, for Marvin.)
+//! C_UnwrapKey as the oracle. The Marvin timing attack is covered by `ci/timing`.
 
 use super::{AttackSession, fails_unless};
 use cryptoki_sys::*;
@@ -66,7 +66,8 @@ impl Rsa<'_> {
     }
 }
 
-/// A block with correct padding (00 02, padding, 00, data), and one for each way to do it wrong.
+/// Returns a block with valid PKCS#1 v1.5 padding (00 02, padding, 00, data), and a block for each kind of invalid
+/// padding.
 fn blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
     let good = [&[0, 2][..], &vec![0xaa; 253 - data.len()], &[0], data].concat();
     let changed = |place: usize, byte: u8| {
@@ -103,8 +104,8 @@ fn pkcs1_has_no_padding_oracle() {
         Ok((at.attribute(key, CKA_VALUE_LEN)?, at.attribute(key, CKA_CHECK_VALUE)?))
     };
     assert_eq!(unwrap(&at, &rsa, &good), Err(CKR_MECHANISM_INVALID));
-    // With the switch it unwraps, and still there is no oracle: neither a wrong padding nor a wrong length is an
-    // error.
+    // With `unauthenticated_wrap`, unwrapping is allowed but is still not an oracle: neither invalid padding nor a
+    // wrong key length causes an error.
     let at = AttackSession::with("unauthenticated_wrap");
     let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
     let sixteen = 16 as CK_ULONG;

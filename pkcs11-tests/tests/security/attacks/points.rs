@@ -22,7 +22,8 @@ fn points_off_the_curve_are_rejected() {
     let good = at.attribute(pair.public, CKA_EC_POINT).expect("point")[2..].to_vec();
     let mut off = good.clone();
     off[64] ^= 1;
-    // The identity; zeros; a point of P-384's length; a coordinate that is no element of the field.
+    // The invalid points are: off the curve, the identity, all zeros, of P-384's length, and with coordinates outside
+    // the field.
     let wrong = [off, vec![0], [&[4][..], &[0; 64]].concat(), vec![4; 97], [&[4][..], &[0xff; 64]].concat()];
     for point in &wrong {
         let taken = at.module.create(at.session, &public(CKK_EC, P256, point));
@@ -57,7 +58,8 @@ fn small_order_points_are_rejected() {
     at.module.create(at.session, &public(CKK_EC_MONTGOMERY, X25519, &own)).expect("a right one");
 }
 
-/// Lim and Lee 1997, van Oorschot and Wiener 1996: a public value of a small subgroup, or a group that has many of them.
+/// Small-subgroup attacks (Lim and Lee 1997, van Oorschot and Wiener 1996) use a public value of small order, or a
+/// group with many small subgroups.
 #[test]
 fn dh_small_subgroup_values_are_rejected() {
     let (at, prime) = (AttackSession::strict(), vectors::ffdhe2048());
@@ -109,7 +111,7 @@ fn inconsistent_private_keys_are_rejected() {
         *altered[place].bytes.last_mut().expect("a byte") ^= 1;
         assert_eq!(create(&altered), Err(CKR_ATTRIBUTE_VALUE_INVALID), "{kind:#x}");
     }
-    // The private key of one pair with the point of another.
+    // Combine a private value with the public point of a different key pair.
     let (one, two) = (at.module.ec(at.session, P256), at.module.ec(at.session, P256));
     let point = at.attribute(two.public, CKA_EC_POINT).expect("point");
     let secret =
@@ -144,7 +146,7 @@ fn weak_rsa_keys_are_rejected() {
     fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
         at.module.create(at.session, &rsa_public(&modulus, &[3], true)).map(drop)
     });
-    // 65537^k modulo the product of the primes in ROCA's pattern, and a multiple of that product.
+    // Build a modulus with the ROCA fingerprint: it is a power of 65537 modulo the product of these small primes.
     let product =
         [11u128, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157].iter().product();
     let pattern = roca(product);
@@ -165,7 +167,7 @@ fn weak_rsa_keys_are_rejected() {
     }
 }
 
-/// An odd number of 2048 bits that is 1 modulo `product`: long multiplication of it with 2^1930 or so, plus one.
+/// Returns an odd 2048-bit number that is 1 modulo `product`, computed as `product * 2^shift + 1`.
 fn roca(product: u128) -> Vec<u8> {
     let mut number = vec![0; 256];
     let shift = 2048 - (128 - product.leading_zeros()) as usize;

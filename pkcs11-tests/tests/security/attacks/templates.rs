@@ -45,7 +45,7 @@ fn set_and_copy_cannot_weaken_protection() {
     }
 }
 
-/// CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE are never true for a key that somebody had outside the token.
+/// CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE are never true for a key whose value has existed outside the token.
 #[test]
 fn imported_keys_are_never_always_sensitive() {
     let at = AttackSession::strict();
@@ -140,8 +140,8 @@ fn bytewise_key_extraction_is_blocked() {
     });
 }
 
-/// Related keys (Clulow 2003; Biham 1994): from one key come many whose differences are known. A key that is joined to
-/// known bytes has only a short unknown part.
+/// Related-key attacks (Clulow 2003; Biham 1994): XOR derivation creates keys with known differences. Concatenating a
+/// key with known bytes creates a key of which only a short part is unknown.
 #[test]
 fn related_key_derivation_is_blocked() {
     fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
@@ -168,7 +168,7 @@ fn related_key_derivation_is_blocked() {
     });
 }
 
-/// If a derived key is encrypted data, everybody who may encrypt with its base knows it.
+/// If a key is derived by encrypting data, anyone who may encrypt with the base key can compute the derived key.
 #[test]
 fn recomputing_derived_key_by_encryption_is_blocked() {
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
@@ -187,7 +187,8 @@ fn recomputing_derived_key_by_encryption_is_blocked() {
     at.module.derive(at.session, derive, base, &[number(CKA_VALUE_LEN, 32)]).expect("a key");
 }
 
-/// The standard's own warning (§6.40.6): a TLS key block with shorter keys returns bytes of earlier keys as IVs.
+/// PKCS#11 §6.40.6 warns of this attack: deriving the same TLS key block again with shorter keys returns bytes of the
+/// earlier keys as IVs.
 #[test]
 fn leaking_tls_keys_as_ivs_is_blocked() {
     fails_unless("tls_vectors", CKR_MECHANISM_INVALID, |at| {
@@ -196,13 +197,14 @@ fn leaking_tls_keys_as_ivs_is_blocked() {
             let (mut with, mut list) = (key_block(kind, randoms, sizes, out), template(attributes));
             let (list, count) = (list.as_mut_ptr(), list.len() as CK_ULONG);
             check(call!(at.module, C_DeriveKey, at.session, &mut with, master, list, count, null_mut()))?;
-            // SAFETY: the module wrote handles there.
+            // SAFETY: `out` points to a valid structure, into which the module has written the key handles.
             Ok(unsafe { read(out) })
         };
-        // MAC keys of 32 bytes, then the client's key: bytes 64 to 80 of the block.
+        // The key block starts with two 32-byte MAC keys, so the client's key is bytes 64 to 80.
         let aes = [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)];
         let target = derive(CKM_TLS12_KEY_SAFE_DERIVE, [256, 128, 0], &aes)?.hClientKey;
-        // Two keys of 16 bytes, then the client's vector.
+        // Now the key block starts with two 16-byte keys, so the client's IV starts at byte 32 and covers the target
+        // key.
         let report = derive(CKM_TLS12_KEY_AND_MAC_DERIVE, [0, 128, 512], &[])?.pIVClient;
         // SAFETY: the IV buffers are 64 bytes long.
         let vector = unsafe { read(report.cast::<[u8; 64]>()) };
@@ -211,7 +213,7 @@ fn leaking_tls_keys_as_ivs_is_blocked() {
     });
 }
 
-/// Blocks of 64 bits (Sweet32, Bhargavan and Leurent 2016).
+/// Triple DES has 64-bit blocks, which exposes it to Sweet32 (Bhargavan and Leurent 2016).
 #[test]
 fn triple_des_is_disabled_by_default() {
     fails_unless("triple_des", CKR_MECHANISM_INVALID, |at| {
@@ -267,7 +269,7 @@ fn wrap_and_unwrap_templates_are_enforced() {
         assert_eq!(at.attribute(back, CKA_ID), Ok(b"came".to_vec()));
         assert_eq!(at.attribute(back, CKA_SIGN), Ok(vec![CK_FALSE]));
     }
-    // Nobody can loosen these templates later, by a change or a copy.
+    // Neither C_SetAttributeValue nor C_CopyObject can relax these templates later.
     let empty = template(&[]);
     for kind in [CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE] {
         let looser = [nested(kind, &empty)];

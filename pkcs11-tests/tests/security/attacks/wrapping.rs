@@ -11,7 +11,7 @@ fn kwp() -> CK_MECHANISM {
     mechanism(CKM_AES_KEY_WRAP_KWP)
 }
 
-/// Clulow 2003: a key decrypts what it wrapped.
+/// Clulow 2003: the attacker wraps the target, and decrypts the result with the same key.
 #[test]
 fn wrap_and_decrypt() {
     fails_unless("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
@@ -136,7 +136,8 @@ fn key_pair_wrap_and_ecdh_is_blocked() {
     });
 }
 
-/// Clulow 2003: the attacker imports a wrapping key. CKA_WRAP_WITH_TRUSTED holds even with the switch.
+/// Clulow 2003: the attacker wraps the target under an imported key whose value is known. CKA_WRAP_WITH_TRUSTED is
+/// enforced even with `foreign_wrapping_keys`.
 #[test]
 fn wrapping_under_known_key_is_blocked() {
     fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -160,10 +161,10 @@ fn wrapping_under_known_key_is_blocked() {
     });
 }
 
-/// Delaune, Kremer, Steel 2008: a wrapping key is wrapped under another, and unwrapped with a data usage.
+/// Delaune, Kremer, Steel 2008: a wrapping key is wrapped under another key, and then unwrapped as an encryption key.
 #[test]
 fn reimporting_wrapping_key_with_other_usage_is_blocked() {
-    // An extractable key wraps nothing sensitive anyway, so here it unwraps.
+    // An extractable key may not wrap sensitive keys anyway, so this case attacks an unwrapping key.
     fails_unless("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let inner = at.aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
         let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
@@ -208,7 +209,7 @@ fn clearing_unwrap_before_export_is_blocked() {
     assert_eq!(kept, Err(CKR_KEY_NOT_WRAPPABLE), "it leaves under a trusted key");
 }
 
-/// Clulow 2003, reduced length: a strong key under a weak one.
+/// Clulow 2003: a strong key is wrapped under a weaker one, which reduces its effective strength.
 #[test]
 fn wrapping_under_weaker_key_is_blocked() {
     fails_unless("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
@@ -245,7 +246,7 @@ fn wrapping_under_weaker_key_is_blocked() {
     at.wrap(kwp(), equal, at.target(32)).expect("one of the same strength wraps");
 }
 
-/// Two keys are wrapped with the same key and nonce: the XOR of the ciphertexts is that of the keys.
+/// If two keys are wrapped with the same key and nonce, the XOR of the ciphertexts equals the XOR of the keys.
 #[test]
 fn nonce_reuse_in_wrapping_is_blocked() {
     for kind in [CKM_AES_GCM, CKM_AES_CCM] {
@@ -278,8 +279,8 @@ fn unwrapping_with_short_tag_is_blocked() {
     });
 }
 
-/// Key conjuring (Bond and Anderson 2001; Clulow 2003): any bytes unwrap as a key, and so does a piece of a wrapped key.
-/// Authenticated mechanisms accept neither.
+/// Key conjuring (Bond and Anderson 2001; Clulow 2003): without authentication, arbitrary bytes or a fragment of a
+/// wrapped key unwrap as a valid key. Authenticated mechanisms reject both.
 #[test]
 fn key_conjuring_is_blocked() {
     let cbc = || mechanism(CKM_AES_CBC);
@@ -348,7 +349,7 @@ fn only_officer_can_mark_key_trusted() {
     assert_eq!(at.attribute(again, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_TRUE]));
     let other = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
     assert_eq!(at.wrap(kwp(), other, again), Err(CKR_KEY_NOT_WRAPPABLE));
-    // A key without that attribute can be wrapped by an untrusted key.
+    // A key without CKA_WRAP_WITH_TRUSTED can be wrapped by an untrusted key.
     let free = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a key");
     at.wrap(kwp(), other, free).expect("it never was kept");
     // A wrapping key can be wrapped only by a trusted key.

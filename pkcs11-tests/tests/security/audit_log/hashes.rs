@@ -1,4 +1,4 @@
-//! The hashes by which an auditor matches entries with public keys and certificates.
+//! Tests the hashes in audit entries, which let an auditor match the entries to public keys and certificates.
 
 use super::{AUDIT_USE, aes, cmac, entries_during, events, serial_guard};
 use cryptoki_sys::*;
