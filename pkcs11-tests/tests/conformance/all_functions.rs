@@ -5,7 +5,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::all_functions::CallRecorder;
 use pkcs11_tests::cheap_config;
 
-/// In the order of the function tables.
+/// The names of all PKCS#11 3.2 functions, in the order of the function tables.
 const FUNCTIONS: &str = "
     C_Initialize C_Finalize C_GetInfo C_GetFunctionList C_GetSlotList C_GetSlotInfo C_GetTokenInfo
     C_GetMechanismList C_GetMechanismInfo C_InitToken C_InitPIN C_SetPIN C_OpenSession C_CloseSession

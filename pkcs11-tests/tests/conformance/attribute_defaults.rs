@@ -23,11 +23,11 @@ struct UserSession {
 }
 
 struct DefaultsFixture {
-    /// A Strongroom slot without the `defaults` setting.
+    /// A session on a Strongroom slot that has no `defaults` setting.
     native: UserSession,
     softhsm2: UserSession,
     cloudhsm: UserSession,
-    /// SoftHSM2 itself.
+    /// A session on a token of the real SoftHSM2 library, for comparison.
     real_softhsm2: UserSession,
     config: PathBuf,
     _directory: tempfile::TempDir,

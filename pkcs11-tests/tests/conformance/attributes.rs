@@ -234,7 +234,7 @@ fn secret_keys_have_standard_attributes() {
     }
 }
 
-/// A certificate made by OpenSSL, in DER.
+/// Generates a self-signed certificate with OpenSSL, and returns it in DER.
 fn certificate() -> Vec<u8> {
     let made = std::process::Command::new("openssl")
         .args([
@@ -256,7 +256,7 @@ fn certificate() -> Vec<u8> {
     made.stdout
 }
 
-/// Certificates, data objects and profiles. A session without a login reads the certificate.
+/// Checks the standard attributes of certificates, data objects and profile objects.
 #[test]
 fn certificates_data_and_profiles_have_standard_attributes() {
     let (module, session) = (&fixture().module, fixture().open());

@@ -12,7 +12,7 @@ use std::ptr::{from_mut, null_mut};
 const KINDS: [CK_MECHANISM_TYPE; 2] = [CKM_AES_GCM, CKM_AES_CCM];
 const AAD: &[u8] = b"whose key this is";
 
-/// The parameter's buffers and numbers.
+/// The values from which a GCM or CCM message parameter is built.
 #[derive(Clone)]
 struct AeadParams {
     kind: CK_MECHANISM_TYPE,
@@ -39,7 +39,7 @@ impl AeadParams {
             ulTagBits: 128,
         };
         let mut ccm = CK_CCM_MESSAGE_PARAMS {
-            // The token knows the key's length, and ignores this number.
+            // The token knows the length of the key to wrap, so it ignores `ulDataLen`.
             ulDataLen: 4711,
             pNonce: nonce,
             ulNonceLen: length,
@@ -127,7 +127,7 @@ impl WrapFixture {
         Ok(key)
     }
 
-    /// Checks that both keys encrypt alike.
+    /// Checks that two keys have the same value, by encrypting the same block with each.
     fn assert_same_key(&self, one: CK_OBJECT_HANDLE, other: CK_OBJECT_HANDLE) {
         let of = |key| {
             let (mut out, mut length) = ([0; 16], 16);
@@ -243,8 +243,8 @@ fn forgeries_are_rejected() {
     }
 }
 
-/// Two keys wrapped with the same nonce reveal each other. So caller-supplied nonces are rejected, as in C_WrapKey, and
-/// the token's nonces never repeat.
+/// Wrapping two keys with the same nonce leaks the XOR of their values. The token therefore rejects caller-supplied
+/// nonces, as in C_WrapKey, and never repeats a nonce that it generates.
 #[test]
 fn token_generates_unique_nonces() {
     let run = WrapFixture::new();
@@ -339,7 +339,7 @@ fn invalid_arguments_are_rejected() {
     assert_eq!(parts.run(|with| wrap(with, null_mut(), 5, &mut length)), CKR_ARGUMENTS_BAD);
     assert_eq!(parts.run(|with| wrap(with, place, CK_ULONG::MAX, &mut length)), CKR_ARGUMENTS_BAD);
     assert_eq!(parts.run(|with| wrap(with, null_mut(), 0, null_mut())), CKR_ARGUMENTS_BAD);
-    // The associated data may be in the buffer for the wrapped key.
+    // The associated data may overlap the output buffer for the wrapped key.
     out[..AAD.len()].copy_from_slice(AAD);
     length = 64;
     assert_eq!(parts.run(|with| wrap(with, place, AAD.len() as CK_ULONG, &mut length)), CKR_OK);

@@ -9,7 +9,7 @@ use pkcs11_tests::{Fixture, Result, call, check, relaxed_fixture as fixture};
 use std::os::raw::c_void;
 use std::ptr::{from_mut, null_mut};
 
-/// What an uninitialised length may hold.
+/// A garbage value that simulates an uninitialised length variable.
 const GARBAGE_LENGTH: CK_ULONG = CK_ULONG::MAX - 5;
 
 struct CipherFixture {
@@ -18,7 +18,7 @@ struct CipherFixture {
     key: CK_OBJECT_HANDLE,
 }
 
-/// How many bytes are encrypted here.
+/// The length in bytes of the plaintext that these tests encrypt.
 const PLAINTEXT_LENGTH: usize = 160;
 
 type Step =
@@ -41,9 +41,9 @@ impl CipherFixture {
         })
     }
 
-    /// The functions for one direction: (one-shot, update).
+    /// Returns the single-part function and the update function, for either encryption or decryption.
     fn steps(&self, encrypt: bool) -> (Step, Step) {
-        // SAFETY: the table is the module's, and has all entries.
+        // SAFETY: `list` points to the loaded module's function table, which is complete.
         unsafe {
             let list = &*self.at.module.list;
             let pair = if encrypt {
@@ -279,7 +279,7 @@ fn nested_templates_round_trip() {
     );
 }
 
-/// A mechanism with a parameter of any type.
+/// Builds a mechanism that points to `parameter`, which may be of any type.
 fn with<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
     let pointer: *mut c_void = from_mut(parameter).cast();
     CK_MECHANISM { mechanism: kind, pParameter: pointer, ulParameterLen: size_of::<T>() as CK_ULONG }
@@ -423,12 +423,12 @@ fn unaligned_result_pointers() {
     let mut memory = vec![0u8; 1024];
     let base = memory.as_mut_ptr().wrapping_add(1);
     let put = |place: usize, attribute: CK_ATTRIBUTE| {
-        // SAFETY: inside the vector.
+        // SAFETY: the write is within the bounds of `memory`.
         unsafe { base.wrapping_add(place).cast::<CK_ATTRIBUTE>().write_unaligned(attribute) };
     };
     let value = |place: usize, attribute: &Attribute| {
         let at = base.wrapping_add(place);
-        // SAFETY: inside the vector.
+        // SAFETY: the destination is within the bounds of `memory`.
         unsafe { at.copy_from_nonoverlapping(attribute.bytes.as_ptr(), attribute.bytes.len()) };
         CK_ATTRIBUTE {
             type_: attribute.kind,
@@ -442,7 +442,7 @@ fn unaligned_result_pointers() {
     }
     let (list, handle) = (base.cast::<CK_ATTRIBUTE>(), base.wrapping_add(300).cast::<CK_OBJECT_HANDLE>());
     assert_eq!(call!(module, C_CreateObject, session, list, 3, handle), CKR_OK);
-    // SAFETY: inside the vector.
+    // SAFETY: `handle` points into `memory`.
     let object = unsafe { handle.read_unaligned() };
     assert_eq!(module.attribute(session, object, CKA_VALUE), Ok(b"12345".to_vec()));
     for place in [400, 500, 600] {
@@ -459,6 +459,6 @@ fn unaligned_result_pointers() {
     let (found, count) = (base.cast::<CK_OBJECT_HANDLE>(), base.wrapping_add(800).cast::<CK_ULONG>());
     assert_eq!(call!(module, C_FindObjects, session, found, 50, count), CKR_OK);
     assert_eq!(call!(module, C_FindObjectsFinal, session), CKR_OK);
-    // SAFETY: inside the vector.
+    // SAFETY: `count` points into `memory`.
     assert!(unsafe { count.read_unaligned() } > 0);
 }

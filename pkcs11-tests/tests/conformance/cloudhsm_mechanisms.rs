@@ -98,8 +98,8 @@ fn key_wrapping_matches_standard_mechanisms() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// The parameters in AWS's own examples: a label, a context and a length, from an AES key by HMAC; and pieces in the
-/// caller's order by AES-CMAC.
+/// Uses the two parameter layouts from AWS's examples. The first has a label, a context and a length, and uses HMAC
+/// with an AES base key. The second lists its fields in an order that the caller chooses, and uses AES-CMAC.
 #[test]
 fn derived_keys_match_standard_mechanisms() {
     let (module, session) = (&fixture().module, fixture().open());

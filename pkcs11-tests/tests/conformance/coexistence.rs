@@ -76,7 +76,8 @@ fn host_libcrypto_untouched() {
     coexist("host-libraries", &[crypto.as_os_str(), sqlite.as_os_str()], folder().path());
 }
 
-/// The module calls no libcrypto or SQLite that the process may have loaded.
+/// The module imports symbols only from the C runtime, so it cannot call a libcrypto or SQLite that the application has
+/// loaded.
 #[test]
 fn nothing_is_imported_but_the_c_library() {
     let ran = run(Command::new("nm").args(["-D", "--undefined-only"]).arg(module_path()));

@@ -37,9 +37,9 @@ fn protection_flags(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_
         .map(|kind| module.attribute(session, key, kind) == Ok(vec![CK_TRUE]))
 }
 
-/// §6.42 and §6.62: the template may set the flags. If it leaves them out, keys from SP 800-108 take them from the
-/// base key, and keys from HKDF are like new keys. CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE can only be
-/// inherited.
+/// PKCS#11 §6.42 and §6.62: the template may set CKA_SENSITIVE and CKA_EXTRACTABLE. If it omits them, SP 800-108 keys
+/// inherit them from the base key, and HKDF keys get the defaults of a new key. CKA_ALWAYS_SENSITIVE and
+/// CKA_NEVER_EXTRACTABLE can only be inherited.
 #[test]
 fn derived_keys_inherit_protection_flags() {
     let (_, module, session) = open_session();
@@ -72,7 +72,8 @@ fn derived_keys_inherit_protection_flags() {
     }
 }
 
-/// OpenSSL's provider imports the secrets for HKDF in this way, and reads the keys that are derived from them.
+/// OpenSSL's provider imports HKDF secrets as session keys without protection attributes, and expects to read the keys
+/// derived from them.
 #[test]
 fn imported_session_secrets_are_readable_by_default() {
     let (_, module, session) = open_session();
@@ -180,7 +181,8 @@ fn keys_can_be_kdf_inputs() {
     assert_eq!(input(0xffff), Err(CKR_KEY_HANDLE_INVALID));
 }
 
-/// Derives a first key, and one more for each template in `more`, in counter mode. Their handles go into `handles`.
+/// Derives several keys in one SP 800-108 counter mode call: one from the template `first`, and one from each template
+/// in `more`. The handles of the additional keys are written to `handles`.
 fn derive_multiple_keys(
     session: CK_SESSION_HANDLE,
     first: &[Attribute],
@@ -212,8 +214,8 @@ fn readable_template(length: CK_ULONG) -> Vec<Attribute> {
     vec![number(CKA_VALUE_LEN, length), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]
 }
 
-/// One call derives several keys, each from separate PRF output blocks. It creates all or none, and marks the key whose
-/// template is invalid.
+/// One call derives several keys, each from separate PRF output blocks. If a template is invalid, no key is created,
+/// and the handle for that template is set to 0.
 #[test]
 fn several_keys_from_one_call() {
     let (_, module, session) = open_session();
@@ -283,7 +285,7 @@ fn invalid_parameters_are_rejected() {
         let two = counter(CK_SP800_108_COUNTER, 8);
         refused(sp800_108(kind, sha, &[iteration_variable(), two, two], b""), "two counters");
     }
-    // A counter or a length that does not fit its field, and the PRF of another kind of key.
+    // Derivation fails if the counter or the length overflows its field, or if the PRF does not match the key type.
     let derive = |with, length| module.derived_value(session, with, key, length);
     let narrow = counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 8)]);
     assert!(derive(narrow, 255 * 32).is_ok());
@@ -303,7 +305,7 @@ fn invalid_parameters_are_rejected() {
     assert!(derive(hkdf(extract), 32).is_ok());
 }
 
-/// Both structures for PBKDF2 give the same key. The PRFs are those of RFC 8018 only.
+/// CK_PKCS5_PBKD2_PARAMS and CK_PKCS5_PBKD2_PARAMS2 yield the same key. Only the PRFs of RFC 8018 are accepted.
 #[test]
 fn pbkdf2_accepts_both_parameter_structures() {
     let (_, module, session) = open_session();

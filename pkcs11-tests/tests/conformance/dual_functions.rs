@@ -38,7 +38,7 @@ impl DualSession {
         DualSession { at, session, aes: at.module.aes(session), secret: at.module.secret(session) }
     }
 
-    /// Initialises both operations.
+    /// Initialises the cipher operation and the digest or MAC operation that `dual` combines.
     fn begin(&self, dual: DualFunction, mut cipher: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
@@ -267,11 +267,11 @@ fn invalid_states_and_arguments_are_rejected() {
     assert_eq!(closed.update(DigestEncrypt, DATA), Err(CKR_SESSION_HANDLE_INVALID));
 }
 
-/// If the cipher fails, it ends, and the other operation gets none of the data.
+/// A cipher error terminates the cipher operation, and the digest or MAC operation receives none of that call's data.
 #[test]
 fn cipher_error_leaves_the_other_operation_unchanged() {
     let run = DualSession::new();
-    // This counter is enough for two blocks only.
+    // A one-bit counter overflows after two blocks.
     let short = || with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 1, cb: [0; 16] });
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
         run.begin(dual, short());

@@ -8,7 +8,8 @@ use pkcs11_tests::keys::{number, template};
 use pkcs11_tests::{Module, Result, call, check};
 use std::ptr::null_mut;
 
-/// One-shot AES-GCM with this IV. `old` selects the structure from before ulIvBits was added.
+/// Encrypts or decrypts with single-part AES-GCM. If `old` is set, it uses the legacy CK_GCM_PARAMS layout, which has
+/// no `ulIvBits`.
 fn aes_gcm(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -69,7 +70,7 @@ fn zero_iv_is_replaced_by_a_generated_one() {
         made.push(iv);
     }
     assert!(made[0] != made[1] && made[1] != made[2]);
-    // An IV that the caller chose stays.
+    // A non-zero IV from the caller is not replaced.
     let mut own = [1; 12];
     aes_gcm(module, session, true, (key, false), &mut own, b"data").expect("encrypt");
     assert_eq!(own, [1; 12]);

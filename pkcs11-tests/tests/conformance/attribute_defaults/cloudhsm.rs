@@ -8,7 +8,7 @@ use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
 /// An attribute that a template may have, and its value in CloudHSM if the template leaves it out.
 type AttributeDefault = (CK_ATTRIBUTE_TYPE, bool);
 
-/// Defaults of all keys.
+/// CloudHSM's default attribute values for keys of every class.
 const COMMON_DEFAULTS: &[AttributeDefault] = &[
     (CKA_TOKEN, false),
     (CKA_PRIVATE, true),
@@ -19,7 +19,7 @@ const COMMON_DEFAULTS: &[AttributeDefault] = &[
 /// Defaults of secret and private keys.
 const SENSITIVE_KEY_DEFAULTS: &[AttributeDefault] =
     &[(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)];
-/// Defaults of generated secret keys. `NOT_GENERATED` has those of all other secret keys.
+/// CloudHSM's defaults for generated secret keys. Other secret keys use `IMPORTED_SECRET_DEFAULTS`.
 const GENERATED_SECRET_DEFAULTS: &[AttributeDefault] = &[(CKA_SIGN, true), (CKA_VERIFY, true)];
 const NOT_GENERATED: &[AttributeDefault] = &[(CKA_SIGN, false), (CKA_VERIFY, false)];
 const AES_DEFAULTS: &[AttributeDefault] = &[
@@ -34,8 +34,9 @@ const PUBLIC_KEY_DEFAULTS: &[AttributeDefault] =
 const PRIVATE_KEY_DEFAULTS: &[AttributeDefault] =
     &[(CKA_SIGN, false), (CKA_DECRYPT, false), (CKA_UNWRAP, false)];
 
-/// Checks that two keys have the same attributes: one from a template that specifies them all, in a slot without the
-/// setting, and one from a minimal template, in a slot with it.
+/// Checks that two keys both have the attribute values in `rows`. The first is created in an ordinary slot, from a
+/// template that specifies every value. The second is created in a slot with CloudHSM's defaults, from a minimal
+/// template.
 fn assert_cloudhsm_defaults(
     what: &str,
     rows: &[&[AttributeDefault]],
@@ -75,7 +76,7 @@ fn generated_keys_get_cloudhsm_defaults() {
     for (what, kind, all, public, private) in [
         ("RSA", CKM_RSA_PKCS_KEY_PAIR_GEN, COMMON_DEFAULTS, PUBLIC_KEY_DEFAULTS, PRIVATE_KEY_DEFAULTS),
         ("EC", CKM_EC_KEY_PAIR_GEN, COMMON_DEFAULTS, PUBLIC_KEY_DEFAULTS, PRIVATE_KEY_DEFAULTS),
-        // These keys only sign.
+        // ML-DSA keys can only sign and verify, so the other usage attributes are not checked.
         (
             "ML-DSA",
             CKM_ML_DSA_KEY_PAIR_GEN,

@@ -67,7 +67,7 @@ fn keys_allow_the_requested_usage() {
         };
         let root = at.generate_aes(&[yes(CKA_DERIVE)]).expect("a root key");
         derive(with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 32]), root, &[]);
-        // OpenSSL's provider derives in this way.
+        // OpenSSL's PKCS#11 provider imports a secret and derives a readable key from it with HKDF, as done here.
         let secret =
             [&key_template(CKO_SECRET_KEY, CKK_GENERIC_SECRET)[..], &[bytes(CKA_VALUE, &[7; 32])]].concat();
         let brought = at.create(&[&secret, &[yes(CKA_DERIVE)]]).expect("a secret");

@@ -28,7 +28,7 @@ const FLAGS: &[(&str, CK_ATTRIBUTE_TYPE)] = &[
     ("CKA_ALWAYS_AUTHENTICATE", CKA_ALWAYS_AUTHENTICATE),
 ];
 
-/// Creates an object of each kind by each method, from minimal templates.
+/// Creates sample objects from minimal templates by generation, import, unwrapping and derivation.
 fn create_sample_objects(at: UserSession) -> Vec<(&'static str, CK_OBJECT_HANDLE)> {
     let mut made = Vec::new();
     let open = [yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE)];
@@ -107,8 +107,8 @@ fn minimal_templates_get_the_same_attributes_as_in_softhsm2() {
             }
         }
     }
-    // The key protection rules override these defaults: a key with a data usage cannot unwrap, and a key derived from a
-    // sensitive key cannot be readable.
+    // Strongroom's key protection rules override these SoftHSM2 defaults. A key that can encrypt, decrypt, sign or
+    // verify cannot also unwrap, and a key derived from a sensitive key cannot be readable.
     let left_out = [
         "AES key: CKA_UNWRAP",
         "created AES key: CKA_UNWRAP",
