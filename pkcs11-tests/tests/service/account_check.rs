@@ -54,7 +54,7 @@ fn probe_slot(module: &Module, config: &Path) -> (bool, CK_RV) {
 /// Threat model, "The service": write access to the socket's directory
 #[test]
 fn only_the_configured_service_account_is_trusted() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("a mode");
     let [socket, config, log] = ["socket", "config.toml", "log"].map(|name| directory.path().join(name));
@@ -78,7 +78,7 @@ fn only_the_configured_service_account_is_trusted() {
             assert!(output.contains("is not trusted") && output.contains(&why), "{words:?}: {output}");
         }
     }
-    assert_eq!(message_count.load(Ordering::Relaxed), 0, "it heard something");
+    assert_eq!(message_count.load(Ordering::Relaxed), 0, "the client sent data to an untrusted service");
     for right in [name, number.to_string()] {
         configure(&right);
         assert_eq!(probe_slot(&module, &config), (true, CKR_OK), "{right}");
@@ -86,7 +86,7 @@ fn only_the_configured_service_account_is_trusted() {
     // With socket activation, systemd opens the socket as root. This can only be tested as root.
     // SAFETY: `geteuid` has no preconditions.
     if unsafe { libc::geteuid() } == 0 {
-        std::fs::remove_file(&socket).expect("the socket's end");
+        std::fs::remove_file(&socket).expect("remove the socket");
         start_service_as(&socket, 0);
         configure("no-such-account");
         assert_eq!(probe_slot(&module, &config), (true, CKR_OK));

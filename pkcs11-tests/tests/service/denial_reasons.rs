@@ -33,7 +33,7 @@ fn client_logs_denial_reasons_that_it_may_know() {
     let session = module.session(RW).expect("a session");
     assert_eq!(module.login(session, CKU_USER, b"nobody:guess"), Err(CKR_PIN_INCORRECT));
     assert!(read("host.log").contains("NAME:PASSWORD"));
-    assert!(!read("client.log").contains("NAME:PASSWORD"), "it tells that there is no such user");
+    assert!(!read("client.log").contains("NAME:PASSWORD"), "the client's log reveals that the user does not exist");
 
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     let pair =
@@ -42,7 +42,7 @@ fn client_logs_denial_reasons_that_it_may_know() {
     assert!(read("client.trace").contains("= CKR_KEY_FUNCTION_NOT_PERMITTED (attribute CKA_SIGN of key "));
     assert_eq!(read("client.log").matches("CKA_SIGN of key ").count(), 1);
     let host_log = read("host.log");
-    let line = host_log.lines().find(|line| line.contains("CKA_SIGN of key ")).expect("the refusal");
+    let line = host_log.lines().find(|line| line.contains("CKA_SIGN of key ")).expect("the denial in the host's log");
     assert!(line.contains("client web1 at 127."), "{line}");
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
 }

@@ -1,6 +1,5 @@
-//! Tests programs that use a token through a service (`strongroom serve`): key isolation, and what happens when the
-//! service stops or other clients misbehave. `ci/black-box service` runs the other suites that also run through a
-//! service.
+//! Tests applications that use a token through a service (`strongroom serve`): key isolation, and what happens when the
+//! service stops or other clients misbehave. `ci/black-box service` also runs other test suites through a service.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli;
@@ -21,8 +20,8 @@ const MIB: usize = 1 << 20;
 const KEY_LABEL: &[u8] = b"known";
 const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
-/// Creates a token with a secret key of a known value. A child process imports the key in-process, as the token's
-/// owner.
+/// Creates a token that holds a secret key with a known value. A child process imports the key directly into the token
+/// file, without a service.
 fn create_token_with_known_key(config: &Path) {
     let words = Role::start(config, "role_owner").request("make it");
     assert_eq!(words, "made");
@@ -174,7 +173,7 @@ fn key_value_never_enters_the_clients_memory() {
     let mut client = client(&service);
     assert_eq!(client.request("mac it"), "0");
     let known = service.client.as_os_str().as_encoded_bytes();
-    assert!(count_in_process_memory(client.pid(), known) > 0, "the search finds nothing at all");
+    assert!(count_in_process_memory(client.pid(), known) > 0, "the memory scan did not find a string that is known to be present");
     assert_eq!(count_in_process_memory(client.pid(), &KEY_VALUE[..16]), 0);
     let open = std::fs::read_dir(format!("/proc/{}/fd", client.pid())).expect("descriptors");
     let names = open.filter_map(|one| std::fs::read_link(one.ok()?.path()).ok());
@@ -188,22 +187,22 @@ fn key_value_never_enters_the_clients_memory() {
 fn calls_fail_after_a_timeout_when_the_service_stays_down() {
     let (_directory, config, service) = start_service();
     let (client_config, mut client) = (service.client.clone(), client(&service));
-    // The client handles the next `C_SignInit` from its cache, so it is `C_Sign` that fails, and it must end the
-    // operation.
+    // After this call the client answers the next `C_SignInit` from its cache. So `C_Sign` is the call that fails
+    // during the outage, and that failure must end the operation.
     assert_eq!(client.request("mac it"), "0");
     drop(service);
     let mut late = Role::start(&client_config, "role_client");
     assert_eq!(
         late.request_number("open it"),
         CKR_TOKEN_NOT_PRESENT,
-        "a program that never had it does not wait"
+        "a client that never reached the service must fail without waiting"
     );
     let begun = Instant::now();
     assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
     let waited = begun.elapsed().as_secs();
     assert!((25..40).contains(&waited), "{waited}");
     assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
-    assert!(begun.elapsed().as_secs() - waited < 2, "it waits once");
+    assert!(begun.elapsed().as_secs() - waited < 2, "only the first call may wait for the timeout");
     let _service = Service::start(&config);
     assert_eq!(
         (client.request("mac it"), late.request("open it"), late.request("mac it")),
@@ -232,7 +231,7 @@ fn cli_reports_the_address_of_the_service() {
     let client = std::fs::read_to_string(&service.client).expect("a file");
     std::fs::write(&service.client, client + "service_slot = 7\n").expect("a file");
     assert!(ask(&["doctor"]).contains("has no slot 7"));
-    std::fs::remove_file(&place).expect("the socket's end");
+    std::fs::remove_file(&place).expect("remove the socket");
     assert!(ask(&["doctor"]).contains("There is no service at"));
 }
 
@@ -245,7 +244,7 @@ fn oversized_request_is_rejected_without_affecting_other_calls() {
     assert!(
         all_work(&mut client) && client.request("digest 15") == "0" && client.request("random 15") == "0"
     );
-    // This exceeds the maximum request size. A response may be longer.
+    // A 40 MiB request exceeds the maximum request size, but that limit does not apply to a 40 MiB response.
     assert_eq!(
         (client.request_number("digest 40"), client.request_number("random 40")),
         (CKR_HOST_MEMORY, CKR_OK)
@@ -309,7 +308,8 @@ fn malformed_request_closes_only_its_own_connection() {
     let mut client = client(&service);
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let huge = [&greeting[..], &u32::MAX.to_le_bytes()].concat();
-    // A call without a name, one whose lists are longer than the message, and a truncated one.
+    // Three malformed requests: one has no function name, one declares lists longer than the message, and one is
+    // truncated.
     let calls: [&[u8]; 3] =
         [&[4, 0, 0, 0, 0, 0, 0, 0], &[8, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255], &[100, 0, 0, 0, 1]];
     let malformed = calls.iter().map(|call| [&greeting[..], call].concat());

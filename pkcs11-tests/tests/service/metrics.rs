@@ -15,10 +15,10 @@ use std::time::Instant;
 
 /// Sends an HTTP request, and returns the headers and the body of the response.
 fn http_request(address: &str, request: &str) -> (String, String) {
-    let mut stream = TcpStream::connect(address).expect("the monitor's port");
+    let mut stream = TcpStream::connect(address).expect("connect to the metrics port");
     write!(stream, "{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
+    stream.read_to_string(&mut answer).expect("a response");
     let (head, text) = answer.split_once("\r\n\r\n").expect("a head");
     (head.to_owned(), text.to_owned())
 }
@@ -82,14 +82,14 @@ fn metrics_count_calls_and_connections_per_client() {
     let are_connected = |wanted: f64| {
         let start = Instant::now();
         while calls("connections") != wanted {
-            assert!(start.elapsed().as_secs() < 30, "not {wanted} connections");
+            assert!(start.elapsed().as_secs() < 30, "the connection count did not reach {wanted}");
         }
     };
     are_connected(1.0);
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     are_connected(0.0);
-    // The last call ends the sessions.
-    assert_eq!(calls("calls_total"), answered + 1002.0, "what a connection did stays counted");
+    // `C_Finalize` sent one more call, which closed the sessions.
+    assert_eq!(calls("calls_total"), answered + 1002.0, "the calls of a closed connection must remain counted");
     assert!(calls("accepted_connections_total") >= 1.0 && calls("refused_connections_total") == 0.0);
     assert!(
         metrics(&address).contains_key(&format!("build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION")))
@@ -99,7 +99,7 @@ fn metrics_count_calls_and_connections_per_client() {
         assert!(http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
     }
     let public = serve_command(&config, &["--metrics", "0.0.0.0:9465"]).run();
-    assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
+    assert_eq!(public.status.code(), Some(2), "a public metrics address must require an explicit opt-in");
     let taken = serve_command(&config, &["--metrics", &address]).run();
     assert!(String::from_utf8_lossy(&taken.stderr).contains("Metrics cannot be served"), "{taken:?}");
 }

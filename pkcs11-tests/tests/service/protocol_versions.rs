@@ -76,7 +76,7 @@ fn record_conversation() {
     });
     assert_eq!(Role::start(&config, "role_program").request("all it"), "done");
     let file = self::folder().join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
-    std::fs::create_dir_all(self::folder()).expect("a folder");
+    std::fs::create_dir_all(self::folder()).expect("a directory");
     std::fs::write(file, text(&pairs.lock().expect("pairs"))).expect("a file");
 }
 
@@ -101,12 +101,12 @@ fn replay_conversation(pairs: &[Exchange]) {
     let mut handles = HandleMap::default();
     for (message, answer) in calls {
         send(&stream, &handles.translate(message)).expect("a call");
-        handles.compare(message, answer, &receive(&stream).expect("an answer"));
+        handles.compare(message, answer, &receive(&stream).expect("a response"));
     }
 }
 
-/// The current library works with a service that supports only the PKCS#11 functions. The replay test above shows that
-/// such a service responds as the current one does.
+/// The current library works with a service that supports only the standard PKCS#11 functions. A proxy simulates that
+/// older service by rejecting all other requests.
 #[test]
 fn library_works_with_a_service_that_lacks_newer_requests() {
     let (directory, config) = cheap_config();
@@ -121,7 +121,7 @@ fn library_works_with_a_service_that_lacks_newer_requests() {
         pass(message)
     });
     assert_eq!(Role::start(&config, "role_program").request("all it"), "done");
-    assert!(*unknown.lock().expect("a number") > 0, "nothing new was asked");
+    assert!(*unknown.lock().expect("a number") > 0, "the library sent none of the newer requests");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn library_logs_why_a_service_is_incompatible() {
         (2, "the peer is not a Strongroom service"),
         (0, "the peer is not a Strongroom service"),
     ] {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         // The mock sends only its version, and keeps the connection open.
         let config = stand_in(directory.path(), move |_| vec![version]);
         let mut program = Role::start(&config, "role_program");
@@ -157,11 +157,11 @@ fn service_negotiates_the_older_protocol_version() {
         let stream = connect(newer);
         assert_eq!(greeting(&stream).expect("a greeting")[0], 0x81, "{newer:#x}");
         send(&stream, &[&[7, 0, 0, 0][..], b"C_Sleep", &[0; 8]].concat()).expect("a call");
-        let (code, _) = native::decode_response(&receive(&stream).expect("an answer"));
+        let (code, _) = native::decode_response(&receive(&stream).expect("a response"));
         assert_eq!(code, CKR_FUNCTION_NOT_SUPPORTED);
     }
-    // A client that speaks neither protocol gets the version of p11-kit's protocol, and the service closes the
-    // connection.
+    // If the client requests an unknown protocol, the service replies with the version byte of p11-kit's protocol and
+    // closes the connection.
     let mut answer = Vec::new();
     let end = connect(0x80).read_to_end(&mut answer);
     assert!(answer == [2] && end.is_ok_and(|length| length == 1));

@@ -47,8 +47,8 @@ fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
     [number(CKA_CLASS, CKO_DATA), no(CKA_TOKEN), bytes(CKA_VALUE, &content[..length])]
 }
 
-/// Creates session objects until the quota is exhausted, and returns their number. They stay until the sessions are
-/// closed.
+/// Creates session objects until the memory quota is exhausted, and returns how many were created. The objects remain
+/// until their sessions are closed.
 fn fill_memory_quota(module: &Module, length: usize) -> Result<usize, CK_RV> {
     let (session, content, mut made) = (module.session(RW)?, vec![7; length], Vec::new());
     let refused = loop {
@@ -119,7 +119,7 @@ fn role_client() {
         // Switches account. This must precede the first connection, which is when the service identifies the client.
         "become" => {
             let account = rest.parse().expect("a number");
-            // SAFETY: this process gives up root's rights.
+            // SAFETY: `setgid` and `setuid` have no preconditions. They drop this process's root privileges.
             (unsafe { libc::setgid(account) | libc::setuid(account) }).to_string()
         }
         "fill" => match fill_memory_quota(&module, rest.parse().expect("a number")) {
@@ -197,7 +197,7 @@ fn as_root_connections_are_reserved_for_root() {
     let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
     let place = socket(&config).display().to_string();
     assert_eq!(greedy.request(&format!("connect {place}*10")), "0");
-    assert_eq!(modest.request("mac it"), "0", "a quarter stays for others");
+    assert_eq!(modest.request("mac it"), "0", "a quarter of the connections must remain for other accounts");
     assert_eq!(modest.request(&format!("connect {place}*10")), "0");
     let mut root = client(&service, 0);
     assert_eq!(root.request("mac it"), "0");
@@ -212,12 +212,12 @@ fn as_root_other_accounts_cannot_create_or_reset_a_token() {
     assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert_eq!(stranger.request("mac it"), "0");
     drop(service);
-    std::fs::remove_file(directory.path().join("token.db")).expect("the token's end");
+    std::fs::remove_file(directory.path().join("token.db")).expect("remove the token file");
     let service = Service::start(&config);
     let mut stranger = client(&service, MODEST_UID);
     assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert!(!directory.path().join("token.db").exists());
-    assert_eq!(client(&service, 0).request("reset it"), "0", "root could do it anyway");
+    assert_eq!(client(&service, 0).request("reset it"), "0", "root must be allowed to initialise the token");
 }
 
 /// Returns the output of `serve status`, which has a line for each client.
@@ -245,7 +245,7 @@ fn as_root_containerized_service_identifies_outside_accounts() {
     assert_eq!(
         client(&service, MODEST_UID - 1).request_number("mac it"),
         CKR_TOKEN_NOT_PRESENT,
-        "in no list"
+        "an account that is not configured must be rejected"
     );
 }
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 
-/// A token with the user's key `site`, and its hosts.
+/// A test fixture: a token that holds a user key labelled `site`, and the hosts that serve it.
 struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
@@ -53,7 +53,7 @@ impl Deployment {
     fn active_host(&self) -> usize {
         let used = |host: &usize| self.hosts[*host].service.is_some() && self.hosts[*host].calls() > 0;
         let used: Vec<usize> = (0..self.hosts.len()).filter(used).collect();
-        assert_eq!(used.len(), 1, "one thread needs one host");
+        assert_eq!(used.len(), 1, "a single thread must use exactly one host");
         used[0]
     }
 }
@@ -75,7 +75,7 @@ fn enrolled_client_can_use_module_and_cli() {
     let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
     let mode =
-        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity_path(&client)).expect("its key"));
+        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity_path(&client)).expect("the client's key file"));
     assert_eq!(mode & 0o777, 0o600);
     let (module, session, key) = login_signer(&client);
     assert_eq!(sign(&module, session, key), CKR_OK);
@@ -97,7 +97,7 @@ fn enrolled_client_can_use_module_and_cli() {
 fn enrolment_keeps_the_existing_local_token() {
     let site = Deployment::new(1);
     let machine = site.machine_config("laptop");
-    std::fs::create_dir(site.folder.path().join("laptop")).expect("a folder");
+    std::fs::create_dir(site.folder.path().join("laptop")).expect("a directory");
     std::fs::write(&machine, "# Nothing yet.").expect("a configuration");
     let own = run_for_json(&machine, &["cluster", "activate"])["serial"].take();
     assert_eq!(
@@ -163,8 +163,8 @@ fn client_is_limited_to_its_users_and_slot() {
     let open = [&[0x82, 17, 0, 0, 0, 0xa2][..], b"\x64call\x64open\x64slot\x01"].concat();
     let refused = send_with_openssl(&host, &identity_path(&client), &open, 12);
     assert!(refused.windows(5).any(|word| word == b"error"), "{refused:?}");
-    // Deleting the user does not empty the client's list of allowed users, and a new user of the same name is not on
-    // it.
+    // Deleting the user must not clear the client's list of allowed users. A new user with the same name must not be
+    // allowed either.
     run_for_json(&site.config, &["user", "delete", "web"]);
     create_crypto_user(&site.config, "web", b"of-the-web");
     let session = module.session(RW).expect("a session");
@@ -186,9 +186,9 @@ fn send_with_openssl(host: &Host, identity: &Path, sent: &[u8], limit: u64) -> V
         .arg(identity);
     let mut openssl =
         openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("openssl");
-    let (mut answer, _) = (Vec::new(), openssl.stdin.as_mut().expect("its input").write_all(sent));
-    openssl.stdout.take().expect("its output").take(limit).read_to_end(&mut answer).expect("an answer");
-    openssl.kill().and_then(|()| openssl.wait()).expect("its end");
+    let (mut answer, _) = (Vec::new(), openssl.stdin.as_mut().expect("openssl's stdin").write_all(sent));
+    openssl.stdout.take().expect("openssl's stdout").take(limit).read_to_end(&mut answer).expect("a response");
+    openssl.kill().and_then(|()| openssl.wait()).expect("stop openssl");
     answer
 }
 
@@ -201,18 +201,18 @@ fn only_the_pinned_client_certificate_is_accepted() {
         send_with_openssl(&site.hosts[0], identity, &[&[version][..], &[0; 24]].concat(), 1)
     };
     assert_eq!(greets(&identity_path(&web1), 0x81), [0x81]);
-    assert_eq!(greets(&identity_path(&web1), 0x83), [0x81], "a client of the next release");
-    assert_eq!(greets(&identity_path(&web1), 0), [0; 0], "p11-kit's protocol is for the socket");
-    assert_eq!(greets(&identity_path(&stranger), 0x81), [0; 0], "a client of another token");
+    assert_eq!(greets(&identity_path(&web1), 0x83), [0x81], "a newer client must be offered the current protocol version");
+    assert_eq!(greets(&identity_path(&web1), 0), [0; 0], "p11-kit's protocol must be rejected over TLS");
+    assert_eq!(greets(&identity_path(&stranger), 0x81), [0; 0], "a client of another token must be rejected");
     let forged = site.folder.path().join("forged.pem");
     let mut openssl = Command::new("openssl");
     let made = openssl.args(["req", "-x509", "-subj", "/CN=web1", "-key"]).arg(identity_path(&web2)).output();
     let text =
-        [made.expect("openssl").stdout, std::fs::read(identity_path(&web2)).expect("its key")].concat();
+        [made.expect("openssl").stdout, std::fs::read(identity_path(&web2)).expect("the client's key file")].concat();
     assert!(text.starts_with(b"-----BEGIN CERTIFICATE"));
     std::fs::write(&forged, text).expect("a file");
-    assert_eq!(greets(&forged, 0x81), [0; 0], "its own key, with the name of another");
-    // The certificate of another client, without its key.
+    assert_eq!(greets(&forged, 0x81), [0; 0], "a certificate that claims another client's name must be rejected");
+    // Combine another client's certificate with this client's private key, which does not match it.
     let [own, others] =
         [&web2, &web1].map(|client| std::fs::read_to_string(identity_path(client)).expect("a file"));
     let from_certificate = |text: &str| text.find("-----BEGIN CERTIFICATE").expect("a certificate");
@@ -252,9 +252,9 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     assert_eq!(run_for_json(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
     [&site.config, &elsewhere].iter().for_each(|config| drop(run_for_json(config, &["verify"])));
     // A new invitation re-enrols the machine, and its application has to log in again.
-    let before = std::fs::read(&revoked).expect("its configuration");
+    let before = std::fs::read(&revoked).expect("the client's configuration");
     run_for_json(&revoked, &["enroll", &site.invite("web1")]);
-    assert_eq!(std::fs::read(&revoked).expect("its configuration"), before);
+    assert_eq!(std::fs::read(&revoked).expect("the client's configuration"), before);
     assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(sign(&module, session, key), CKR_OK);
@@ -285,8 +285,8 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
         &run_expecting_failure(&site.machine_config("web2"), &["enroll", &line]),
         "not one of the hosts that this client trusts",
     );
-    let text = std::fs::read_to_string(&client).expect("its configuration");
-    std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("its configuration");
+    let text = std::fs::read_to_string(&client).expect("the client's configuration");
+    std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("the client's configuration");
     assert_contains(
         &run_expecting_failure(&client, &["key", "list"]),
         "not one of the hosts that this client trusts",
@@ -294,7 +294,8 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
     assert_eq!(load_client_module(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
 }
 
-/// With a thread and a buffer of 64 KiB for each of these connections, the service would need twice its limit.
+/// If the service allocated a thread and a 64 KiB buffer for each unauthenticated connection in this test, it would
+/// need twice its memory limit.
 #[test]
 fn unauthenticated_connections_stay_within_a_memory_limit() {
     let mut site = Deployment::new(0);
@@ -310,12 +311,12 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
     site.hosts.push(Host { config: site.config.clone(), address: address.clone(), service });
     let client = site.enroll("web1", &[]);
     let (module, session, key) = login_signer(&client);
-    // Records of 16 KiB with the beginning of a ClientHello of 65,000 bytes.
+    // Build three 16 KiB TLS records that hold only the start of a 65,000-byte ClientHello.
     let mut hello = [&[0x16, 3, 1, 0x40, 0][..], &[0; 0x4000]].concat().repeat(3);
     hello[5..9].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
     let at_port = |sent: usize| {
         let mut stream = TcpStream::connect(&address).expect("the port");
-        // The service may have closed it already.
+        // The write may fail, because the service may have closed the connection already.
         let _ = stream.write_all(&hello[..sent]);
         stream
     };
@@ -332,7 +333,7 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
         let (module, session, key) = login_signer(config);
         assert_eq!(sign(&module, session, key), CKR_OK);
     }
-    let log = std::fs::read_to_string(log).expect("its log");
+    let log = std::fs::read_to_string(log).expect("the service's log");
     assert_contains(&log, "are waiting to authenticate");
     assert!(log.lines().count() < 150 && !log.contains("no thread"), "{log}");
 }
@@ -344,7 +345,7 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
     let (module, session, key) = login_signer(&client);
     site.hosts[0].kill();
     let copy = site.machine_config("copy");
-    std::fs::create_dir(site.folder.path().join("copy")).expect("a folder");
+    std::fs::create_dir(site.folder.path().join("copy")).expect("a directory");
     std::fs::copy(&site.config, &copy).expect("a copy");
     for name in ["token.db", "token.db-wal", "token.seal"] {
         std::fs::copy(site.folder.path().join(name), copy.with_file_name(name)).expect(name);
@@ -361,7 +362,8 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
         .iter()
         .for_each(|key| assert_contains(&log, key["fingerprint"].as_str().expect("text")));
 
-    // Occupying the host's address does not let the thief keep the client once that trusts the new key.
+    // An attacker with a stolen copy of the token takes over the host's address. The client must reject the attacker
+    // once it trusts the new host key.
     thief.restart(&[]);
     run_for_json(&client, &["key", "list"]);
     assert_contains(&run_expecting_failure(&client, &["enroll", "--trust", line]), "--force");
@@ -382,7 +384,7 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
         "it was truncated",
     );
     assert_eq!(run_for_json(&client, &["enroll", "--trust", line])["hosts"], 1);
-    assert_ne!(sign(&module, session, key), CKR_OK, "its ticket has ended");
+    assert_ne!(sign(&module, session, key), CKR_OK, "renewing the host key must invalidate the login ticket");
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(sign(&module, session, key), CKR_OK);
     assert_contains(
@@ -414,7 +416,7 @@ fn forked_worker_inherits_the_client_key() {
     let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
     let (module, _, key) = login_signer(&client);
-    std::fs::remove_file(identity_path(&client)).expect("the key's end");
+    std::fs::remove_file(identity_path(&client)).expect("remove the client's key file");
     let starts_anew =
         || call!(module, C_Initialize, null_mut()) == CKR_OK && sign(&module, module.user(), key) == CKR_OK;
     assert!(ForkedChild::start(starts_anew).wait_for_success());
@@ -441,7 +443,7 @@ fn client_fails_over_when_a_host_dies_or_hangs() {
     assert_eq!(sign(&module, session, key), CKR_OK);
     assert!(
         ForkedChild::start(|| sign(&module, session, key) == CKR_OK).wait_for_success(),
-        "a child has the login"
+        "a forked child must inherit the login"
     );
     let states = run_expecting_failure(&client, &["serve", "status"]);
     assert_eq!(
@@ -477,7 +479,7 @@ fn threads_are_load_balanced_and_share_session_objects() {
     let in_memory = module.generate(first, CKM_AES_KEY_GEN, &made).expect("a session key");
     run_on_all_hosts(&site, &module, |session| {
         assert_eq!(sign(&module, session, key), CKR_OK);
-        // A search in the middle of an operation.
+        // Run an object search in the middle of a signing operation.
         let (mut data, mut result, mut length) = ([7; 32], [0; 64], 64);
         assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key), CKR_OK);
         assert_eq!(call!(module, C_SignUpdate, session, data.as_mut_ptr(), 32), CKR_OK);
@@ -490,14 +492,15 @@ fn threads_are_load_balanced_and_share_session_objects() {
         );
     });
     assert_eq!(call!(module, C_Logout, first), CKR_OK);
-    assert!(!site.hosts.iter().any(Host::has_login), "a logout is for all hosts");
+    assert!(!site.hosts.iter().any(Host::has_login), "a logout must apply to all hosts");
     assert_eq!(module.login(first, CKU_USER, PIN), Ok(()));
     run_on_all_hosts(&site, &module, |session| assert_eq!(sign(&module, session, key), CKR_OK));
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
 }
 
-/// The change may go to any host, but the key is used on the host that holds the session key.
+/// An attribute change may be sent to any host. The next use of the key goes to the host that holds the session key,
+/// and that host must already see the change.
 #[test]
 fn client_reads_its_own_writes_across_hosts() {
     let site = Deployment::new(2);
@@ -524,10 +527,10 @@ fn forced_logout_on_one_host_applies_to_all_hosts() {
     wait_until("it ends", || sign(&module, session, key) == CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     site.hosts[used].kill();
-    assert_eq!(sign(&module, session, key), CKR_OK, "the new login goes on");
+    assert_eq!(sign(&module, session, key), CKR_OK, "the new login must survive the failover");
     site.hosts[1 - used].serve(&["logout", "user"]);
     site.hosts.iter_mut().for_each(|host| host.restart(&[]));
-    assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN, "its ticket is of no use");
+    assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN, "the login ticket must be invalid after a forced logout");
 }
 
 fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
@@ -545,7 +548,8 @@ fn session_info_reflects_a_forced_logout() {
         site.hosts[0].serve(&["logout", "user"]);
         assert_eq!(session_state(&module, session), CKS_RW_PUBLIC_SESSION);
 
-        // A host that hangs or is down ends no login, and a late response is not taken for the next call's.
+        // A host that hangs or is down must not end the login. The client must also not mistake a late response for the
+        // response to its next call.
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         site.hosts[0].service().freeze();
         wait_until("a check is abandoned", || {
@@ -569,11 +573,11 @@ fn an_unreadable_key_is_not_reported_as_a_missing_service() {
     let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
     let (log, text) = (client.with_file_name("log"), std::fs::read_to_string(&client).expect("text"));
-    std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("its configuration");
+    std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("the client's configuration");
     // Use a directory, because root could read a file of any mode.
     std::fs::remove_file(identity_path(&client))
         .and_then(|()| std::fs::create_dir(identity_path(&client)))
-        .expect("a folder");
+        .expect("a directory");
     let module = load_client_module(&client);
     (0..3).for_each(|_| assert_eq!(module.session(RW), Err(CKR_TOKEN_NOT_PRESENT)));
     let log = std::fs::read_to_string(log).expect("the log");

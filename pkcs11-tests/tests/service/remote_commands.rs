@@ -117,7 +117,7 @@ const COMMANDS: &str = "
     key list
 ";
 
-/// Commands that need direct access to the token file, and report that on a remote slot.
+/// Commands that need direct access to the token file. On a remote slot they fail with an error that says so.
 const LOCAL_ONLY_COMMANDS: [&str; 1] = ["key replicate"];
 
 /// Creates a token, with copies of the files to import.
@@ -166,7 +166,7 @@ fn normalized_output(ran: &Output) -> String {
     })
 }
 
-/// The names of a group's commands, as its help lists them.
+/// Returns the names of a command group's subcommands, parsed from its help output.
 fn subcommands(group: &str) -> Vec<String> {
     let help = cli::program().args([group, "-h"]).run().stdout;
     let help = String::from_utf8(help).expect("text");
@@ -241,7 +241,7 @@ fn login_persists_in_interactive_mode() {
     ] {
         assert_eq!(output.matches(line).count(), times, "{line}: {output}");
     }
-    assert!(output[first..].contains("hers"), "bob sees the public key: {output}");
+    assert!(output[first..].contains("hers"), "bob must see the public key: {output}");
     drop(service);
 }
 
@@ -267,7 +267,7 @@ fn service_errors_are_explained() {
     let older = UnixListener::bind(&place).expect("a socket");
     let answer = std::thread::spawn(move || {
         let (mut client, _) = older.accept().expect("a client");
-        client.read_exact(&mut [0]).and_then(|()| client.write_all(&[2])).expect("a byte each");
+        client.read_exact(&mut [0]).and_then(|()| client.write_all(&[2])).expect("exchange version bytes");
     });
     assert!(output(&["key", "list"]).contains("is older than this command"));
     answer.join().expect("the older service");
@@ -292,7 +292,7 @@ fn restricted_client_cannot_discover_other_users() {
     let hers = output(&["key", "list"]);
     assert!(
         hers.contains("public") && !hers.contains("private"),
-        "alice acts, and sees no key of bob's: {hers}"
+        "alice must see only bob's public key: {hers}"
     );
 }
 
@@ -387,7 +387,7 @@ fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
             assert_eq!(
                 output.contains("is older than this command"),
                 name == "older",
-                "it was asked: {output}"
+                "only the older service may cause a version warning: {output}"
             );
         }
     }

@@ -54,8 +54,8 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Re
     Ok(mac)
 }
 
-/// Loads the module behind a proxy, which passes each request and its response to `watch`, and forwards what that
-/// returns.
+/// Loads the module behind a proxy. The proxy passes each request and its response to `watch`, and sends the client the
+/// response that `watch` returns.
 fn module_behind_proxy(
     config: &Path,
     mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static,
@@ -70,7 +70,8 @@ fn module_behind_proxy(
     load_client_module(&client)
 }
 
-/// Extracts the sealed object from the response to a call that created one. It is the rest of the trailer's only field.
+/// Extracts the sealed (encrypted) session object from the response to a call that created one. The object is at the
+/// end of the response's trailer.
 fn sealed(response: &[u8]) -> Vec<u8> {
     let (code, output) = decode_response(response);
     response[native::encode_response(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
@@ -92,7 +93,8 @@ fn raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) 
 }
 
 impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
-    /// Sends a request with this memory at address 8.
+    /// Sends a raw request. `memory` is presented to the service as the caller's memory at address 8, so pointer
+    /// arguments have the value 8.
     fn send(&mut self, name: &str, words: &[u64], memory: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
         let count = |count: usize| (count as u32).to_le_bytes().to_vec();
         let head = [count(name.len()), name.into(), count(words.len())].concat();
@@ -120,7 +122,7 @@ fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
     let created = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&created);
     let module = module_behind_proxy(&config, move |request, response| {
-        assert!(memchr::memmem::find(&response, &KEY_VALUE).is_none(), "a key in a response");
+        assert!(memchr::memmem::find(&response, &KEY_VALUE).is_none(), "a response contains the plaintext key");
         if ["C_CreateObject", "C_CopyObject"].contains(&&*Call::read(request).name) {
             noted.lock().expect("responses").push(response.clone());
         }
@@ -145,7 +147,7 @@ fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
         assert_eq!(own.restore(key, &altered), CKR_OBJECT_HANDLE_INVALID, "byte {index}");
         assert_eq!(own.restore(key, &kept[..index]), CKR_OBJECT_HANDLE_INVALID, "{index} bytes");
     }
-    assert!(!own.has(key) && !own.has(key + 1), "a refused request changes nothing");
+    assert!(!own.has(key) && !own.has(key + 1), "a rejected request must not restore an object");
     assert_eq!((own.restore(key, &kept), own.has(key)), (CKR_OK, true));
 
     let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
@@ -153,7 +155,7 @@ fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
     let kept = last();
     assert_eq!(raw_client(&config, Some(PIN)).restore(copy, &kept), CKR_OK);
     assert_eq!(module.destroy(session, original), Ok(()));
-    assert_eq!(own.restore(copy, &kept), CKR_OBJECT_HANDLE_INVALID, "it does not outlive its original");
+    assert_eq!(own.restore(copy, &kept), CKR_OBJECT_HANDLE_INVALID, "a copy must not be restorable after its original is destroyed");
 }
 
 #[test]
@@ -200,7 +202,8 @@ fn session_keys_survive_a_pin_change_but_not_client_revocation() {
     assert_eq!([private, public].map(|key| mac(&module, session, key)), [Err(CKR_KEY_HANDLE_INVALID); 2]);
 }
 
-/// A service of an earlier release sends no trailer. The client infers the state of operations, and repeats C_CreateObject.
+/// An older service sends no trailer, and so no sealed objects, with its responses. The client must then infer the
+/// state of its operations, and recreate the key by repeating `C_CreateObject`.
 #[test]
 fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
     let (_directory, config) = new_token();

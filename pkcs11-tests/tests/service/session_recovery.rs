@@ -121,8 +121,8 @@ fn sessions_logins_and_handles_survive_a_restart() {
     let secret = program.module.create(session, &key(b"secret", false)).expect("C_CreateObject");
     program.restart();
     let value = |object| program.module.attribute(session, object, CKA_VALUE);
-    assert_eq!(value(public).as_deref(), Ok(&b"to see"[..]), "a session object without a secret");
-    assert_eq!(value(secret), Err(CKR_ATTRIBUTE_SENSITIVE), "a session key");
+    assert_eq!(value(public).as_deref(), Ok(&b"to see"[..]), "a non-secret session object must survive the restart");
+    assert_eq!(value(secret), Err(CKR_ATTRIBUTE_SENSITIVE), "a session key must survive the restart and stay sensitive");
     program.restart();
     let new = program.module.create(session, &key(b"new", true)).expect("C_CreateObject");
     assert_ne!(new, program.key);
@@ -133,7 +133,7 @@ fn sessions_logins_and_handles_survive_a_restart() {
     assert_eq!(call!(program.module, C_Logout, session), CKR_OK);
     program.restart();
     assert_eq!(program.state(session), CKS_RW_PUBLIC_SESSION);
-    assert_eq!(program.mac(session), Err(CKR_KEY_HANDLE_INVALID), "it logged out itself");
+    assert_eq!(program.mac(session), Err(CKR_KEY_HANDLE_INVALID), "an explicit logout must persist across the restart");
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(program.mac(session), Ok(mac));
 }
@@ -149,7 +149,7 @@ fn active_operations_survive_a_restart() {
     assert_eq!(call!(program.module, C_EncryptInit, session, &mut by, key), CKR_OK);
     let (from, to) = (text.as_mut_ptr(), whole.as_mut_ptr());
     assert_eq!(call!(program.module, C_Encrypt, session, from, 64, to, &mut length), CKR_OK);
-    // The same in two parts.
+    // Encrypt the same data again in two parts, with a restart between them.
     let (mut parts, mut first, mut second) = ([0_u8; 64], 32, 32);
     assert_eq!(call!(program.module, C_EncryptInit, session, &mut by, key), CKR_OK);
     let to = parts.as_mut_ptr();
@@ -157,7 +157,7 @@ fn active_operations_survive_a_restart() {
     program.restart();
     let to = parts[32..].as_mut_ptr();
     assert_eq!(call!(program.module, C_EncryptUpdate, session, from, 32, to, &mut second), CKR_OK);
-    // Another operation may begin and end meanwhile.
+    // A MAC operation can start and finish in the same session while the encryption is still active.
     let mac = program.mac(session).expect("a MAC");
     program.restart();
     assert_eq!(program.mac(session), Ok(mac));
@@ -165,7 +165,7 @@ fn active_operations_survive_a_restart() {
     assert_eq!(call!(program.module, C_EncryptFinal, session, [0; 16].as_mut_ptr(), &mut rest), CKR_OK);
     assert_eq!((first, second, rest, parts), (32, 32, 0, whole));
 
-    // A signature whose parts are all sent at its end, and a search.
+    // Restart during a search and a multi-part signature, whose parts the client buffers until `C_SignFinal`.
     let by = [bytes(CKA_LABEL, b"known")];
     let mut template = pkcs11_tests::keys::template(&by);
     assert_eq!(call!(program.module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
@@ -181,7 +181,7 @@ fn active_operations_survive_a_restart() {
     assert_eq!(call!(program.module, C_SignFinal, session, signature.as_mut_ptr(), &mut length), CKR_OK);
     assert_eq!(signature, mac);
 
-    // An operation that was saved, and goes on in another session.
+    // Save the state of an operation, and continue it in another session after a restart.
     let other = program.module.session(RO).expect("C_OpenSession");
     assert_eq!(call!(program.module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(program.module, C_SignUpdate, session, data.as_mut_ptr(), 50), CKR_OK);
@@ -244,7 +244,7 @@ fn pass(mut program: &UnixStream, mut service: &UnixStream, next: &Mutex<Option<
     program.write_all(&greeting(service).expect("a greeting")).expect("a greeting");
     while let Ok(message) = receive(program) {
         send(service, &message).expect("a call");
-        let answer = receive(service).expect("an answer");
+        let answer = receive(service).expect("a response");
         let lost = next.lock().expect("a name").take_if(|lost| *lost == Call::read(&message).name);
         if lost.is_some() || send(program, &answer).is_err() {
             return;
@@ -263,7 +263,7 @@ fn lost_response_does_not_execute_a_request_twice() {
             .expect("a file");
         client
     });
-    let (loss, module, session) = (loss.expect("the way"), &program.module, program.session);
+    let (loss, module, session) = (loss.expect("the proxy"), &program.module, program.session);
     let labelled = |label: &[u8]| module.find(session, &[bytes(CKA_LABEL, label)]).expect("a search");
 
     loss.drop_response_to("C_CreateObject");
@@ -313,7 +313,8 @@ fn lost_response_does_not_execute_a_request_twice() {
     assert_eq!(module.login(session, CKU_USER, b"another one"), Ok(()));
 }
 
-/// The second C_GenerateKey is sent with the first one's idempotency key, as no real library would.
+/// A proxy sends the second `C_GenerateKey` with the first one's idempotency key, which a real client library would
+/// never do.
 #[test]
 fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
     let program = ClientFixture::new(|service, directory| {
@@ -322,7 +323,7 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
         std::thread::spawn(move || {
             let (mut program, mut first) = (&listener.accept().expect("a connection").0, None);
             let mut service = &UnixStream::connect(socket).expect("the service");
-            // Accept and close health check connections, which counts as a sign of life.
+            // Accept and close the client's health check connections, so that the client considers the service alive.
             std::thread::spawn(move || listener.incoming().for_each(drop));
             service.write_all(&greeting(program).expect("a greeting")).expect("a greeting");
             program.write_all(&greeting(service).expect("a greeting")).expect("a greeting");
@@ -332,7 +333,7 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
                     *number = *first.get_or_insert(*number);
                 }
                 send(service, &message).expect("a call");
-                let _ = send(program, &receive(service).expect("an answer"));
+                let _ = send(program, &receive(service).expect("a response"));
             }
         });
         let client = directory.join("program.toml");
@@ -344,11 +345,11 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
     let generate = || {
         let key = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)]);
         let key = key.expect("a key");
-        (key, module.attribute(session, key, CKA_UNIQUE_ID).expect("its id"))
+        (key, module.attribute(session, key, CKA_UNIQUE_ID).expect("the key's unique ID"))
     };
     let first = generate();
-    assert_eq!(generate(), first, "a retry creates nothing");
-    module.destroy(session, first.0).expect("its end");
+    assert_eq!(generate(), first, "a retry must not create a second key");
+    module.destroy(session, first.0).expect("destroy the key");
     let second = generate();
     assert!(second.0 != first.0 && second.1 != first.1, "{second:?}");
 }
@@ -362,8 +363,8 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
     ends_well(ForkedChild::start(|| {
         program.mac(program.session) == mac && call!(program.module, C_Logout, program.session) == CKR_OK
     }));
-    assert_eq!(program.mac(program.session), mac, "a child's logout is its own");
-    // A child whose parent logged out, and whose service was restarted.
+    assert_eq!(program.mac(program.session), mac, "a child's logout must not affect its parent");
+    // A forked child keeps its login even after its parent has logged out and the service has restarted.
     let (mut read, mut write) = std::io::pipe().expect("a pipe");
     let child = ForkedChild::start(|| {
         std::io::Read::read_exact(&mut read, &mut [0]).expect("a sign");
@@ -379,7 +380,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
     ends_well(child);
 }
 
-/// Signs as OpenSSL's engine does, which queries the session before each signature.
+/// Signs as OpenSSL's PKCS#11 engine does: it queries the session before each signature.
 #[test]
 fn signature_takes_one_round_trip() {
     let (_directory, config) = cheap_config();
@@ -396,7 +397,7 @@ fn signature_takes_one_round_trip() {
     });
     let client = config.with_file_name("program.toml");
     std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a file");
-    let module = load_module_copy(config.parent().expect("a folder"), &client);
+    let module = load_module_copy(config.parent().expect("a directory"), &client);
     module.create_token();
     let (session, mut info) = (module.user(), CK_SESSION_INFO::default());
     let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
@@ -411,7 +412,7 @@ fn signature_takes_one_round_trip() {
         assert_eq!(
             before,
             usize::from(round == 0),
-            "the first beginning must be accepted, and nothing else asks"
+            "only the first C_SignInit may be sent before C_Sign"
         );
         assert_eq!(
             call!(module, C_Sign, session, data.as_mut_ptr(), 100, mac.as_mut_ptr(), &mut length),
@@ -421,7 +422,8 @@ fn signature_takes_one_round_trip() {
     }
 }
 
-/// An update shuts the service down gracefully: it responds to the requests that it has received.
+/// During an upgrade the service shuts down gracefully, so it still responds to the requests that it has already
+/// received.
 #[test]
 fn logins_succeed_during_a_graceful_restart() {
     let mut program = ClientFixture::new(direct_connection);
@@ -467,7 +469,7 @@ fn closing_the_last_session_does_not_race_with_new_sessions() {
     });
 }
 
-/// Only calls that need the service block.
+/// While the service hangs, only the calls that need it may block. Local calls and `fork` must return promptly.
 #[test]
 fn hung_service_does_not_block_fork() {
     let program = ClientFixture::new(direct_connection);
@@ -530,10 +532,10 @@ fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
     let (session, directory) = (program.session, program.folder.path().join("token.logins"));
     let kept = || std::fs::read_dir(&directory).map_or(0, Iterator::count);
     assert_eq!(kept(), 1);
-    // Another token behind the same socket.
+    // Put a different token behind the same socket: the login must not be resumed there.
     let place = program.folder.path().to_owned();
     let aside = program.folder.path().join("aside");
-    std::fs::create_dir(&aside).expect("a folder");
+    std::fs::create_dir(&aside).expect("a directory");
     let files = ["token.db", "token.db-wal", "token.db-shm", "token.seal"];
     let swap = |from: &Path, to: &Path| {
         for file in files {
@@ -560,7 +562,7 @@ fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
     program.service = Some(Service::start(&program.config));
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert!(program.mac(session).is_ok());
-    // A user whom an officer locked meanwhile.
+    // Lock the user while the service is down: the login must not be resumed after the restart.
     drop(program.service.take());
     program.run_cli(&["user", "lock", "user"]);
     program.service = Some(Service::start(&program.config));

@@ -29,14 +29,14 @@ fn unique_ip() -> String {
     let address = address();
     let (ip, port) = address.split_once(':').expect("a port");
     let count = port.parse::<u16>().expect("a number") - 20_000;
-    format!("127.{}.{}", 130 + count, ip.splitn(3, '.').nth(2).expect("four numbers"))
+    format!("127.{}.{}", 130 + count, ip.splitn(3, '.').nth(2).expect("an IPv4 address with four octets"))
 }
 
 fn ip(host: &Host) -> &str {
     host.address.split_once(':').expect("a port").0
 }
 
-/// A token, its hosts, and the names that its clients can resolve.
+/// A test fixture: a token, its hosts, and the mock DNS names that its clients can resolve.
 struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
@@ -81,7 +81,7 @@ impl Deployment {
         with_log(&client, &read(&client).lines().map(edit).collect::<String>())
     }
 
-    /// The configuration of a client at the first host's Unix socket.
+    /// Writes a client configuration that uses the first host's Unix socket, and returns its path.
     fn local_client(&self) -> PathBuf {
         let socket = self.config.with_file_name(&self.hosts[0].address);
         let slot = format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display());
@@ -159,7 +159,7 @@ fn start_timer() {
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(Duration::from_millis(100));
-            // SAFETY: that thread runs until the process is killed.
+            // SAFETY: the target thread stays alive until the process is killed, so its ID remains valid.
             unsafe { libc::pthread_kill(thread, libc::SIGUSR1) };
         }
     });
@@ -305,7 +305,7 @@ fn a_name_with_several_addresses_fails_over_between_them() {
     assert_eq!(program.request_number("worker 0"), 0);
     site.hosts[0].service().signal(libc::SIGCONT);
     assert_eq!(program.request_number("threads 50"), CKR_OK);
-    assert!(site.hosts[site.active_host(1..3)].calls() > 300, "it stays at the new address");
+    assert!(site.hosts[site.active_host(1..3)].calls() > 300, "the client must keep using the new address");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn address_at_its_connection_limit_is_skipped() {
     });
 }
 
-/// Tried sequentially, these addresses would take 12 seconds.
+/// If the client tried the unresponsive addresses one after another, the command would take 12 seconds.
 #[test]
 fn unresponsive_addresses_delay_a_command_only_briefly() {
     let (site, silent) = (Deployment::new(1, ""), [(); 8].map(|()| BlackHole::new()));
@@ -348,7 +348,8 @@ fn an_interval_timer_does_not_prevent_a_failover() {
     assert_eq!(program.read_response(), "0");
 }
 
-/// The name's second address has free connections, but its service does not know the application.
+/// The DNS name's second address has free connections, but the service there has none of the application's state. The
+/// client must keep sharing its connections to the first address.
 #[test]
 fn calls_share_the_connections_that_a_full_service_allows() {
     let site = Deployment::new(2, "connections = 2\n");
@@ -367,7 +368,7 @@ fn calls_share_the_connections_that_a_full_service_allows() {
             count_in_log(&client, "cannot open an additional connection") as u64
                 <= 1 + begun.elapsed().as_secs() / 5
         );
-        assert_eq!(site.hosts[0].calls(), calls, "no connection was dropped");
+        assert_eq!(site.hosts[0].calls(), calls, "the client must not drop any connection");
         program.kill();
         wait_until("its connections end", || site.hosts[0].calls() == 0);
     }
@@ -419,7 +420,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
         }
         site.hosts.iter().for_each(|host| host.service().signal(libc::SIGCONT));
         site.set_name("late.test", &[first]);
-        recovers(&mut late.join().expect("a late program"));
+        recovers(&mut late.join().expect("the client that started during the outage"));
     });
     for program in &mut programs {
         recovers(program);
@@ -429,7 +430,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
 
 #[test]
 fn client_disconnect_is_not_logged_as_a_warning() {
-    /// Kills the service at the end.
+    /// A guard that kills the service process when it is dropped.
     struct Running(std::process::Child);
     impl Drop for Running {
         fn drop(&mut self) {

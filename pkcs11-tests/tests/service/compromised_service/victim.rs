@@ -31,7 +31,7 @@ const SLOT_FUNCTIONS: [&str; 4] =
 
 impl Victim {
     pub fn new() -> Victim {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let (library, socket) = (directory.path().join("library.so"), directory.path().join("socket"));
         let config = directory.path().join("config.toml");
         std::fs::copy(module_path(), &library).expect("a copy of the library");

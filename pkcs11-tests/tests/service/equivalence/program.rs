@@ -37,7 +37,7 @@ pub struct Program {
 /// Resets the token that `token_config` names, then executes the steps from standard input, which is a socket.
 pub fn run(token_config: &Path, config: &Path) {
     let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().expect("standard input"));
-    let reply = |outcome: &str| (&socket).write_all(format!("{outcome}\n").as_bytes()).expect("the test");
+    let reply = |outcome: &str| (&socket).write_all(format!("{outcome}\n").as_bytes()).expect("send the outcome to the test process");
     let module = Box::leak(Box::new(Module::load()));
     requests::reset_token(module, token_config);
     module.initialize(config).expect("C_Initialize");

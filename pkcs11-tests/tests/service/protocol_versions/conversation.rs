@@ -3,7 +3,8 @@
 
 use pkcs11_tests::native::{Call, GREETING_LENGTH, Reader, decode_response};
 
-/// A request and its response, without their length prefixes. The first exchange is the greetings.
+/// A request and its response, without their length prefixes. The first exchange of a conversation is the protocol
+/// handshake.
 pub type Exchange = (Vec<u8>, Vec<u8>);
 
 pub fn text(pairs: &[Exchange]) -> String {
@@ -25,8 +26,8 @@ pub fn parse(text: &str) -> Vec<Exchange> {
     side("> ").zip(side("< ")).collect()
 }
 
-/// Returns the index of a function's argument that is an object handle, and of the one that points to the handles it
-/// returns.
+/// Returns two argument indexes for a function: that of its input object handle, and that of the pointer through which
+/// it returns new handles.
 fn handle_arguments(name: &str) -> (Option<usize>, Option<usize>) {
     match name {
         "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => (Some(2), None),
@@ -34,7 +35,8 @@ fn handle_arguments(name: &str) -> (Option<usize>, Option<usize>) {
         "C_OpenSession" => (None, Some(4)),
         "C_CreateObject" => (None, Some(3)),
         "C_GenerateKey" => (None, Some(4)),
-        // Random bytes differ between runs, as handles do.
+        // Random bytes differ between runs just as handles do, so the output of `C_GenerateRandom` is not compared
+        // either.
         "C_FindObjects" | "C_GenerateRandom" => (None, Some(1)),
         _ => (None, None),
     }
@@ -65,7 +67,8 @@ impl HandleMap {
         message
     }
 
-    /// Asserts that the recorded and the live response are equal except for handles, and adds those to the map.
+    /// Asserts that the recorded response and the live response are equal except for their handles, and records the
+    /// mapping between those handles.
     pub fn compare(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
         let call = Call::read(message);
         let ((old_code, old), (code, new)) = (decode_response(old), decode_response(new));

@@ -18,9 +18,10 @@ impl FixedAddressArena {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
         let (place, access) =
             (std::ptr::without_provenance_mut(ARENA_ADDRESS), libc::PROT_READ | libc::PROT_WRITE);
-        // SAFETY: a new mapping that replaces none.
+        // SAFETY: this creates a new anonymous mapping, and `MAP_FIXED_NOREPLACE` keeps it from replacing an existing
+        // one.
         let start = unsafe { libc::mmap(place, ARENA_LENGTH, access, flags, -1, 0) };
-        assert_eq!(start.addr(), ARENA_ADDRESS, "the addresses are taken");
+        assert_eq!(start.addr(), ARENA_ADDRESS, "the arena's fixed address range is already in use");
         FixedAddressArena { used: 0 }
     }
 
@@ -29,7 +30,7 @@ impl FixedAddressArena {
         let start = ARENA_ADDRESS + self.used;
         self.used = (self.used + size_of_val(values)).next_multiple_of(16);
         assert!(self.used <= ARENA_LENGTH);
-        // SAFETY: this part of the mapping is aligned and long enough, and was given to nobody else.
+        // SAFETY: this part of the mapping is aligned and long enough, and no other reference to it exists.
         let place = unsafe {
             std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut::<T>(start), values.len())
         };
@@ -63,7 +64,7 @@ impl FixedAddressArena {
 const YES: &[u8] = &[CK_TRUE];
 const NO: &[u8] = &[CK_FALSE];
 
-/// RFC 4231, the first test case.
+/// The HMAC key of the first test case in RFC 4231.
 const HMAC_KEY: &[u8] = &[0x0b; 20];
 const HMAC: [u8; 32] = [
     0xb0, 0x34, 0x4c, 0x61, 0xd8, 0xdb, 0x38, 0x53, 0x5c, 0xa8, 0xaf, 0xce, 0xaf, 0x0b, 0xf1, 0x2b, 0x88,
@@ -158,7 +159,7 @@ fn exercise_objects(module: &Module, memory: &mut FixedAddressArena, session: CK
     let (label, capacity) =
         (memory.template(&[(CKA_LABEL, &[0; 3])]).0, memory.template(&[(CKA_LABEL, &[0; 2])]).0);
     assert_eq!(call!(module, C_GetAttributeValue, session, new, label, 1), CKR_OK);
-    // SAFETY: the template from above, whose value has three bytes.
+    // SAFETY: `label` points to the template allocated above, whose value buffer is three bytes long.
     assert_eq!(unsafe { std::slice::from_raw_parts((*label).pValue.cast::<u8>(), 3) }, b"new");
     assert_eq!(call!(module, C_GetAttributeValue, session, new, capacity, 1), CKR_BUFFER_TOO_SMALL);
     let value = memory.template(&[(CKA_VALUE, &[0; 32])]).0;

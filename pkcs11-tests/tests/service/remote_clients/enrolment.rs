@@ -31,7 +31,8 @@ fn wrap_lines(text: &str, width: usize, separator: &str) -> String {
     text.as_bytes().chunks(width).map(String::from_utf8_lossy).collect::<Vec<_>>().join(separator)
 }
 
-/// Returns the forms in which a pasted line may arrive. `command` is the text that precedes it in the host's output.
+/// Returns the variants of an enrolment line that copying and pasting can produce: wrapped, quoted, re-encoded and so
+/// on. `command` is the text that precedes the line in the host's output.
 fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
     let whole = format!("{command} {line}");
     let texts = [
@@ -60,7 +61,8 @@ fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
     texts.into_iter().map(String::into_bytes).chain(encoded).collect()
 }
 
-/// Returns an unwritable configuration path. A line that parses then fails on that path, before any connection is made.
+/// Returns a configuration path that cannot be written. With this path, a valid enrolment line fails before any
+/// connection is made.
 fn unwritable_config(site: &Deployment) -> PathBuf {
     site.config.join("config.toml")
 }
@@ -92,7 +94,7 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     let (live, down) = (&site.hosts[0].address, [address(), address()]);
     let old =
         |first: &str, second: &str| format!("{first},{second}/0/{}", BASE64_URL_SAFE_NO_PAD.encode(&secret));
-    // An invitation code without a checksum is still sent. This host does not know the code.
+    // The client still sends an invitation code that has no checksum. The host rejects this code because it is unknown.
     assert_contains(
         &run_expecting_failure(&site.machine_config("web1"), &["enroll", &old(live, &down[0])]),
         "already used",
@@ -119,7 +121,7 @@ fn truncations_and_typos_are_detected_before_connecting() {
     let output = |text: &str| {
         stderr_text(&run_with_stdin(&unwritable_config(&site), &["enroll", "-"], text.as_bytes()))
     };
-    // Released clients accept exactly this form.
+    // Released clients accept only this exact line format, so it must not change.
     assert_eq!(line.split('/').skip(1).map(str::len).collect::<Vec<_>>(), [1, 64]);
     assert!(output(&line).contains("cannot be written") && !output(&line).contains("typo"));
     for at in 1..line.len() {
@@ -130,7 +132,7 @@ fn truncations_and_typos_are_detected_before_connecting() {
         let changed = [typo, exchanged].map(|bytes| String::from_utf8(bytes).expect("text"));
         for text in [format!("{}\nRegards", &line[..at]), line[at..].to_owned()].iter().chain(&changed) {
             let output = output(text);
-            // "Regards" may happen to supply the missing characters.
+            // The word "Regards" after a truncated line may happen to supply exactly the missing characters.
             let is_whole =
                 text.replace('\n', "") == format!("{line}{}", &"Regards"[(line.len() - at).min(7)..]);
             assert!(
@@ -186,7 +188,7 @@ fn trust_line_is_accepted_only_if_intact() {
             assert_eq!(json_data(&trust(text))["hosts"], count, "form {form} of {line}");
         }
     }
-    let before = fs::read(identity_path(&client)).expect("its key");
+    let before = fs::read(identity_path(&client)).expect("the client's key file");
     for at in 0..line.len() {
         let mut typo = line.clone().into_bytes();
         typo[at] = if typo[at] == b'A' { b'E' } else { b'A' };
@@ -194,7 +196,7 @@ fn trust_line_is_accepted_only_if_intact() {
             assert_eq!(trust(text).status.code(), Some(2), "{}", String::from_utf8_lossy(text));
         }
     }
-    assert_eq!(fs::read(identity_path(&client)).expect("its key"), before);
+    assert_eq!(fs::read(identity_path(&client)).expect("the client's key file"), before);
     assert_contains(&run_expecting_failure(&client, &["enroll", &line]), "--trust");
 }
 
@@ -232,8 +234,8 @@ fn no_enrolment_overwrites_a_key() {
 fn a_local_failure_leaves_the_invitation_valid() {
     let site = Deployment::new(1);
     let (line, config) = (site.invite("web1"), site.machine_config("web1"));
-    let directory = config.parent().expect("a folder");
-    fs::create_dir(directory).expect("a folder");
+    let directory = config.parent().expect("a directory");
+    fs::create_dir(directory).expect("a directory");
     for (content, cause) in [
         ("[[slot", "cannot be used"),
         ("[[slot]]\nid = 1\n", "slot 1 is already in use"),
@@ -241,8 +243,8 @@ fn a_local_failure_leaves_the_invitation_valid() {
     ] {
         fs::write(&config, content).expect("a configuration");
         assert_contains(&run_expecting_failure(&config, &["enroll", &line, "--slot", "1"]), cause);
-        assert_eq!(fs::read_to_string(&config).expect("it is there"), content);
-        assert_eq!(fs::read_dir(directory).expect("a folder").count(), 1);
+        assert_eq!(fs::read_to_string(&config).expect("the configuration must still exist"), content);
+        assert_eq!(fs::read_dir(directory).expect("a directory").count(), 1);
     }
     let link = directory.join("link.toml");
     std::os::unix::fs::symlink("missing/config.toml", &link).expect("a link");
