@@ -27,13 +27,14 @@ macro_rules! shown {
     }};
 }
 
-/// Bytes as C functions take them: pointer and length.
+/// Returns a slice's pointer and length, in the types that PKCS#11 functions take.
 pub fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
     (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
 impl CallRecorder {
-    /// Calls each object, key management and cryptographic function. Must run between `begin` and `end`.
+    /// Calls each object, key management and cryptographic function. Must run between `initialize_and_log_in` and
+    /// `close_and_finalize`.
     pub fn call_token_functions(&self) {
         operations::call_object_functions(self);
         let keys = operations::call_key_functions(self);
@@ -53,7 +54,7 @@ impl CallRecorder {
     }
 
     pub fn record(&self, function: &'static str, code: CK_RV) {
-        assert_eq!(self.return_codes.borrow_mut().insert(function, code), None, "{function} is shown twice");
+        assert_eq!(self.return_codes.borrow_mut().insert(function, code), None, "{function} was recorded twice");
     }
 
     /// The recorded return code of each function.
@@ -109,7 +110,7 @@ impl CallRecorder {
         shown!(self, C_GetSessionInfo, session, &mut CK_SESSION_INFO::default());
         let mut flags = 7;
         shown!(self, C_GetSessionValidationFlags, session, CKS_LAST_VALIDATION_OK, &mut flags);
-        assert_eq!(flags, 0, "what validated it?");
+        assert_eq!(flags, 0, "no validation flag should be set");
         shown!(self, C_GetFunctionStatus, session);
         shown!(self, C_CancelFunction, session);
         let mut random = [0; 32];

@@ -27,7 +27,7 @@ impl ApplicationFiles {
         let numbers: Vec<RawFd> = listed.iter().filter_map(number_of).collect();
         for &number in &numbers {
             let mut new = tempfile::tempfile().expect("a file");
-            new.write_all(CONTENT).expect("its content");
+            new.write_all(CONTENT).expect("write the file");
             // SAFETY: `dup2` takes only integers. Stealing the descriptor from its owner is the bug being simulated.
             let file = unsafe {
                 assert_eq!(libc::dup2(new.as_raw_fd(), number), number);
@@ -35,7 +35,7 @@ impl ApplicationFiles {
             };
             drop(new);
             whole_file_lock(&file, libc::F_SETLK);
-            let inode = file.metadata().expect("its inode").ino();
+            let inode = file.metadata().expect("file metadata").ino();
             self.0.push((Box::leak(Box::new(file)), inode));
         }
         numbers.len()
@@ -58,7 +58,7 @@ impl ApplicationFiles {
 /// Sets a write lock on the whole file, or queries the existing lock. Returns its type, start and length.
 fn whole_file_lock(file: &File, command: i32) -> (i32, i64, i64) {
     let mut lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
-    // SAFETY: an open file, and a structure that these commands read and write.
+    // SAFETY: the descriptor is open, and `lock` is the `flock` structure that these commands expect.
     assert_eq!(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) }, 0);
     (lock.l_type.into(), lock.l_start, lock.l_len)
 }

@@ -145,7 +145,7 @@ impl Etcd {
     }
 
     pub fn pid(&self, member: usize) -> u32 {
-        self.members[member].as_ref().expect("a member that runs").id()
+        self.members[member].as_ref().expect("a running member").id()
     }
 
     fn signal(&self, member: usize, signal: i32) {
@@ -267,7 +267,7 @@ impl Etcd {
         let junk = vec![b'x'; 1 << 20];
         let capacity = (0..100)
             .take_while(|number| self.etcdctl_with_input(&["put", &format!("{prefix}{number}")], &junk));
-        assert!(capacity.count() < 100, "it takes everything");
+        assert!(capacity.count() < 100, "etcd's storage quota was never exhausted");
     }
 
     /// Writes junk under all these names in one transaction. etcd must run with `--max-txn-ops`.
@@ -317,7 +317,7 @@ impl Etcd {
     /// The value of a key.
     pub fn get(&self, key: &str) -> Vec<u8> {
         let mut value = self.etcdctl(&["get", key, "--print-value-only"]).stdout;
-        assert_eq!(value.pop(), Some(b'\n'), "{key} is not there");
+        assert_eq!(value.pop(), Some(b'\n'), "{key} does not exist");
         value
     }
 

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A direction.
+/// The direction in which data flows through a proxy.
 #[derive(Clone, Copy, Debug)]
 pub enum Direction {
     /// Requests, to etcd.
@@ -30,7 +30,7 @@ pub struct FaultyLink {
     cut: AtomicBool,
     held: [AtomicBool; 2],
     delay_ms: AtomicU64,
-    /// Bytes a second in each direction; 0: no limit.
+    /// The bandwidth limit for each direction, in bytes per second, or 0 for no limit.
     bytes_per_second: AtomicUsize,
     open: Mutex<Vec<TcpStream>>,
     trigger: Arc<KillTrigger>,
@@ -74,7 +74,7 @@ impl FaultProxies {
         let mut wires = FaultProxies { ports: Vec::new(), wire: Arc::new(FaultyLink::new(trigger)) };
         for port in to.iter().copied() {
             let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-            wires.ports.push(listener.local_addr().expect("its number").port());
+            wires.ports.push(listener.local_addr().expect("the listener's address").port());
             let wire = Arc::clone(&wires.wire);
             std::thread::spawn(move || {
                 for client in listener.incoming().flatten() {

@@ -19,7 +19,7 @@ impl ForkedChild {
             // SAFETY: exits the child without running the parent's exit handlers.
             unsafe { libc::_exit(i32::from(!succeeded)) };
         }
-        assert!(child > 0, "no child");
+        assert!(child > 0, "fork failed");
         ForkedChild(child)
     }
 
@@ -30,7 +30,7 @@ impl ForkedChild {
     /// Waits for the child to exit. Returns whether its closure returned true.
     pub fn wait_for_success(self) -> bool {
         let mut status = -1;
-        // SAFETY: the child is ours.
+        // SAFETY: the process is our own child, and `status` is valid for writing.
         assert_eq!(unsafe { libc::waitpid(self.0, &mut status, 0) }, self.0);
         status == 0
     }

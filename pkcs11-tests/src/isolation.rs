@@ -69,7 +69,7 @@ pub extern "C" fn supervise() {
 }
 
 fn this_program() -> Command {
-    Command::new(std::env::current_exe().expect("this program"))
+    Command::new(std::env::current_exe().expect("path of the current executable"))
 }
 
 /// Returns the names of the tests that the arguments select, by top-level module. Exits if libtest rejects them.

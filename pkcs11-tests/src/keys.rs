@@ -311,7 +311,7 @@ impl Module {
         params: &[u8],
     ) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, params), yes(CKA_WRAP)];
-        self.generate_pair(session, kind, &public, &[yes(CKA_UNWRAP)]).expect("a pair that wraps")
+        self.generate_pair(session, kind, &public, &[yes(CKA_UNWRAP)]).expect("a wrapping key pair")
     }
 
     /// A Diffie-Hellman pair in RFC 7919's group of 2048 bits.
@@ -329,7 +329,7 @@ impl Module {
         set: CK_ULONG,
     ) -> KeyPairHandles {
         let public = [number(CKA_PARAMETER_SET, set)];
-        self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)]).expect("a pair of a set")
+        self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)]).expect("a key pair with this parameter set")
     }
 
     pub fn ed(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {

@@ -222,7 +222,7 @@ pub fn resident_bytes() -> usize {
 
 /// Creates a temporary directory with a one-slot configuration whose KDF parameters make password hashing fast.
 pub fn cheap_config() -> (tempfile::TempDir, PathBuf) {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");
     let text = "[[slot]]\nid = 0\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(&config, text).expect("configuration");
@@ -318,7 +318,7 @@ pub fn relaxed_fixture() -> &'static Fixture {
 /// stores its tokens.
 pub fn softhsm2(directory: &std::path::Path) -> &'static std::path::Path {
     let tokens = directory.join("softhsm");
-    std::fs::create_dir(&tokens).expect("folder");
+    std::fs::create_dir(&tokens).expect("create the token directory");
     let text = format!("directories.tokendir = {}\nlog.level = ERROR\n", tokens.display());
     std::fs::write(directory.join("softhsm2.conf"), text).expect("configuration of SoftHSM2");
     let library = std::path::Path::new("/usr/lib/softhsm/libsofthsm2.so");

@@ -73,7 +73,7 @@ impl PeerLinks {
 /// Starts a member's proxy and returns its port.
 fn proxy(wires: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = listener.local_addr().expect("its number").port();
+    let port = listener.local_addr().expect("the listener's address").port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
             let (wires, ports) = (wires.clone(), ports.clone());

@@ -107,7 +107,7 @@ pub fn forward_to(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'sta
             return response;
         }
         let service = service.as_ref().expect("a greeting comes first");
-        send(service, message).and_then(|()| receive(service)).expect("an answer")
+        send(service, message).and_then(|()| receive(service)).expect("the service's response")
     }
 }
 
@@ -119,7 +119,7 @@ pub fn start_mock_service(socket: &Path, handler: impl FnMut(&[u8]) -> Vec<u8> +
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (mut stream, handler) = (stream.expect("a connection"), Arc::clone(&handler));
-            let handler = move |message: &[u8]| handler.lock().expect("an answer")(message);
+            let handler = move |message: &[u8]| handler.lock().expect("lock the handler")(message);
             std::thread::spawn(move || {
                 // Connections that only probe for the service send nothing.
                 let Ok(client_greeting) = greeting(&stream) else { return };

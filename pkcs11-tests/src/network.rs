@@ -49,7 +49,7 @@ impl Host {
     }
 
     pub fn service(&self) -> &Service {
-        self.service.as_ref().expect("it runs")
+        self.service.as_ref().expect("a running service")
     }
 
     /// Runs a `serve` subcommand against this service's socket.
@@ -96,7 +96,7 @@ impl RecordingProxy {
         let (host, state) = (host.address.clone(), Arc::clone(&tap.state));
         std::thread::spawn(move || {
             for (number, client) in listener.incoming().flatten().enumerate() {
-                state.lock().expect("the tap").connections += 1;
+                state.lock().expect("lock the capture state").connections += 1;
                 let Ok(upstream) = TcpStream::connect(&host) else { continue };
                 let copy = |stream: &TcpStream| stream.try_clone().expect("a copy");
                 forward(copy(&client), copy(&upstream), usize::MAX, Arc::clone(&state));
@@ -108,12 +108,12 @@ impl RecordingProxy {
 
     /// All bytes that passed, in both directions.
     pub fn captured(&self) -> Vec<u8> {
-        self.state.lock().expect("the tap").captured.clone()
+        self.state.lock().expect("lock the capture state").captured.clone()
     }
 
     /// Drops all further responses on existing connections. New connections work.
     pub fn drop_responses(&self) {
-        let mut state = self.state.lock().expect("the tap");
+        let mut state = self.state.lock().expect("lock the capture state");
         state.drop_responses_below = state.connections;
     }
 }
@@ -122,7 +122,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mut
     std::thread::spawn(move || {
         let mut bytes = [0; 4096];
         while let Ok(length @ 1..) = from.read(&mut bytes) {
-            let mut state = state.lock().expect("the tap");
+            let mut state = state.lock().expect("lock the capture state");
             state.captured.extend(&bytes[..length]);
             if number >= state.drop_responses_below {
                 let _ = to.write_all(&bytes[..length]);

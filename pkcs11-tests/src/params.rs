@@ -221,7 +221,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         kind if is_hash_key_derivation(kind) => none,
         kind if is_general_hmac(kind) => with(kind, 16 as CK_ULONG),
         kind if needs_no_parameter(kind) => none,
-        other => panic!("the matrix knows no parameter for mechanism {other:#x}"),
+        other => panic!("no test parameter is defined for mechanism {other:#x}"),
     }
 }
 

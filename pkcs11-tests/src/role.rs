@@ -17,7 +17,7 @@ pub fn arguments(name: &str) -> [String; 5] {
 
 /// Builds a command that runs the ignored test `name` in a subprocess. See [`arguments`].
 pub fn command(name: &str) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    let mut command = Command::new(std::env::current_exe().expect("path of the current executable"));
     command.args(arguments(name));
     command
 }
@@ -69,7 +69,7 @@ impl Role {
     /// Reads the next response.
     pub fn read_response(&mut self) -> String {
         let mut line = String::new();
-        assert_ne!(self.responses.read_line(&mut line).expect("answer"), 0, "the process ended");
+        assert_ne!(self.responses.read_line(&mut line).expect("read the response"), 0, "the process ended");
         line.trim().rsplit(' ').next().unwrap_or_default().to_owned()
     }
 
@@ -95,8 +95,8 @@ impl Role {
     /// Closes the subprocess's stdin, and asserts that it exits successfully.
     pub fn finish(mut self) {
         drop(self.child.stdin.take());
-        std::io::copy(&mut self.responses, &mut std::io::sink()).expect("the rest");
-        assert!(self.child.wait().expect("its end").success());
+        std::io::copy(&mut self.responses, &mut std::io::sink()).expect("read the remaining output");
+        assert!(self.child.wait().expect("wait for the child process").success());
     }
 }
 

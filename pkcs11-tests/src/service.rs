@@ -77,7 +77,7 @@ fn client(config: &Path, socket: &Path) -> PathBuf {
     let client = config.with_file_name("client.toml");
     let start = Instant::now();
     while UnixStream::connect(socket).is_err() {
-        assert!(start.elapsed() < Duration::from_secs(30), "the service does not answer");
+        assert!(start.elapsed() < Duration::from_secs(30), "the service does not accept connections");
         std::thread::sleep(Duration::from_millis(5));
     }
     std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
@@ -144,7 +144,7 @@ impl Service {
 
     /// Waits until the service has ended by itself.
     pub fn wait(mut self) {
-        self.child.wait().expect("its end");
+        self.child.wait().expect("wait for the service");
     }
 
     /// Freezes the service with SIGSTOP, and waits until all its threads have stopped.
@@ -155,7 +155,7 @@ impl Service {
             let state = task.and_then(|task| std::fs::read_to_string(task.path().join("stat")));
             state.is_ok_and(|state| state.contains(") T "))
         };
-        while !std::fs::read_dir(&tasks).expect("its threads").all(is_stopped) {
+        while !std::fs::read_dir(&tasks).expect("list the service's threads").all(is_stopped) {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
     }
@@ -184,9 +184,9 @@ impl Service {
 
 impl Drop for Service {
     fn drop(&mut self) {
-        if self.child.try_wait().expect("its state").is_none() {
+        if self.child.try_wait().expect("the service's exit status").is_none() {
             self.child.kill().expect("kill");
-            self.child.wait().expect("its end");
+            self.child.wait().expect("wait for the service");
         }
     }
 }

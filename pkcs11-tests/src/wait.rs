@@ -12,7 +12,7 @@ pub fn poll_until_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T 
         if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < WAIT_TIMEOUT, "not in {WAIT_TIMEOUT:?}: {what}");
+        assert!(since.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting until: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -30,9 +30,9 @@ fn malformed_parameters_return_a_permitted_code() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
     let seed = env_setting("PARAMETERS_SEED", clock.as_nanos() as u64 % 1_000_000);
     println!("PARAMETERS_SEED={seed}");
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let at = directory.path().join("case");
-    let child = std::process::Command::new(std::env::current_exe().expect("this program"))
+    let child = std::process::Command::new(std::env::current_exe().expect("path of the current executable"))
         .args(["--ignored", "--exact", "storm", "--nocapture"])
         .env("PARAMETERS_SEED", seed.to_string())
         .env("PARAMETERS_CASE", &at)

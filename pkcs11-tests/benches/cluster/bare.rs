@@ -21,7 +21,7 @@ impl EtcdBaseline {
     /// Returns a new key name as long as Strongroom's, under a prefix that no host watches.
     fn name(&mut self, length: usize) -> Vec<u8> {
         self.next += 1;
-        // Scattered, as Strongroom's key names are.
+        // Scatters the names across the key space, like Strongroom's own key names.
         let mixed = self.next.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let name = format!("strongroom/bare/{mixed:016x}/");
         format!("{name:x<length$}").into_bytes()

@@ -28,7 +28,7 @@ pub fn wait_for<T>(what: &str, pause: Duration, mut poll: impl FnMut() -> Option
         if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < WAIT_TIMEOUT, "not in {WAIT_TIMEOUT:?}: {what}");
+        assert!(since.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting until: {what}");
         std::thread::sleep(pause);
     }
 }
@@ -55,7 +55,7 @@ fn configuration(endpoints: &[String], durability: &str) -> String {
 
 impl Hosts {
     pub fn new(library: &Path) -> Hosts {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let etcd = Etcd::start(directory.path());
         for durability in ["quorum", "local"] {
             let file = directory.path().join(format!("{durability}.toml"));
@@ -133,7 +133,7 @@ impl Hosts {
         let time = begun.elapsed();
         let output: Vec<String> = lines.map(|line| line.expect("line")).collect();
         assert!(join.wait().expect("strongroom").success(), "{output:?}");
-        (time, costs.expect("it ran"))
+        (time, costs.expect("resource usage of the join command"))
     }
 
     /// Starts a host's agent, and waits until it is connected and in sync.
@@ -159,12 +159,12 @@ impl Hosts {
     }
 
     pub fn agent_costs(&self, host: usize) -> ResourceUsage {
-        resource_usage_of(self.agents[host].as_ref().expect("an agent").id()).expect("it runs")
+        resource_usage_of(self.agents[host].as_ref().expect("an agent").id()).expect("resource usage of the agent")
     }
 
     fn signal(&self, host: usize, signal: i32) {
         let id = self.agents[host].as_ref().expect("an agent").id();
-        // SAFETY: a signal to a child of ours that was not waited for.
+        // SAFETY: the target is our own child process, which has not been reaped.
         assert_eq!(unsafe { libc::kill(id as i32, signal) }, 0);
     }
 
@@ -185,7 +185,7 @@ impl Hosts {
     /// Creates `records` records on A, half of them private keys, in the local file only.
     pub fn create_records(&self, records: usize, name: &str) {
         let directory = self.folder.path().join(name);
-        std::fs::create_dir(&directory).expect("folder");
+        std::fs::create_dir(&directory).expect("create the directory");
         let mut random = std::fs::File::open("/dev/urandom").expect("random");
         for (number, left) in (0..records / 2).step_by(5_000).map(|done| (done / 5_000, records / 2 - done)) {
             let mut text = String::new();

@@ -27,17 +27,17 @@ impl WorkerGroup {
             match unsafe { libc::fork() } {
                 0 => run_worker(&prepare, &started, &report),
                 process @ 1.. => crowd.processes.push(process),
-                _ => panic!("no process: {}", std::io::Error::last_os_error()),
+                _ => panic!("fork failed: {}", std::io::Error::last_os_error()),
             }
         }
         drop(report);
-        assert_eq!(crowd.wait_for_durations().len(), count, "not all got ready");
+        assert_eq!(crowd.wait_for_durations().len(), count, "not all workers became ready");
         crowd
     }
 
     /// Signals all processes to start their work.
     pub fn release(&mut self) {
-        self.start.write_all(&vec![0; self.processes.len()]).expect("the start");
+        self.start.write_all(&vec![0; self.processes.len()]).expect("send the start signal");
     }
 
     /// Waits for all processes. Returns the duration of the work for each one that succeeded.
@@ -56,14 +56,14 @@ fn run_worker<Work: FnOnce()>(
     mut started: &PipeReader,
     mut report: &PipeWriter,
 ) -> ! {
-    // SAFETY: both only end this process: with its parent, or when it hangs.
+    // SAFETY: both calls only arrange for this process to be killed, when its parent exits or when it hangs.
     unsafe {
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
         libc::alarm(MAX_LIFETIME_SECONDS);
     }
     let micros = catch_unwind(AssertUnwindSafe(|| {
         let work = prepare();
-        report.write_all(&[0; 8]).and_then(|()| started.read_exact(&mut [0])).expect("the start");
+        report.write_all(&[0; 8]).and_then(|()| started.read_exact(&mut [0])).expect("receive the start signal");
         let begun = Instant::now();
         work();
         begun.elapsed().as_micros() as u64
@@ -77,7 +77,7 @@ fn run_worker<Work: FnOnce()>(
 impl Drop for WorkerGroup {
     fn drop(&mut self) {
         for process in &self.processes {
-            // SAFETY: a child of ours that was not waited for.
+            // SAFETY: the target is our own child process, which has not been reaped.
             unsafe {
                 libc::kill(*process, libc::SIGKILL);
                 libc::waitpid(*process, std::ptr::null_mut(), 0);

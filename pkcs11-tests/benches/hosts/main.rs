@@ -75,7 +75,7 @@ fn tls(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTarge
 
     let both = [std::process::id(), host.service().pid()];
     let used =
-        || both.map(|process| resource_usage_of(process).expect("it runs").cpu_time).iter().sum::<Duration>();
+        || both.map(|process| resource_usage_of(process).expect("resource usage of the process").cpu_time).iter().sum::<Duration>();
     let cost = |signer: &Signer| {
         let before = used();
         let count = signer.count(1, settings.time);
@@ -160,7 +160,7 @@ fn measure_connection_burst(site: &Deployment, promises: &mut PerformanceTargets
 fn main() {
     assert!(
         std::env::var_os("STRONGROOM_MODULE").is_some(),
-        "the debug build is no measure: use ci/bench hosts"
+        "do not benchmark the debug build: use ci/bench hosts"
     );
     let settings = match std::env::args().any(|argument| argument == "--quick") {
         true => RunSettings { rounds: 1, time: Duration::from_secs(1), failures: 1 },

@@ -25,9 +25,9 @@ pub struct Deployment {
 
 impl Deployment {
     pub fn new() -> Deployment {
-        // The hosts inherit this limit. Their systemd unit raises it, too.
+        // Raises the open-file limit, which the hosts inherit. In production, their systemd unit raises it.
         let maximum = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more open files");
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the open-file limit");
         let (_directory, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
         std::fs::write(&config, text + "[service]\nconnections = 2000\n").expect("configuration");
@@ -46,7 +46,7 @@ impl Deployment {
         let pin = || Command::new("taskset").args(["-a", "-c", "-p"]).args(&numbers).output();
         // taskset fails if one of the threads that it has listed exits.
         let is_pinned = (0..10).any(|_| pin().expect("taskset").status.success());
-        assert!(is_pinned, "the host is not held to its processor");
+        assert!(is_pinned, "could not pin the host to its CPU");
         host
     }
 
@@ -109,7 +109,7 @@ impl Signer {
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-            threads.into_iter().map(|thread| thread.join().expect("its signatures")).sum()
+            threads.into_iter().map(|thread| thread.join().expect("join the signing thread")).sum()
         })
     }
 

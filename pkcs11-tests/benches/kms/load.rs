@@ -77,7 +77,7 @@ impl Load<'_> {
 
 fn echo(pace: Schedule) -> Vec<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut near = TcpStream::connect(listener.local_addr().expect("its number")).expect("a connection");
+    let mut near = TcpStream::connect(listener.local_addr().expect("the listener's address")).expect("a connection");
     let (mut far, _) = listener.accept().expect("a connection");
     std::thread::spawn(move || {
         let mut word = [0; 512];

@@ -42,7 +42,7 @@ fn cpu_micros_per_request(proxy: &Proxy, request: &Request, times: u32) -> f64 {
 fn main() {
     assert!(
         std::env::var_os("STRONGROOM_MODULE").is_some(),
-        "the debug build is no measure: use ci/bench kms"
+        "do not benchmark the debug build: use ci/bench kms"
     );
     let quick = std::env::args().any(|argument| argument == "--quick");
     let (times, rounds, keys) = if quick { (4_000, 1, 500) } else { (40_000, 6, 10_000) };

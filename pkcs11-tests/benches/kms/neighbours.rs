@@ -44,7 +44,7 @@ impl BackgroundLoad<'_> {
         let back_up = |at: usize| {
             let mut command = self.vault.command(&["backup", "create", "--out", &format!("backup-{at}")]);
             let ran = command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words").output();
-            assert!(ran.expect("strongroom").status.success(), "no backup");
+            assert!(ran.expect("strongroom").status.success(), "the backup failed");
         };
         std::thread::scope(|scope| {
             scope.spawn(|| until_then(&|_| self.generate_key(), 20));

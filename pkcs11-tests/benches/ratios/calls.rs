@@ -38,10 +38,10 @@ const HASHES: [(Hash, [CK_MECHANISM_TYPE; 3]); 16] = [
     (aws::EVP_blake2b256, [CKM_BLAKE2B_512, CKM_BLAKE2B_512_HMAC, CKM_BLAKE2B_512_HMAC_GENERAL]),
 ];
 
-/// The raw primitive for 64 bytes; `None` for mechanisms that do other work.
+/// Returns an operation that runs the mechanism's raw primitive on 64 bytes, or `None` if there is no such baseline.
 fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
     if let Some((hash, [digests, ..])) = HASHES.iter().find(|(_, kinds)| kinds.contains(&kind)) {
-        // SAFETY: a constant table.
+        // SAFETY: the function only returns a pointer to a static table.
         let (hash, digests) = (unsafe { hash() }, *digests == kind);
         let blake2 = (CKM_BLAKE2B_160..=CKM_BLAKE2B_512_KEY_GEN).contains(&kind);
         return Some(match (digests, blake2) {
@@ -53,7 +53,7 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
             (false, true) => digest(hash, 4 * DATA_LENGTH),
         });
     }
-    // SAFETY: constant tables.
+    // SAFETY: these functions only return pointers to static tables.
     let cipher =
         |kind: unsafe extern "C" fn() -> *const aws::EVP_CIPHER| cipher(unsafe { kind() }, DATA_LENGTH);
     Some(match kind {
@@ -72,7 +72,7 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         // This mechanism also generates its IV.
         CLOUDHSM_AES_GCM => {
             let (mut seal, mut iv) = (seal(DATA_LENGTH, aead(true)), [0; 12]);
-            // SAFETY: the length is the array's own.
+            // SAFETY: the pointer and the length belong to the same array.
             Box::new(move || seal() && unsafe { aws::RAND_bytes(iv.as_mut_ptr(), iv.len()) } == 1)
         }
         CKM_AES_CCM => raw::ccm(DATA_LENGTH),
@@ -160,7 +160,7 @@ pub fn measure() -> bool {
         let Some(mut found) = micros_per_call(at, kind, true) else { continue };
         // A mechanism that looks slow in the quick measurement is measured again at full length.
         if found[1] - found[0] > MAX_OVERHEAD_MICROS {
-            found = micros_per_call(at, kind, false).expect("the same again");
+            found = micros_per_call(at, kind, false).expect("repeat the measurement");
         }
         let [raw, ours] = found;
         let broken = if ours - raw > MAX_OVERHEAD_MICROS { "  BROKEN PROMISE" } else { "" };
@@ -172,7 +172,7 @@ pub fn measure() -> bool {
 
 /// Runs the overhead measurement in a child process, for the module at `path`.
 pub fn calls(path: &str, missed_targets: &mut Vec<String>) {
-    let this = std::env::current_exe().expect("this program");
+    let this = std::env::current_exe().expect("path of the current executable");
     let kept = Command::new(this).arg("--calls").env("STRONGROOM_MODULE", path).status().expect("a process");
     if !kept.success() {
         missed_targets

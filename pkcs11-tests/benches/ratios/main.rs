@@ -84,7 +84,7 @@ fn run_pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
     let (start, mut count, mut batch) = (thread_cpu_time(), 0u64, 1u64);
     loop {
         for _ in 0..batch {
-            assert!(operation(), "an operation that went well before");
+            assert!(operation(), "an operation failed that had succeeded before");
         }
         count += batch;
         let spent = thread_cpu_time() - start;

@@ -29,7 +29,7 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-/// Medians in microseconds.
+/// The median durations of object operations, in microseconds.
 struct ObjectTimings {
     /// A search by label for an object that this process has not accessed yet.
     first_find: f64,

@@ -88,7 +88,7 @@ impl Openssl {
 
     fn key(&self, kind: &CStr, bits: Option<u64>, curve: Option<&CStr>) -> OpaquePtr {
         let mut key = null_mut();
-        // SAFETY: fresh handles, kept for the life of the process.
+        // SAFETY: the handles are newly created and are never freed.
         unsafe {
             let maker = (self.EVP_PKEY_CTX_new_from_name)(null_mut(), kind.as_ptr(), null());
             assert_eq!((self.EVP_PKEY_keygen_init)(maker), 1);
@@ -110,7 +110,7 @@ impl Openssl {
             _ => self.key(c"EC", None, Some(c"P-256")),
         };
         let (message, mut signature) = (pair.message(), vec![0u8; 1024]);
-        // SAFETY: the key lives on; the buffers outlive the calls.
+        // SAFETY: the key is never freed, and the buffers outlive the calls.
         unsafe {
             let call = (self.EVP_PKEY_CTX_new)(key, null_mut());
             assert_eq!((self.EVP_PKEY_sign_init)(call), 1);
@@ -132,7 +132,7 @@ impl Openssl {
 
     fn ed25519(&'static self, verify: bool) -> Operation<'static> {
         let (key, message, mut signature) = (self.key(c"ED25519", None, None), [7u8; 32], [0u8; 64]);
-        // SAFETY: as in `signature`.
+        // SAFETY: the key is never freed, and the buffers outlive the calls.
         let sign = move |signature: &mut [u8; 64]| unsafe {
             let (call, mut length) = ((self.EVP_MD_CTX_new)(), 64);
             let begun = (self.EVP_DigestSignInit)(call, null_mut(), null(), null_mut(), key) == 1;
@@ -145,7 +145,7 @@ impl Openssl {
             return Box::new(move || sign(&mut signature));
         }
         assert!(sign(&mut signature));
-        // SAFETY: as in `signature`.
+        // SAFETY: the key is never freed, and the buffers outlive the calls.
         Box::new(move || unsafe {
             let call = (self.EVP_MD_CTX_new)();
             let begun = (self.EVP_DigestVerifyInit)(call, null_mut(), null(), null_mut(), key) == 1;
@@ -157,7 +157,7 @@ impl Openssl {
 
     fn gcm(&'static self, size: usize) -> Operation<'static> {
         let (key, mut iv, plain, mut sealed) = ([1u8; 32], [0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
-        // SAFETY: as in `signature`.
+        // SAFETY: the context is never freed, and the buffers outlive the calls.
         unsafe {
             let (call, kind) = ((self.EVP_CIPHER_CTX_new)(), (self.EVP_aes_256_gcm)());
             assert_eq!((self.EVP_EncryptInit_ex)(call, kind, null_mut(), key.as_ptr(), null()), 1);
@@ -183,7 +183,7 @@ impl Openssl {
 
     fn hmac(&'static self, size: usize) -> Operation<'static> {
         let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 32]);
-        // SAFETY: as above.
+        // SAFETY: the output buffer has the 32 bytes that HMAC-SHA-256 writes.
         Box::new(move || unsafe {
             let (kind, mut length, out) = ((self.EVP_sha256)(), 0, mac.as_mut_ptr());
             !(self.HMAC)(kind, key.as_ptr(), 32, data.as_ptr(), size, out, &mut length).is_null()
@@ -192,7 +192,7 @@ impl Openssl {
 
     fn random(&'static self, size: usize) -> Operation<'static> {
         let mut out = vec![0u8; size];
-        // SAFETY: the length is the buffer's own.
+        // SAFETY: the pointer and the length belong to the same buffer.
         Box::new(move || unsafe { (self.RAND_bytes)(out.as_mut_ptr(), size as c_int) == 1 })
     }
 }

@@ -56,7 +56,7 @@ fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
 /// Measures a whole `strongroom user list` process with many users. Listing is linear (a unit test checks that), and
 /// the target is one second for ten thousand users.
 pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");
     // The cheapest allowed KDF parameters, because there are many users to create.
     let text = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";

@@ -7,7 +7,7 @@ use aws_lc_sys as aws;
 use cryptoki_sys::{CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_HKDF_DERIVE};
 use std::ptr::{null, null_mut};
 
-/// The raw loop for a task, or `None` where there is nothing to compare with.
+/// Returns the AWS-LC operation for a task, or `None` if the task has no raw equivalent.
 pub fn operation(task: Task) -> Option<Operation<'static>> {
     Some(match task {
         Task::Sign(pair) => signature(pair, false),
@@ -40,7 +40,7 @@ fn signature(pair: KeyPairType, verify: bool) -> Operation<'static> {
 
 /// A new RSA key.
 fn rsa_key(bits: u64) -> *mut aws::RSA {
-    // SAFETY: fresh handles, kept for the life of the process.
+    // SAFETY: the handles are newly created and are never freed.
     unsafe {
         let (key, exponent) = (aws::RSA_new(), aws::BN_new());
         assert_eq!(aws::BN_set_word(exponent, 65537), 1);
@@ -51,7 +51,7 @@ fn rsa_key(bits: u64) -> *mut aws::RSA {
 
 fn rsa(bits: u64, verify: bool) -> Operation<'static> {
     let (key, digest, mut signature, mut length) = (rsa_key(bits), [7u8; 32], [0u8; 1024], 0);
-    // SAFETY: the key lives on; the buffers outlive the calls.
+    // SAFETY: the key is never freed, and the buffers outlive the calls.
     let sign = move |signature: &mut [u8; 1024], length: &mut u32| unsafe {
         aws::RSA_sign(aws::NID_sha256, digest.as_ptr(), 32, signature.as_mut_ptr(), length, key) == 1
     };
@@ -59,7 +59,7 @@ fn rsa(bits: u64, verify: bool) -> Operation<'static> {
         return Box::new(move || sign(&mut signature, &mut length));
     }
     assert!(sign(&mut signature, &mut length));
-    // SAFETY: as above.
+    // SAFETY: the key is never freed, and the buffers outlive the calls.
     Box::new(move || unsafe {
         aws::RSA_verify(aws::NID_sha256, digest.as_ptr(), 32, signature.as_ptr(), length as usize, key) == 1
     })
@@ -67,7 +67,7 @@ fn rsa(bits: u64, verify: bool) -> Operation<'static> {
 
 fn ecdsa(curve: i32, size: usize, verify: bool) -> Operation<'static> {
     let (digest, mut signature, mut length) = ([7u8; 48], [0u8; 160], 0);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the key is never freed, and the buffers outlive the calls.
     unsafe {
         let key = aws::EC_KEY_new_by_curve_name(curve);
         assert_eq!(aws::EC_KEY_generate_key(key), 1);
@@ -104,7 +104,7 @@ fn ed25519(verify: bool) -> Operation<'static> {
 /// ML-DSA over a precomputed message representative.
 fn ml_dsa(verify: bool) -> Operation<'static> {
     let (seed, representative, mut signature) = ([7u8; 32], [7u8; 64], vec![0u8; 3309]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the key and contexts are never freed, and the buffers outlive the calls.
     unsafe {
         let key = aws::EVP_PKEY_pqdsa_new_raw_private_key(aws::NID_MLDSA65, seed.as_ptr(), 32);
         let call = aws::EVP_PKEY_CTX_new(key, null_mut());
@@ -128,7 +128,7 @@ fn ml_dsa(verify: bool) -> Operation<'static> {
 /// ECDH on P-256, including decoding the peer's point.
 fn agree() -> Operation<'static> {
     let (mut point, mut shared) = ([0u8; 65], [0u8; 32]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the key and the point are never freed, and the buffers outlive the calls.
     unsafe {
         let key = aws::EC_KEY_new_by_curve_name(aws::NID_X9_62_prime256v1);
         assert_eq!(aws::EC_KEY_generate_key(key), 1);
@@ -155,7 +155,7 @@ fn x25519() -> Operation<'static> {
 fn decrypt_oaep() -> Operation<'static> {
     let (key, secret, mut sealed, mut length) = (rsa_key(2048), [5u8; 32], [0u8; 256], 0);
     let padding = aws::RSA_PKCS1_OAEP_PADDING;
-    // SAFETY: as in `rsa`.
+    // SAFETY: the key is never freed, and the buffers outlive the calls.
     unsafe {
         let out = sealed.as_mut_ptr();
         assert_eq!(aws::RSA_encrypt(key, &mut length, out, 256, secret.as_ptr(), 32, padding), 1);
@@ -169,7 +169,7 @@ fn decrypt_oaep() -> Operation<'static> {
 
 fn decapsulate() -> Operation<'static> {
     let (mut sealed, mut shared) = (vec![0u8; 1088], [0u8; 32]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the key and contexts are never freed, and the buffers outlive the calls.
     unsafe {
         let maker = aws::EVP_PKEY_CTX_new_id(aws::EVP_PKEY_KEM, null_mut());
         assert_eq!(aws::EVP_PKEY_CTX_kem_set_params(maker, aws::NID_MLKEM768), 1);
@@ -205,7 +205,7 @@ pub fn wrap_key(size: usize) -> Operation<'static> {
 fn wrap_key_padded() -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = ([5u8; 32], [0u8; 40]);
-    // SAFETY: as in `wrap_key`.
+    // SAFETY: the key schedule is initialised before it is used.
     unsafe {
         assert_eq!(aws::AES_set_encrypt_key([1u8; 32].as_ptr(), 256, &mut *key), 0);
         Box::new(move || {
@@ -218,7 +218,7 @@ fn wrap_key_padded() -> Operation<'static> {
 fn unwrap_key(padded: bool) -> Operation<'static> {
     let (mut wrapping, mut key): (Box<aws::AES_KEY>, Box<aws::AES_KEY>) = Default::default();
     let (inner, mut wrapped, mut out) = ([5u8; 32], [0u8; 40], [0u8; 40]);
-    // SAFETY: as in `wrap_key`.
+    // SAFETY: both key schedules are initialised before they are used.
     unsafe {
         assert_eq!(aws::AES_set_encrypt_key([1u8; 32].as_ptr(), 256, &mut *wrapping), 0);
         assert_eq!(aws::AES_set_decrypt_key([1u8; 32].as_ptr(), 256, &mut *key), 0);
@@ -242,7 +242,7 @@ fn unwrap_key(padded: bool) -> Operation<'static> {
 
 fn derive(by_hkdf: bool) -> Operation<'static> {
     let (secret, text, mut out) = ([1u8; 48], b"text", [0u8; 32]);
-    // SAFETY: the lengths are the buffers' own.
+    // SAFETY: each length matches the buffer that it is passed with.
     Box::new(move || unsafe {
         let (to, from, info) = (out.as_mut_ptr(), secret.as_ptr(), text.as_ptr());
         if by_hkdf {
@@ -254,13 +254,13 @@ fn derive(by_hkdf: bool) -> Operation<'static> {
 }
 
 pub fn aead(gcm: bool) -> *const aws::EVP_AEAD {
-    // SAFETY: each gives a constant.
+    // SAFETY: both functions only return a pointer to a static table.
     unsafe { if gcm { aws::EVP_aead_aes_256_gcm() } else { aws::EVP_aead_chacha20_poly1305() } }
 }
 
 pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
     let (key, mut iv, plain, mut sealed) = ([1u8; 32], [0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
         let context = aws::EVP_AEAD_CTX_new(kind, key.as_ptr(), 32, 16);
         assert!(!context.is_null());
@@ -278,7 +278,7 @@ pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
     // XTS requires the two halves of the key to differ.
     let key: [u8; 64] = std::array::from_fn(|place| place as u8);
     let (iv, plain, mut sealed) = ([7u8; 16], vec![5u8; size], vec![0u8; size + 16]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
         let context = aws::EVP_CIPHER_CTX_new();
         assert_eq!(aws::EVP_EncryptInit_ex(context, kind, null_mut(), key.as_ptr(), iv.as_ptr()), 1);
@@ -293,7 +293,7 @@ pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
 /// AES-256-CCM, which needs the data length in advance.
 pub fn ccm(size: usize) -> Operation<'static> {
     let (key, iv, plain, mut sealed) = ([1u8; 32], [7u8; 12], vec![5u8; size], vec![0u8; size]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
         let (context, set) = (aws::EVP_CIPHER_CTX_new(), aws::EVP_CIPHER_CTX_ctrl);
         let kind = aws::EVP_aes_256_ccm();
@@ -312,7 +312,7 @@ pub fn ccm(size: usize) -> Operation<'static> {
 
 pub fn chacha20(size: usize) -> Operation<'static> {
     let (key, iv, plain, mut sealed) = ([1u8; 32], [7u8; 12], vec![5u8; size], vec![0u8; size]);
-    // SAFETY: the lengths are the buffers' own.
+    // SAFETY: both buffers are `size` bytes long.
     Box::new(move || unsafe {
         aws::CRYPTO_chacha_20(sealed.as_mut_ptr(), plain.as_ptr(), size, key.as_ptr(), iv.as_ptr(), 1);
         true
@@ -320,7 +320,7 @@ pub fn chacha20(size: usize) -> Operation<'static> {
 }
 
 fn sha256() -> *const aws::EVP_MD {
-    // SAFETY: a constant.
+    // SAFETY: the function only returns a pointer to a static table.
     unsafe { aws::EVP_sha256() }
 }
 
@@ -335,7 +335,7 @@ pub fn digest(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
 
 pub fn hmac(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
     let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 64]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
         let context = aws::HMAC_CTX_new();
         assert_eq!(aws::HMAC_Init_ex(context, key.as_ptr().cast(), 32, kind, null_mut()), 1);
@@ -351,7 +351,7 @@ pub fn hmac(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
 /// CMAC with AES-256.
 pub fn cmac(size: usize) -> Operation<'static> {
     let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 16]);
-    // SAFETY: as in `rsa`.
+    // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
         let context = aws::CMAC_CTX_new();
         assert_eq!(aws::CMAC_Init(context, key.as_ptr().cast(), 32, aws::EVP_aes_256_cbc(), null_mut()), 1);
@@ -366,6 +366,6 @@ pub fn cmac(size: usize) -> Operation<'static> {
 
 fn random(size: usize) -> Operation<'static> {
     let mut out = vec![0u8; size];
-    // SAFETY: the length is the buffer's own.
+    // SAFETY: the pointer and the length belong to the same buffer.
     Box::new(move || unsafe { aws::RAND_bytes(out.as_mut_ptr(), out.len()) == 1 })
 }

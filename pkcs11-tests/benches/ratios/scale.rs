@@ -77,12 +77,12 @@ pub fn measure_process_scaling(ours: &Subject, path: &str, missed_targets: &mut 
     let key = ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let rate = |count: usize| -> f64 {
         let start = |_| {
-            let this = std::env::current_exe().expect("this program");
+            let this = std::env::current_exe().expect("path of the current executable");
             Command::new(this).args(["--worker", path]).stdout(Stdio::piped()).spawn().expect("a process")
         };
         let workers: Vec<_> = (0..count).map(start).collect();
         let rates = workers.into_iter().map(|worker| {
-            let output = worker.wait_with_output().expect("its end");
+            let output = worker.wait_with_output().expect("wait for the worker");
             String::from_utf8_lossy(&output.stdout).trim().parse::<f64>().expect("a rate")
         });
         rates.sum()

@@ -42,14 +42,14 @@ pub fn serve(module: &Path, directory: &Path) -> (Server, PathBuf) {
 impl Drop for Server {
     fn drop(&mut self) {
         self.0.kill().expect("kill");
-        self.0.wait().expect("its end");
+        self.0.wait().expect("wait for the server");
     }
 }
 
 /// Measures the signatures per second of a process that loads this module, with this environment variable set.
 fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 {
     let one = || {
-        let mut worker = Command::new(std::env::current_exe().expect("this program"));
+        let mut worker = Command::new(std::env::current_exe().expect("path of the current executable"));
         worker.arg("--worker").arg(module).env("THREADS", threads.to_string()).envs(variable.clone());
         let output = worker.output().expect("a worker");
         String::from_utf8_lossy(&output.stdout).trim().parse().expect("a rate")
@@ -71,7 +71,7 @@ fn idle(socket: &Path, process: u32) -> u64 {
         .map(|_| {
             let mut stream = UnixStream::connect(socket).expect("a connection");
             stream.write_all(&[&[0x81][..], &[0; 24]].concat()).expect("greeting");
-            stream.read_exact(&mut [0; 25]).expect("answer");
+            stream.read_exact(&mut [0; 25]).expect("response to the greeting");
             stream
         })
         .collect();
@@ -100,7 +100,7 @@ fn echo() -> f64 {
 pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let module = Path::new(path);
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let (server, config) = serve(module, directory.path());
     let (socket, other) = (directory.path().join("ours"), directory.path().join("theirs"));
     let mut command = Command::new("p11-kit");

@@ -115,7 +115,7 @@ impl Subject {
         self.session = self.new_session();
     }
 
-    /// Another session of the same slot.
+    /// Opens another session on the same slot.
     pub fn new_session(&self) -> CK_SESSION_HANDLE {
         let mut session = 0;
         let code = call!(self.module, C_OpenSession, self.slot, RW, null_mut(), None, &mut session);
@@ -151,7 +151,7 @@ impl Subject {
 
     pub fn initialize_and_open(&mut self) {
         self.initialize();
-        // SoftHSM2's slot IDs change.
+        // Looks the slot up again, because SoftHSM2's slot IDs can change on reinitialisation.
         self.slot = self.first_slot();
         self.open();
     }

@@ -20,13 +20,13 @@ pub enum Task {
     /// ECDH with P-256.
     Agree,
     X25519,
-    /// OAEP with SHA-1, since SoftHSM2 has no other, and RSA-2048.
+    /// Decrypts with RSA-2048 and OAEP. The hash is SHA-1, the only one that SoftHSM2 supports for OAEP.
     DecryptOaep,
     /// ML-KEM-768.
     Decapsulate,
-    /// Wraps an AES key of 32 bytes by CKM_AES_KEY_WRAP or CKM_AES_KEY_WRAP_KWP.
+    /// Wraps a 32-byte AES key with CKM_AES_KEY_WRAP or CKM_AES_KEY_WRAP_KWP.
     WrapKey(CK_MECHANISM_TYPE),
-    /// Unwraps such a key into a session key, by the same mechanisms.
+    /// Unwraps a 32-byte AES key into a session key, with CKM_AES_KEY_WRAP or CKM_AES_KEY_WRAP_KWP.
     UnwrapKey(CK_MECHANISM_TYPE),
     /// Derives a 32-byte AES key from a 48-byte secret, by HKDF or SP 800-108 with SHA-256.
     Derive(CK_MECHANISM_TYPE),

@@ -65,13 +65,13 @@ fn process_cpu_time(process: u32) -> Duration {
         libc::clock_getcpuclockid(process as i32, &mut clock) != 0
             || libc::clock_gettime(clock, &mut time) != 0
     };
-    assert!(!failed, "the processor time of {process}");
+    assert!(!failed, "cannot read the CPU time of process {process}");
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 impl Worker {
     fn start(module: &Path, config: Option<&Path>) -> Worker {
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        let mut command = Command::new(std::env::current_exe().expect("path of the current executable"));
         command.arg("--trips").arg(module).envs(config.map(|config| ("STRONGROOM_CONFIG", config)));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a worker");
         let (commands, replies) = (child.stdin.take().expect("stdin"), child.stdout.take().expect("stdout"));
@@ -81,7 +81,7 @@ impl Worker {
     }
 
     fn answer(&mut self) {
-        assert_ne!(self.replies.read_line(&mut String::new()).expect("an answer"), 0, "the worker ended");
+        assert_ne!(self.replies.read_line(&mut String::new()).expect("the worker's reply"), 0, "the worker ended");
     }
 
     /// Runs one batch, and returns the CPU seconds per call, including the service's.
@@ -105,7 +105,7 @@ impl Drop for Worker {
 /// Measures the CPU seconds of one request and response between two processes that do nothing else.
 fn bare([ask, answer]: [usize; 2]) -> f64 {
     let (mut near, far) = UnixStream::pair().expect("a pair");
-    let mut other = Command::new(std::env::current_exe().expect("this program"));
+    let mut other = Command::new(std::env::current_exe().expect("path of the current executable"));
     let other = other.args(["--echo", &format!("{ask} {answer}")]).stdin(OwnedFd::from(far)).spawn();
     let mut other = other.expect("an echo");
     let (ask, mut answer) = (vec![7; ask], vec![0; answer]);
@@ -119,13 +119,13 @@ fn bare([ask, answer]: [usize; 2]) -> f64 {
     (0..CALLS_PER_PASS).for_each(|_| trip());
     let spent = now() - before;
     drop(near);
-    other.wait().expect("its end");
+    other.wait().expect("wait for the echo process");
     spent.as_secs_f64() / CALLS_PER_PASS as f64
 }
 
 pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
-    let (module, directory) = (Path::new(path), tempfile::tempdir().expect("a folder"));
+    let (module, directory) = (Path::new(path), tempfile::tempdir().expect("temporary directory"));
     let (server, config) = serve(module, directory.path());
     let (mut here, mut there) = (Worker::start(module, None), Worker::start(module, Some(&config)));
     println!("\nMicroseconds of processor time for a call there, here, and for a bare echo:");

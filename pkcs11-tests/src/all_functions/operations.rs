@@ -98,7 +98,7 @@ pub fn call_key_functions(recorder: &CallRecorder) -> TestKeys {
     );
     call_derive_functions(recorder);
     let readable = [yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE), number(CKA_VALUE_LEN, 20)];
-    let readable = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &readable).expect("an open key");
+    let readable = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &readable).expect("a readable key");
     TestKeys { aes, rsa: generate_rsa_pair(recorder), readable }
 }
 

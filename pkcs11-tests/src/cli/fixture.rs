@@ -28,7 +28,7 @@ impl Default for CliFixture {
 impl CliFixture {
     /// Creates a token with an officer, the default user `user`, and the users alice and bob.
     pub fn new() -> CliFixture {
-        let vault = CliFixture { folder: tempfile::tempdir().expect("temporary folder") };
+        let vault = CliFixture { folder: tempfile::tempdir().expect("temporary directory") };
         vault.configure("");
         vault.checked_output(&["cluster", "activate"]);
         for name in ["user", "alice", "bob"] {
@@ -79,7 +79,7 @@ impl CliFixture {
     /// Runs a bash script in this directory, and returns its standard output. Every command in it must succeed.
     pub fn run_shell(&self, commands: &str) -> String {
         let own = self.command::<&str>(&[]);
-        let tool = Path::new(own.get_program()).parent().expect("its folder").to_owned();
+        let tool = Path::new(own.get_program()).parent().expect("the executable's directory").to_owned();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut shell = Command::new("bash");
         shell.args(["-euo", "pipefail", "-c", commands]).current_dir(self.folder()).stdin(Stdio::null());

@@ -23,7 +23,7 @@ pub struct Proxy {
 impl Proxy {
     /// Runs `command` and waits until the proxy is ready. The address and certificate arguments are added here.
     pub fn start(command: Command, certificates: &Certificates) -> Proxy {
-        Proxy::try_start(command, certificates).unwrap_or_else(|output| panic!("it does not start: {output}"))
+        Proxy::try_start(command, certificates).unwrap_or_else(|output| panic!("the proxy did not start: {output}"))
     }
 
     /// Like `start`, but returns the proxy's output as the error if it fails to start.
@@ -40,7 +40,7 @@ impl Proxy {
         let address = first.trim_end().strip_prefix("strongroom kms serve: KMS connects to https://");
         let Some(address) = address.and_then(|address| address.parse().ok()) else {
             let _ = child.kill();
-            child.wait().expect("its end");
+            child.wait().expect("wait for the proxy");
             return Err(first + &std::fs::read_to_string(messages).expect("a file"));
         };
         let lines = Arc::<Mutex<Vec<String>>>::default();

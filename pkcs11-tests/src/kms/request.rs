@@ -93,7 +93,7 @@ fn date(time: SystemTime) -> String {
 }
 
 fn mac(key: &[u8], text: &str) -> Vec<u8> {
-    let keyed = Hmac::<Sha256>::new_from_slice(key).expect("any length will do");
+    let keyed = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     keyed.chain_update(text).finalize().into_bytes().to_vec()
 }
 

@@ -158,7 +158,7 @@ impl KeyTarget {
             VersionSelector::One(number) => Some(number),
             VersionSelector::All => token.version_in_state(self.key, VersionState::Active),
         };
-        (self.key, number.expect("a version in place"))
+        (self.key, number.expect("an active version"))
     }
 }
 

@@ -134,7 +134,7 @@ impl TemplateTokens {
     }
 
     pub fn copies(&self) -> TokenCopies<'_> {
-        let directory = tempfile::tempdir().expect("folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         TokenCopies { fresh: self, directory, count: 0, service: None, is_at_service: false }
     }
 
@@ -159,7 +159,7 @@ impl TestEnvironment for TokenCopies<'_> {
     fn begin(&mut self) -> PathBuf {
         let _ = std::fs::remove_dir_all(self.directory());
         self.count += 1;
-        std::fs::create_dir(self.directory()).expect("folder");
+        std::fs::create_dir(self.directory()).expect("create the directory");
         self.fresh.copy_to(&self.directory());
         self.set_clock(0);
         let config = self.directory().join("config.toml");

@@ -226,7 +226,7 @@ impl Model {
         match (which, at(VersionState::Pending)) {
             (VersionSelector::One(number), _) => Scope::One(number),
             (VersionSelector::All, _) if !self.is_enabled(all) => {
-                Scope::One(at(VersionState::Active).expect("a version in place"))
+                Scope::One(at(VersionState::Active).expect("an active version"))
             }
             (VersionSelector::All, Some(waits)) if !self.is_enabled(Rule::WaitingVersionFollows) => {
                 Scope::AllBut(waits)
@@ -246,7 +246,7 @@ impl Model {
             lifted(Rule::RotationKeepsLastDay, Restriction::LastDay(None)),
         ];
         let token = &mut self.tokens[slot];
-        let old = (key, token.version_in_state(key, VersionState::Active).expect("a version in place"));
+        let old = (key, token.version_in_state(key, VersionState::Active).expect("an active version"));
         token.versions.insert((key, new), Version { state, ..token.versions[&old].clone() });
         token.statements.inherit(key, old.1, new, self.today);
         lifted.into_iter().flatten().for_each(|about| token.statements.record(key, Scope::One(new), about));

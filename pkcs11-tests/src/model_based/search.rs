@@ -91,14 +91,14 @@ pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&m
         let workers: Vec<_> = players.into_iter().map(|player| scope.spawn(|| work(player))).collect();
         workers.into_iter().for_each(|worker| worker.join().expect("a worker"));
     });
-    assert_eq!(broken.into_inner(), 0, "so many of {count} sequences break a promise");
+    assert_eq!(broken.into_inner(), 0, "some of the {count} sequences violate an invariant");
 }
 
 /// Returns whether disabling a rule changes the model's prediction after the last step of a sequence.
 pub fn differ(steps: &[Step], [mut right, mut wrong]: [Model; 2]) -> bool {
     let mut differ = false;
     for (slot, command) in steps {
-        assert!(command.is_possible(&right, *slot), "nobody can say {command:?}");
+        assert!(command.is_possible(&right, *slot), "{command:?} is not possible in this state");
         let all = |model: &Model| (0..model.tokens.len()).map(|slot| model.facts(slot)).collect::<Vec<_>>();
         [&mut right, &mut wrong].into_iter().for_each(|model| model.apply(*slot, command));
         differ = all(&right) != all(&wrong);

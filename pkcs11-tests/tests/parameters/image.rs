@@ -152,7 +152,7 @@ impl ParameterRegion {
     }
 
     fn place(&mut self, image: &ParameterImage, offset: usize) -> *mut u8 {
-        assert!(self.used < SLOT_COUNT, "a parameter of too many parts");
+        assert!(self.used < SLOT_COUNT, "the parameter has too many buffers");
         let start = self.start.wrapping_add(self.used * SLOT_SIZE + offset);
         self.used += 1;
         let mut bytes = image.bytes.clone();

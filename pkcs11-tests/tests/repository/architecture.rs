@@ -29,7 +29,7 @@ const KEY_COMMANDS: &str = "cli/key";
 
 fn sources() -> Vec<(PathBuf, String)> {
     fn walk(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
-        for entry in fs::read_dir(directory).expect("source folder") {
+        for entry in fs::read_dir(directory).expect("source directory") {
             let path = entry.expect("entry").path();
             if path.is_dir() {
                 walk(&path, found);
@@ -175,28 +175,28 @@ fn modules_import_only_from_lower_layers() {
                     let location = format!("{}:{}", path.display(), number + 1);
                     assert!(
                         layer < other || own == *name,
-                        "{location}: {parent}/{own} must not name {parent}/{name}"
+                        "{location}: {parent}/{own} must not import {parent}/{name}"
                     );
                 }
             }
             for (number, line) in code_lines(text).filter(|_| parts.len() <= 2) {
                 let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
-                assert!(!out, "{}:{}: name it from {}", path.display(), number + 1, prefixes[0]);
+                assert!(!out, "{}:{}: use a path that starts with {}", path.display(), number + 1, prefixes[0]);
             }
         }
-        assert!(import_count > 20, "only {import_count} arrows seen in {parent}: the guard has gone blind");
+        assert!(import_count > 20, "only {import_count} imports found in {parent}: the scan is broken");
     }
 }
 
 /// `key.rs` uses all of its submodules, so any import from it would create a dependency cycle.
 #[test]
 fn key_subcommands_do_not_import_from_parent_module() {
-    let (_, order) = LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("their order");
+    let (_, order) = LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("the layers of the key commands");
     let has_layer = |name: &str| order.split_whitespace().any(|known| known == name);
     for (path, text) in sources() {
         let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
         let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
-        assert!(has_layer(own), "{}: give it a place in LAYERS", path.display());
+        assert!(has_layer(own), "{}: add this module to LAYERS", path.display());
         let prefixes = import_prefixes(KEY_COMMANDS, below.iter().count());
         for (number, line) in code_with_paths(&text) {
             for name in prefixes.iter().flat_map(|prefix| names_after(&line, prefix)) {
@@ -244,7 +244,7 @@ fn unsafe_is_confined_to_allowed_modules() {
             blocks += usize::from(line.contains("unsafe {"));
         }
     }
-    assert!(blocks > 10, "only {blocks} unsafe blocks seen: the guard has gone blind");
+    assert!(blocks > 10, "only {blocks} unsafe blocks found: the scan is broken");
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn c_structs_stay_in_ffi() {
         }
         for (number, line) in code_lines(&text) {
             for name in structs {
-                assert!(!line.contains(name), "{}:{}: {name} above ffi", path.display(), number + 1);
+                assert!(!line.contains(name), "{}:{}: {name} is used outside the ffi layer", path.display(), number + 1);
             }
         }
     }
@@ -324,5 +324,5 @@ fn differential_tests_cover_functions_of_both_backends() {
             assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/randomized");
         }
     }
-    assert!(shared > 50, "only {shared} functions seen: the guard has gone blind");
+    assert!(shared > 50, "only {shared} functions found: the scan is broken");
 }

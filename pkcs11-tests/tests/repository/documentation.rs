@@ -13,7 +13,7 @@ fn root() -> &'static Path {
 /// Returns the path and text of every project file whose name ends with `ending`.
 fn files(ending: &str) -> Vec<(PathBuf, String)> {
     fn walk(directory: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
-        for entry in fs::read_dir(directory).expect("a folder") {
+        for entry in fs::read_dir(directory).expect("read the directory") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if path.is_dir() {
@@ -50,7 +50,7 @@ fn headings(page: &Path) -> Vec<String> {
 fn markdown_links_resolve() {
     let mut links = 0;
     for (page, text) in files(".md") {
-        let directory = page.parent().expect("a folder");
+        let directory = page.parent().expect("the parent directory");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.contains("://") || link.contains(char::is_whitespace) {
                 continue;
@@ -58,12 +58,12 @@ fn markdown_links_resolve() {
             links += 1;
             let (path, part) = link.split_once('#').unwrap_or((link, ""));
             let target = if path.is_empty() { page.clone() } else { directory.join(path) };
-            assert!(target.exists(), "{}: {link} is not there", page.display());
+            assert!(target.exists(), "{}: the target of {link} does not exist", page.display());
             let is_there = || headings(&target).iter().any(|heading| anchor(heading) == part);
             assert!(part.is_empty() || is_there(), "{}: {link} has no such heading", page.display());
         }
     }
-    assert!(links > 100, "only {links} links seen: the guard has gone blind");
+    assert!(links > 100, "only {links} links found: the scan is broken");
 }
 
 /// Comments and messages refer to pages as `docs/page.md`, or `docs/page.md, "Heading"`.
@@ -81,9 +81,9 @@ fn pages_referenced_in_code_exist() {
                 continue;
             }
             named += 1;
-            let beside = file.parent().expect("a folder").join(name);
+            let beside = file.parent().expect("the parent directory").join(name);
             let page = if root().join(name).exists() { root().join(name) } else { beside };
-            assert!(page.exists(), "{}: {name} is not there", file.display());
+            assert!(page.exists(), "{}: {name} does not exist", file.display());
             if let Some(heading) = rest.strip_prefix(", \"").and_then(|rest| rest.split('"').next()) {
                 let heading = heading.trim_end_matches(',');
                 let is_there = headings(&page).iter().any(|there| there == heading);
@@ -91,7 +91,7 @@ fn pages_referenced_in_code_exist() {
             }
         }
     }
-    assert!(named > 10, "only {named} pages seen: the guard has gone blind");
+    assert!(named > 10, "only {named} page references found: the scan is broken");
 }
 
 /// Readers run documented commands on production machines. Options that erase a token must therefore have a warning in
@@ -120,11 +120,11 @@ fn documented_commands_do_not_destroy_data_without_warning() {
                 line.split_once(CONFIG).map_or((line, false), |(before, _)| (before, true));
             let before = before.trim_end();
             let writes = before.ends_with('>') && !before.ends_with(">>") || before.ends_with("tee");
-            assert!(!(is_named && writes), "{}: writes all of {CONFIG}: {line}", page.display());
+            assert!(!(is_named && writes), "{}: overwrites {CONFIG}: {line}", page.display());
             pages += usize::from(is_named);
         }
     }
-    assert!(pages > 5, "only {pages} lines name {CONFIG}: the guard has gone blind");
+    assert!(pages > 5, "only {pages} lines mention {CONFIG}: the scan is broken");
 }
 
 /// The rows of the threat model that cannot be tested, each with the reason.
@@ -166,8 +166,8 @@ fn each_row_of_the_threat_model_has_a_test() {
     }
     let has_reason = |cell: &str| UNTESTED.iter().any(|(untested, _)| *untested == cell);
     let missing: Vec<_> = rows.iter().filter(|row| !covered.contains(row) && !has_reason(&row.1)).collect();
-    assert!(missing.is_empty(), "no test shows these rows of the threat model: {missing:#?}");
-    assert!(rows.len() > 40, "only {} rows seen: the guard has gone blind", rows.len());
+    assert!(missing.is_empty(), "no test covers these rows of the threat model: {missing:#?}");
+    assert!(rows.len() > 40, "only {} rows found: the scan is broken", rows.len());
 }
 
 /// The last cell of each row must name existing tests or scripts, or explain why there are none.
@@ -186,5 +186,5 @@ fn each_documented_assumption_has_a_test() {
             named += 1;
         }
     }
-    assert!(named > 25, "only {named} tests seen: the guard has gone blind");
+    assert!(named > 25, "only {named} tests found: the scan is broken");
 }

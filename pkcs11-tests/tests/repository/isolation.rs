@@ -4,7 +4,7 @@ use std::process::Command;
 
 /// Runs this program as cargo would. Returns whether it succeeded, and its standard output.
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> (bool, String) {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
+    let mut command = Command::new(std::env::current_exe().expect("path of the current executable"));
     command.args(arguments).env_remove("RUNNING_TEST_MODULE").env_remove("TEST_MODULE");
     let output = command.envs(environment.iter().copied()).output().expect("a process");
     (output.status.success(), String::from_utf8(output.stdout).expect("text"))

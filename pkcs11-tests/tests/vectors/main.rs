@@ -74,7 +74,7 @@ fn runner(directory: &str, file: &str) -> VectorRunner {
         ("TLS12", _) => tls12::extended_master_secret,
         ("IKE", "ikev2.fax") => ike::ikev2,
         ("IKE", _) => ike::ikev1,
-        _ => panic!("nobody knows how to run {directory}/{file}"),
+        _ => panic!("no runner for {directory}/{file}"),
     }
 }
 
@@ -100,7 +100,7 @@ fn run_all_vector_files() {
             let before = counts.entry(name.clone()).or_default().0;
             for vector in nist::file::read(&path) {
                 if run(&vector) {
-                    let count = counts.get_mut(&name).expect("just made");
+                    let count = counts.get_mut(&name).expect("the entry was just inserted");
                     count.0 += 1;
                     count.1 += usize::from(vector.must_fail);
                 }
@@ -233,7 +233,7 @@ fn all_vectors_pass_and_cover_every_mechanism() {
             | CKF_ENCAPSULATE;
         let makes_keys = info.flags & USES == 0 && kind != CKM_PKCS5_PBKD2;
         if passed.contains(&kind) {
-            assert!(!excused(kind), "{kind:#x} has vectors by now: take it from WITHOUT");
+            assert!(!excused(kind), "{kind:#x} now has vectors: remove it from the list of exemptions");
         } else if !makes_keys && !excused(kind) {
             missing.push(format!("{kind:#x}"));
         }

@@ -14,14 +14,14 @@ static PASSED_MECHANISMS: Mutex<BTreeSet<CK_MECHANISM_TYPE>> = Mutex::new(BTreeS
 /// Records the mechanism as covered if the call succeeded, and returns the outcome unchanged.
 pub fn record_pass<T>(kind: CK_MECHANISM_TYPE, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
-        PASSED_MECHANISMS.lock().expect("no test failed").insert(kind);
+        PASSED_MECHANISMS.lock().expect("the lock is not poisoned").insert(kind);
     }
     outcome
 }
 
 /// The mechanisms that have passed a published vector so far.
 pub fn passed_mechanisms() -> BTreeSet<CK_MECHANISM_TYPE> {
-    PASSED_MECHANISMS.lock().expect("no test failed").clone()
+    PASSED_MECHANISMS.lock().expect("the lock is not poisoned").clone()
 }
 
 pub fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {

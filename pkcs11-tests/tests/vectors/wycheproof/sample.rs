@@ -26,7 +26,7 @@ impl VectorCounts {
     pub fn check_outcome<T: Debug>(&mut self, result: TestResult, outcome: &Result<T>, what: &str) {
         match result {
             TestResult::Valid => assert!(outcome.is_ok(), "{what}: {outcome:x?}"),
-            TestResult::Invalid => assert!(outcome.is_err(), "{what} was taken"),
+            TestResult::Invalid => assert!(outcome.is_err(), "{what} was accepted"),
             TestResult::Acceptable => {}
         }
         self.0 += 1;

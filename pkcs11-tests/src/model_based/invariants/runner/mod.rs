@@ -79,7 +79,7 @@ pub struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// `role`: the ignored test that calls [`super::program::play`].
     pub fn new(template: &'a Template, role: &str) -> Runner<'a> {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
         let certificates = Certificates::new(directory.path());
         Runner { template, folder: directory, certificates, inspector: start(), idle: [start(), start()] }
@@ -147,7 +147,7 @@ struct Sequence<'r, 'a> {
 
 impl<'r, 'a> Sequence<'r, 'a> {
     fn new(runner: &'r mut Runner<'a>, key: TestKey) -> Self {
-        let directory = tempfile::tempdir_in(runner.folder.path()).expect("a folder");
+        let directory = tempfile::tempdir_in(runner.folder.path()).expect("temporary directory");
         runner.template.tokens.copy_to(directory.path());
         Sequence {
             runner,
