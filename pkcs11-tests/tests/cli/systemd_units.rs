@@ -207,7 +207,7 @@ fn a_wrong_configuration_is_not_retried_and_a_missing_account_is() {
             let code = unit_command(&unit, &[]).output().expect("the service").status.code();
             assert!(!is_restarted(&unit, code), "{command}: {wrong}");
         }
-        // Outside a unit, the exit code is the normal 1.
+        // When the command is not run by systemd, it exits with the usual code 1.
         vault.expect_failure(1, &split(command));
     }
     vault.configure("");

@@ -41,7 +41,7 @@ fn login_is_limited_to_its_terminal_and_duration() {
         &format!("set -e; {LOGIN_COMMAND}; strongroom key create web; strongroom key info web"),
     );
     assert!(ran.status.success() && combined_output(&ran).contains("alice"), "{}", combined_output(&ran));
-    // A second terminal, while the first is still open.
+    // A second terminal cannot use the login, even while the first terminal is still open.
     let line = format!("{LOGIN_COMMAND}; setsid --wait strongroom key list");
     let other = run_in_terminal(&vault, &line);
     assert!(
@@ -100,7 +100,7 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
         return;
     }
     assert_eq!(answer("setpriv --reuid 65534 --clear-groups"), "", "another account");
-    // The kernel makes root, not the process's account, the owner of such a process's `/proc/PID/mem`.
+    // Check that the login process is non-dumpable: the kernel then makes root the owner of its `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(
         "coproc {{ printf 'a\\nb' | exec {hold}; }}; read -rN 1 -u ${{COPROC[0]}}\n\

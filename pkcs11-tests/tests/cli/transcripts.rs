@@ -148,7 +148,7 @@ fn pages(directory: &Path) -> Vec<PathBuf> {
     pages
 }
 
-/// Placeholders for what differs from run to run.
+/// Returns the redactions that replace values which vary between runs, such as ids and times, with placeholders.
 fn redactions() -> Redactions {
     let mut redactions = Redactions::new();
     let changing = [

@@ -153,8 +153,8 @@ impl TestEnvironment for HostPair {
     }
 }
 
-/// An application on the second host is idle while the first host locks and then unlocks its user. If partitioned
-/// meanwhile, the second host never sees the locked state.
+/// Checks that an idle application on the second host is logged out when the first host locks and then unlocks its
+/// user. This must hold even if the second host is partitioned and never sees the locked state.
 fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut HostPair) {
     let config = pair.begin();
     let mut idle = Program::start(&config, "role_program");

@@ -18,7 +18,8 @@ use std::process::{Child, Command, Stdio};
 
 const PASSPHRASE: &str = "correct horse battery";
 
-/// The command with this configuration and slot. It gets the officer's password and, with `password`, the user's.
+/// Builds a `strongroom` command for a configuration and slot, with the officer's password set. `password` is the
+/// user's password; if it is empty, the default is used.
 fn command(config: &Path, slot: usize, words: &[&str], password: &str) -> Command {
     let mut command = cli::command(config, words);
     command.args(["--slot", &slot.to_string()]).officer_password(SO_PIN);
@@ -64,8 +65,8 @@ fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, there: bool) {
     }
 }
 
-/// Returns a backup, and the id of the key `doomed`. That key and the user `name`, with whom the key `kept` was shared, are
-/// destroyed after the backup.
+/// Creates a backup, and then destroys the key `doomed` and deletes the user `name`, with whom the key `kept` was
+/// shared. Returns the backup's path and the id of the destroyed key.
 fn stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
     let user = hosts.user(A);
     hosts.generate_pair(user, kept);
@@ -102,7 +103,7 @@ fn stale_backup_does_not_resurrect_destroyed_records() {
     }
 }
 
-/// C generates keys while partitioned. If C is then lost, only its backup has them.
+/// Host C generates keys while partitioned. If C is then lost, merging its backup recovers those keys.
 #[test]
 fn backup_of_lost_host_is_merged() {
     let hosts = &*hosts();
@@ -339,8 +340,8 @@ fn clone_from_backup_cannot_replace_the_cluster() {
     remote.assert_can_sign(1, "backed-up");
     let listed = run_ok(&mut remote.command(1, &["cluster", "list", "--json"]));
     assert_eq!(json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
-    // The restored token is not in a cluster. It cannot create one under the first cluster's etcd prefix, only
-    // elsewhere.
+    // The restored token belongs to no cluster. `cluster init` must refuse the etcd prefix that the original cluster
+    // uses.
     run_ok(&mut remote.command(2, &["backup", "restore", file, "--new-cluster"]));
     assert_fails(
         &mut remote.command(2, &["cluster", "init"]),

@@ -16,7 +16,7 @@ fn hosts_warn_operator_about_needed_maintenance() {
     joins_while_a_member_of_etcd_stops(&mut hosts);
     hosts.join(C, "c");
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
-    // C sends nothing without an agent, because its durability is `local`.
+    // Host C has published no status yet: its durability is `local`, so it sends nothing until an agent runs.
     members_publish_their_version(&mut hosts);
     hosts.stop_agent(C);
     hosts.generate_pair(hosts.user(C), "only-on-c");
@@ -28,7 +28,7 @@ fn hosts_warn_operator_about_needed_maintenance() {
     });
 }
 
-/// Starts the agent of C, which has published nothing so far.
+/// Checks that commands warn about host C's unknown version until its agent starts and publishes that version.
 fn members_publish_their_version(hosts: &mut TestCluster) {
     let warning = |hosts: &TestCluster| {
         let locked = hosts.try_strongroom(A, &["user", "lock", "user"], "");

@@ -15,7 +15,7 @@ mod writers;
 use crate::support::{A, TestCluster};
 use std::time::Instant;
 
-/// A fault's name, and the function that causes it.
+/// The name of a fault scenario, and the function that runs it.
 type FaultScenario = (&'static str, fn(&mut TestCluster));
 
 /// Runs all faults on one cluster, so each starts from the state that the earlier ones left. The environment variable
@@ -28,7 +28,7 @@ fn a_cluster_survives() {
     println!("a cluster of three: {:?}", begun.elapsed());
     let user = hosts.user(A);
     hosts.generate_pair(user, "constant");
-    // The first fault disconnects a host, which must have the key by then.
+    // Wait for the key to replicate, because an early scenario disconnects a host and expects it to have the key.
     hosts.assert_all_converged();
     let faults: [FaultScenario; 20] = [
         ("bad input", invalid_input::bad_input),

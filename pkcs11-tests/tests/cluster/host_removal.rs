@@ -101,8 +101,8 @@ fn removed_host_keeps_serving_existing_keys(hosts: &mut TestCluster) {
     assert!(hosts.strongroom(B, &["verify"], "").contains(" 0 faults"));
 }
 
-/// The removed host still has etcd's certificate, the values that etcd had when it was a member, and those that it
-/// signed itself.
+/// Checks that values replayed by the removed host are rejected. That host still has its etcd client certificate, and
+/// the values from its time as a member, including those that it signed.
 fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(String, Vec<u8>)]) {
     let (mut own, mut others) = (0, 0);
     let now = capture_values(hosts, &hosts.prefix());
@@ -112,7 +112,8 @@ fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(Stri
         *if value[..16] == everything[0].1[..16] { &mut own } else { &mut others } += 1;
     }
     assert!(own > 0 && others > 0);
-    // It replays some of them, including its own member record, and overwrites the epoch key with garbage.
+    // The removed host replays some old values, including its own member record, and overwrites the epoch key with
+    // garbage.
     let mut attacked: Vec<(String, Vec<u8>)> =
         everything.iter().filter(|(key, _)| key.contains("/r/")).step_by(12).cloned().collect();
     let member = everything.iter().filter(|(key, _)| key.contains("/m/"));
@@ -134,7 +135,7 @@ fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(Stri
     assert_eq!(hosts.sign(user, key), CKR_OK, "what it made before is everybody's");
 }
 
-/// A key is destroyed, etcd compacts its history, and another epoch begins.
+/// Destroys a key, starts a new epoch, and waits until etcd's history has been compacted.
 fn destroy_rotate_and_compact(hosts: &TestCluster) {
     let revision = hosts.status(A)["revision"].as_u64().expect("a revision");
     assert!(hosts.etcd.has_revision("strongroom/", revision));

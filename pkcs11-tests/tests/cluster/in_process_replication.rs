@@ -16,11 +16,11 @@ use std::process::Child;
 use std::ptr::{addr_of_mut, null_mut};
 use std::time::{Duration, Instant};
 
-/// For writes that must be confirmed, even on a busy machine.
+/// A configuration line with a quorum timeout long enough for writes to be acknowledged even on a busy machine.
 const LONG_QUORUM_TIMEOUT: &str = "quorum_timeout_ms = 30000";
 const LONG_QUORUM_TIMEOUT_NO_THREAD: &str = "background = false\nquorum_timeout_ms = 30000";
 
-/// The cluster, without an agent on B.
+/// Returns the shared cluster after killing host B's agent.
 fn without_agent() -> shared::ClusterGuard {
     let mut hosts = shared::hosts();
     hosts.kill_agent(B);
@@ -232,7 +232,7 @@ fn open_descriptors(process: u32) -> Vec<String> {
         .collect()
 }
 
-/// How many connections a process has to these ports.
+/// Returns the number of TCP connections that a process has to any of these ports.
 fn connection_count(process: u32, ports: &[u16]) -> usize {
     let table = std::fs::read_to_string("/proc/net/tcp").expect("connections");
     let of_these = |row: &&str| {
@@ -291,7 +291,7 @@ fn end(child: u32) {
     send(child, libc::SIGKILL);
 }
 
-/// Reads an agent's log until a line contains this.
+/// Reads an agent's log until a line contains `what`.
 fn wait_for_log_line(agent: &mut Child, what: &str) {
     let stderr = agent.stderr.as_mut().expect("stderr");
     let mut lines = BufReader::new(stderr).lines().map(|line| line.expect("line"));
@@ -347,7 +347,7 @@ fn a_program_starts_and_ends_without_waiting_for_etcd() {
         (begun < 500_000 && ended < 1_000_000).then_some(())
     });
     hosts.proxies[B].heal();
-    // The same with a connection that is up.
+    // Repeat the check while etcd is reachable.
     assert!(role.request("initialize allowed").starts_with("0:"));
     assert_eq!(role.request("login -"), "0");
     wait_until_replicator_is(hosts, role.pid());
@@ -434,7 +434,7 @@ impl Program {
             "reuse" => self.own.replace_descriptors(rest).to_string(),
             "intact" => self.own.are_intact().to_string(),
             "sigpipe" => {
-                // SAFETY: the default, as in every program that is not written in Rust.
+                // SAFETY: this only restores the default SIGPIPE action, which the Rust runtime had changed.
                 unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
                 "done".into()
             }
@@ -524,7 +524,7 @@ fn cpu_time() -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// The /proc folders of the library's threads, and how many other threads there are.
+/// Returns the `/proc` directories of the module's threads, and the number of other threads.
 fn tasks() -> (Vec<std::path::PathBuf>, usize) {
     let tasks = std::fs::read_dir("/proc/self/task").expect("tasks").flatten().map(|task| task.path());
     let name = |task: &Path| std::fs::read_to_string(task.join("comm")).unwrap_or_default();

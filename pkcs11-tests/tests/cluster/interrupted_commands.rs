@@ -57,8 +57,8 @@ fn member_id(hosts: &TestCluster, name: &str) -> String {
     row["peer"].as_str().expect("an id").to_owned()
 }
 
-/// Regression test for a state that a repeated approval could leave: etcd has only the member record that B wrote
-/// itself, and C never received another.
+/// Regression test: a repeated approval could leave etcd with only the member record that host B wrote about itself.
+/// Host C had received no other record of B, so it did not recognise B as a member.
 fn member_unknown_to_another_host(hosts: &mut TestCluster) {
     let record = format!("{}m/{}", hosts.prefix(), member_id(hosts, "b"));
     for host in [A, B] {
@@ -81,7 +81,7 @@ fn member_unknown_to_another_host(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "without an agent");
     hosts.spawn_agent(B);
-    // A knows B, and sends C its record.
+    // Host A has B's member record, and replicates it to C.
     hosts.start_agent(A);
     [B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
     hosts.generate_pair(hosts.user(B), "known-again");

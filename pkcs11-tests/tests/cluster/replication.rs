@@ -20,7 +20,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// From `include/strongroom.h`.
+/// The vendor-defined session flag that requests local durability, from `include/strongroom.h`.
 const CKF_STRONGROOM_LOCAL: CK_FLAGS = 0x4000_0000;
 
 #[test]
@@ -175,8 +175,8 @@ fn partitioned_host_keeps_serving() {
     hosts.run_expecting_failure(B, &["user", "create", "dora"]);
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
     let alone = hosts.user(C);
-    // This login may add a pending change to the user's record on C, if an earlier login on another host had not
-    // replicated before the partition.
+    // Take a baseline of pending changes. The login may have added one to the user's record on C, if an earlier login
+    // on another host had not replicated before the partition.
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
     hosts.generate_pair(alone, "made-alone");
@@ -222,7 +222,7 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     assert!(output.contains("was refused: the value was altered"), "{output}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     poll_until_some("the right one is back", right);
-    // Next: another record's value, an older value of the same record, a deletion, and junk.
+    // Also try another record's value, an older value of the same record, a deletion, and junk.
     hosts.etcd.put(&one, &newer);
     poll_until_some("the right one is back", || (hosts.etcd.get(&one) != newer).then_some(()));
     hosts.etcd.put(&other, &old);

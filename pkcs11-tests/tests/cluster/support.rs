@@ -355,7 +355,7 @@ impl TestCluster {
         assert_eq!(call!(self.module, C_Logout, session), CKR_OK);
     }
 
-    /// CKA_UNIQUE_ID of a key that the user sees on A.
+    /// Returns the `CKA_UNIQUE_ID` of a key, using the current session on host A.
     pub fn unique_id(&self, key: CK_OBJECT_HANDLE) -> String {
         let session = self.sessions.lock().expect("sessions")[A];
         let id = self.module.attribute(session, key, CKA_UNIQUE_ID).expect("an id");
@@ -363,7 +363,7 @@ impl TestCluster {
     }
 }
 
-/// The code in the output of `cluster approve --json`, if the command succeeded.
+/// Extracts the approval code from the output of `cluster approve --json`. Returns `None` if the command failed.
 pub fn approval_code(approved: &Output) -> Option<String> {
     let output: Value = serde_json::from_slice(&approved.stdout).ok()?;
     approved.status.success().then(|| output["data"]["code"].as_str().expect("a code").to_owned())

@@ -28,7 +28,8 @@ pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
     if old_code != new_code {
         return vec![format!("exit code {old_code} is now {new_code}")];
     }
-    // In a pipeline the exit code is another program's, and only the message shows a failure.
+    // In a pipeline, the exit code belongs to the last program, so a failure of `strongroom` shows only as an error
+    // message.
     if old_code == "0" && today.contains(ADVICE_PREFIX) && !released.contains(ADVICE_PREFIX) {
         return vec!["fails now".to_owned()];
     }
@@ -49,7 +50,8 @@ pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
             }
         }
     }
-    // A new check of `doctor` counts as an added field. If it finds a problem, the exit code shows it.
+    // Extra rows are allowed for `doctor`, because releases add checks. A failing check would change the exit code
+    // anyway.
     let lists_objects = released.lines().any(is_table_header) && !command.contains("doctor");
     if lists_objects && unmatched.len() > missing_lines {
         found.push("more rows".to_owned());

@@ -31,7 +31,7 @@ impl AcknowledgedKeys<'_> {
             self.0.lock().expect("list").iter().filter(|label| label.contains(&begins)).count()
         };
         let before: Vec<usize> = on.iter().map(|host| of(*host)).collect();
-        // Waits for two keys, because the writing of the first may have begun before.
+        // Wait for two new keys, because the write of the first may have started before this call.
         poll_until_some("keys are confirmed again", || {
             on.iter().zip(&before).all(|(host, before)| of(*host) > before + 1).then_some(())
         });

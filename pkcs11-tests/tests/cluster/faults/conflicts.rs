@@ -53,8 +53,9 @@ pub fn conflicts_during_partition(hosts: &mut TestCluster) {
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 }
 
-/// B's clock is an hour ahead, which is harmless because version numbers order changes. C's clock is an hour behind,
-/// before etcd's certificate became valid: C reports that, and keeps working locally.
+/// Tests hosts with skewed clocks. Host B runs an hour ahead, which is harmless because changes are ordered by version
+/// number. Host C runs an hour behind, so etcd's certificate is not yet valid for it; C must report that and keep
+/// working locally.
 pub fn clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     hosts.environments[B] = shifted_clock_env("+1h");

@@ -11,7 +11,7 @@ use pkcs11_tests::wait::poll_until_some;
 use std::process::Stdio;
 use std::time::Duration;
 
-/// The environment that preloads `c/steps.c` for the files of a host.
+/// Returns the environment variables that preload the fault injection library `c/steps.c` for a host's token directory.
 pub fn fault_injection_env(
     hosts: &TestCluster,
     host: usize,
@@ -45,7 +45,8 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
     let (code, count) = write("count", 0, "struck-count").expect("it ran");
     assert!(code == CKR_OK && count > 1, "{count} steps");
     let mut confirmed = vec!["struck-count".to_owned()];
-    // `crash_consistency` covers the token itself at each step. This test checks what reaches the other members.
+    // `storage::crash_consistency` checks the local token file after each fault. This test checks what is replicated to
+    // the other hosts.
     let faults: Vec<(usize, &str)> = (1..=count).flat_map(|step| [(step, "kill"), (step, "full")]).collect();
     for (step, mode) in faults.iter().copied() {
         let label = format!("struck-{mode}-{step}");
@@ -110,14 +111,13 @@ fn write_in_background(
     writer.join().expect("the writer")
 }
 
-/// Kills C's agent at each successive file operation, while it receives keys from other hosts, sends C's keys, and
-/// records both.
+/// Kills host C's agent at each successive file operation while it is receiving and sending keys.
 pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     let mut step = 1;
     let mut before = Vec::new();
     loop {
-        // Each killed agent leaves the next one a key to receive, one to destroy and one to send.
+        // Before each run, give the agent work to do: a key to receive, a deletion to apply, and a key to send.
         let label = format!("agent-{step}");
         let (here, there) = (hosts.user(A), hosts.user(C));
         hosts.generate_pair(here, &format!("{label}-adopted"));

@@ -66,7 +66,8 @@ fn invalid_etcd_settings(hosts: &mut TestCluster) {
     hosts.start_agent(C);
 }
 
-/// A new epoch begins while C is offline. Its key is then altered in etcd, with no agent running to repair it.
+/// Starts a new epoch while host C is offline, and then corrupts the epoch key in etcd while no agent is running to
+/// repair it.
 fn tampered_epoch_key(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.strongroom(A, &["cluster", "rotate"], "");
@@ -98,7 +99,7 @@ fn replayed_join_request(hosts: &mut TestCluster) {
     let refused = hosts.try_strongroom(A, &["cluster", "approve", &fingerprint], "");
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && output.contains("is already a member"), "{output}");
-    // A request under another fingerprint belongs to no host.
+    // A join request that is stored under the wrong fingerprint cannot be approved.
     hosts.etcd.put("strongroom/join/0000", &request);
     assert!(!hosts.try_strongroom(A, &["cluster", "approve", "0000"], "").status.success());
     let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");

@@ -38,7 +38,8 @@ pub fn quorum_loss(hosts: &mut TestCluster) {
     assert!(hosts.find(hosts.user(A), "refused").is_empty());
 }
 
-/// Flapping links: between two members, around one member, and in one direction only.
+/// Repeatedly cuts and restores links between etcd members: a single link, all links of one member, and one direction
+/// only.
 pub fn flapping(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "flapping-members", &[A, B], |hosts, confirmed| {
         for round in 0..4 {
@@ -47,12 +48,12 @@ pub fn flapping(hosts: &mut TestCluster) {
             match round {
                 0 => links.cut(one, next),
                 1 => links.isolate(one),
-                // This member leads, or wants to, and receives nothing from the others.
+                // Drop all traffic to member `one`, which can still send.
                 2 => [next, last].iter().for_each(|other| links.mute(*other, one)),
-                // The others receive nothing from this member.
+                // Drop all traffic from member `one`, which can still receive.
                 _ => [next, last].iter().for_each(|other| links.mute(one, *other)),
             }
-            // Longer than an election takes.
+            // Wait longer than an etcd leader election takes.
             std::thread::sleep(Duration::from_millis(700));
             links.heal();
             confirmed.wait_for_new_write(&[A, B]);
@@ -96,7 +97,7 @@ pub fn kill_at_each_message(hosts: &mut TestCluster) {
     }
 }
 
-/// One member's disk is full, so that member exits and the others continue. Then all disks are full.
+/// Fills the disk of one etcd member, which exits while the others continue. Then fills the disks of all members.
 pub fn full_disks(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {

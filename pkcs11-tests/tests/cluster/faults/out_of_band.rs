@@ -46,7 +46,7 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     for label in ["old-destroyed", "old-changed"] {
         assert_eq!(hosts.set(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]), CKR_OK);
     }
-    // The status blames this host, and no other.
+    // `cluster status` reports that this host was rolled back, and does not report the other hosts as diverged.
     let output = hosts.strongroom(C, &["cluster", "status"], "");
     assert!(output.contains("this host's file is an older copy") && !output.contains("differs"), "{output}");
     hosts.start_agent(C);
@@ -85,7 +85,7 @@ pub fn operator_interventions(hosts: &mut TestCluster) {
     snapshot_restore(hosts);
 }
 
-/// etcd compacts its history beyond what C has read.
+/// Compacts etcd's history past the last revision that the partitioned host C has read. C must still catch up.
 fn compaction_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "compacted-destroyed");
@@ -124,7 +124,8 @@ fn replayed_and_reordered_values(hosts: &mut TestCluster) {
     }
 }
 
-/// No agent sees the deletion. Each host finds out that etcd lacks a record that it has.
+/// Deletes records from etcd while all hosts are partitioned. After reconnecting, the hosts must notice the missing
+/// records and write them again.
 fn deletion_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "deleted");
@@ -156,7 +157,7 @@ fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     assert!(hosts.etcd.keys(&prefix).is_empty());
-    // The hosts connect at once, or when their agents try again.
+    // Ignore the result: the hosts reconnect either immediately or at their agents' next retry.
     hosts.try_strongroom(A, &["cluster", "resync"], "");
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
 }
@@ -203,7 +204,7 @@ pub fn junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     assert!(output.contains("refused: not a Strongroom key name"), "{output}");
     let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
     assert!(list.contains("\"c\"") && list.len() < 10_000, "{list}");
-    // An agent that starts now has to read them all.
+    // Restart an agent, which then has to read all the junk keys.
     hosts.kill_agent(B);
     hosts.start_agent(B);
     hosts.etcd.exhaust_quota("filler/");

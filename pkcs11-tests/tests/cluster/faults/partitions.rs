@@ -11,7 +11,7 @@ use std::time::Duration;
 pub fn one_way_partition(hosts: &mut TestCluster) {
     let hosts = &*hosts;
     let (users, there) = ([hosts.user(A), hosts.user(B)], hosts.user(C));
-    // The logins were counted in the users' records, and etcd has those changes now.
+    // Each login updates the user's record, so wait until those updates have reached etcd.
     hosts.assert_all_converged();
     let before = hosts.etcd.keys(&hosts.prefix()).len();
     // The latency leaves enough time to hold back A's response before it arrives.
@@ -68,8 +68,8 @@ pub fn flapping(hosts: &mut TestCluster) {
     });
 }
 
-/// A's connection drops briefly, and is slow. etcd keeps its quorum, so writers wait instead of failing. The same holds
-/// while A is connected and runs a full resync.
+/// Briefly drops and slows host A's connection to etcd. Writers must wait instead of failing, because etcd keeps its
+/// quorum. They must also not fail while A runs a full resync.
 pub fn brief_disconnect(hosts: &mut TestCluster) {
     let (hosts, user) = (&*hosts, hosts.user(A));
     let write = |label: String| {
@@ -96,7 +96,7 @@ pub fn brief_disconnect(hosts: &mut TestCluster) {
     hosts.heal(A);
 }
 
-/// Every message takes 200 ms.
+/// Checks that replication works when every message to or from etcd is delayed by 200 ms.
 pub fn high_latency(hosts: &mut TestCluster) {
     hosts.proxies.iter().for_each(|wires| wires.add_latency(Duration::from_millis(200)));
     let user = hosts.user(A);

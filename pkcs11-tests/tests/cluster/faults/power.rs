@@ -48,8 +48,8 @@ impl Wal {
     }
 }
 
-/// C receives keys from other hosts, and marks its own as sent. Then the power fails, and C restarts from the possible
-/// states of its disk.
+/// Simulates a power failure on host C after it has received and sent keys. C is restarted with its WAL truncated at
+/// various points, and must catch up each time.
 pub fn power_failure(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     hosts.stop_agent(C);
@@ -63,7 +63,8 @@ pub fn power_failure(hosts: &mut TestCluster) {
     // Logins update the users' records, and replacing a record is a durable commit. So wait until these have
     // replicated.
     hosts.assert_all_converged();
-    // C's own commit is durable, and syncs all earlier ones with it. The record is marked as sent in a later commit.
+    // Generating a key on C is a durable commit, which also syncs all earlier commits. The agent marks the key as sent
+    // in a later, unsynced commit.
     hosts.proxies[C].hold(Direction::Request);
     hosts.generate_pair(users[C], "power-own");
     let durable = *Wal::read(&token).commits().last().expect("a commit");

@@ -38,8 +38,8 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Runs a command that is killed at this round's step in a directory. Returns whether it finished first, and its
-    /// output.
+    /// Runs a command, and kills it at its `self.step`-th file operation in `directory`. Returns whether it finished
+    /// before that, and its output.
     fn run_with_kill(&self, mut command: Command, directory: &Path) -> (bool, Output) {
         let strike = steps::environment(self.library, directory, "kill", self.step);
         let output = command.envs(strike).run();
@@ -61,7 +61,7 @@ impl Round<'_> {
         command
     }
 
-    /// A configuration for one more host, which has no token yet.
+    /// Writes the configuration of an additional host that has no token yet, and returns its path.
     fn guest_config(&self, name: &str) -> PathBuf {
         let text = std::fs::read_to_string(self.hosts.single_host_config(B, "")).expect("configuration");
         let path = self.hosts.directory().join(format!("{name}.toml"));

@@ -10,7 +10,7 @@ use pkcs11_tests::wait::poll_until_some;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-/// Longer than a host's timeout for an unresponsive etcd.
+/// The minimum duration of the slow download. It exceeds the timeout after which a host considers etcd unresponsive.
 const MIN_TRANSFER_TIME: Duration = Duration::from_secs(5);
 /// The slow link's bandwidth, in bytes per second.
 const BYTES_PER_SECOND: usize = 100_000;
@@ -63,7 +63,7 @@ fn agent(hosts: &TestCluster, more: &str, own: bool) -> Child {
 fn hanging_dns_lookup_delays_neither_connect_nor_shutdown() {
     let hosts = &mut *hosts();
     hosts.stop_agent(B);
-    // The agent ends long before the look-up does.
+    // Stops an agent, which must exit without waiting for the hanging DNS lookup.
     let end = |mut agent: Child| {
         // SAFETY: the target is our own child, which has not been reaped.
         assert_eq!(unsafe { libc::kill(agent.id() as i32, libc::SIGTERM) }, 0);

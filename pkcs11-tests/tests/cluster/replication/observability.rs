@@ -84,7 +84,8 @@ fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
     rows.iter().find(|row| row["name"] == name).expect("the member")
 }
 
-/// The findings of `cluster verify`, without users: a login may have been counted in their records, or not.
+/// Returns the findings of `cluster verify`, except those about users, whose records may differ because every login
+/// updates them.
 fn findings(output: &Value) -> Vec<Value> {
     let all = output["shown"]["findings"].as_array().expect("findings");
     all.iter().filter(|one| one["kind"] != "user").cloned().collect()
@@ -111,7 +112,7 @@ print(json.dumps({
 "#;
 
 fn metrics(port: u16) -> Value {
-    // Debian's own Python, which finds Debian's package.
+    // Use Debian's Python, because the Prometheus client is installed as a Debian package.
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", METRICS_PARSER_SCRIPT, &format!("http://127.0.0.1:{port}")]);
     let output = python.output().expect("python3");

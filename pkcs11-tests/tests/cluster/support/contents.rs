@@ -30,7 +30,7 @@ fn role_contents() {
 }
 
 impl TestCluster {
-    /// A line for each record, wrapped key and index entry of a host.
+    /// Returns one line of text for each record, wrapped key and index entry in a host's token file.
     pub fn contents(&self, host: usize) -> Vec<String> {
         let output = role::command("crate::support::contents::role_contents")
             .env("FILE", self.file(host))

@@ -44,7 +44,7 @@ impl DerefMut for ClusterGuard {
 impl Drop for ClusterGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // So that the module can be initialised for the next cluster.
+            // Finalize the module, so that it can be initialised again for the next cluster.
             call!(self.module, C_Finalize, null_mut());
             *self.0 = None;
         }
