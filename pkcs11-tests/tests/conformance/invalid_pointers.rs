@@ -101,7 +101,7 @@ type Entry = (&'static str, fn(&Module, &mut ArgumentGenerator) -> CK_RV);
 
 macro_rules! entries {
     ($($name:ident)*) => { [$((stringify!($name), |module, filler| {
-        // SAFETY: the table is the module's.
+        // SAFETY: `list` points to the loaded module's function table.
         let function = unsafe { (*module.list).$name }.expect(stringify!($name));
         function.run(filler)
     })),*] };
@@ -159,8 +159,8 @@ impl<'a> BusySession<'a> {
         busy
     }
 
-    /// Starts all operations again, whatever the last call did. Fails if the session is gone, unless C_CloseSession
-    /// was called.
+    /// Restarts all operations after a call to the function named `after`. Panics if the session no longer exists,
+    /// unless that function was C_CloseSession.
     fn restart_operations(&mut self, after: &str) {
         let module = self.module;
         if call!(module, C_GetSessionInfo, self.session, &mut CK_SESSION_INFO::default()) != CKR_OK {
@@ -221,7 +221,7 @@ impl<'a> BusySession<'a> {
     }
 }
 
-/// Calls every function once with the filler's arguments, and returns the codes.
+/// Calls every PKCS#11 function once with generated arguments, and returns each function's return code.
 fn sweep(
     busy: &mut BusySession<'_>,
     filler: &mut ArgumentGenerator,
@@ -265,7 +265,7 @@ fn every_function_survives_null_and_garbage_arguments() {
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
     let mut busy = BusySession::new(&module);
-    // NULL everywhere. A NULL mechanism ends the running operation.
+    // Pass NULL for every pointer. For the Init functions, a NULL mechanism is valid and cancels the active operation.
     let refusals = [
         CKR_ARGUMENTS_BAD,
         CKR_CRYPTOKI_ALREADY_INITIALIZED,
@@ -275,7 +275,7 @@ fn every_function_survives_null_and_garbage_arguments() {
         CKR_MECHANISM_PARAM_INVALID,
         CKR_OBJECT_HANDLE_INVALID,
         CKR_SESSION_HANDLE_INVALID,
-        // C_VerifySignatureFinal has no pointer to be NULL.
+        // C_VerifySignatureFinal takes no pointer, so it runs and rejects the signature.
         CKR_SIGNATURE_INVALID,
         CKR_SLOT_ID_INVALID,
     ];
@@ -297,7 +297,7 @@ fn every_function_survives_null_and_garbage_arguments() {
         "C_MessageDecryptFinal",
         "C_MessageSignInit",
         "C_MessageSignFinal",
-        // These signatures have no parameter, so its length is ignored.
+        // The active signature mechanism takes no parameter, so these functions ignore the parameter length.
         "C_SignMessageBegin",
         "C_VerifyMessageBegin",
         "C_MessageVerifyInit",

@@ -9,14 +9,14 @@ use std::os::raw::c_void;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
-/// Whether `work` ran the password KDF. The KDF takes 8 MiB here, which shows in the peak memory.
+/// Returns whether `f` ran the password KDF, which is detected by the 8 MiB that it adds to the peak memory usage.
 fn runs_kdf(work: impl FnOnce()) -> bool {
     let status = |name: &str| {
         let status = std::fs::read_to_string("/proc/self/status").expect("status");
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a line").to_owned();
         line.trim().trim_end_matches(" kB").parse::<i64>().expect("a number")
     };
-    // Resets the peak.
+    // Reset the process's peak resident set size (VmHWM).
     std::fs::write("/proc/self/clear_refs", "5").expect("clear_refs");
     let before = status("VmRSS:");
     work();
@@ -40,8 +40,8 @@ fn repeated_logins_run_the_kdf_once() {
     assert!(!pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a stale PIN does not");
 }
 
-/// On tokens that wrongly report a keypad, clients pass NULL as the PIN. A token without a keypad must refuse that,
-/// and not count it.
+/// Clients pass a NULL PIN to tokens that report a PIN pad. This token has no PIN pad, so it must reject a NULL PIN
+/// without counting a failed login.
 #[test]
 fn null_pin_without_protected_path() {
     let at = ExclusiveFixture::with_token();
@@ -77,10 +77,10 @@ fn certificate_readable_without_login() {
     let found = at.module.find(session, &[number(CKA_CLASS, CKO_CERTIFICATE)]).expect("find");
     assert_eq!(found.len(), 1);
     assert_eq!(at.module.attribute(session, found[0], CKA_VALUE), Ok(der.to_vec()));
-    // SunPKCS11 needs an answer here, and the id to pair the certificate with a key.
+    // SunPKCS11 must be able to read CKA_TRUSTED, and needs CKA_ID to match the certificate with its key.
     assert_eq!(at.module.attribute(session, found[0], CKA_TRUSTED), Ok(vec![CK_FALSE]));
     assert_eq!(at.module.attribute(session, found[0], CKA_ID), Ok(b"cert".to_vec()));
-    // NSS treats the token as "friendly" because of this profile.
+    // This profile tells NSS that it can read certificates without a login (a "friendly" token).
     let friendly = [number(CKA_CLASS, CKO_PROFILE), number(CKA_PROFILE_ID, CKP_PUBLIC_CERTIFICATES_TOKEN)];
     assert_eq!(at.module.find(session, &friendly).map(|found| found.len()), Ok(1));
 }
@@ -93,7 +93,8 @@ fn thread_count() -> usize {
     tasks.filter(|task| name(task.as_ref().expect("task").path()) == own).count()
 }
 
-/// Firefox allows no threads, passes mutex callbacks and OS locking together, and adds NSS's own parameters.
+/// Firefox forbids the module to create threads, passes both mutex callbacks and CKF_OS_LOCKING_OK, and puts NSS's
+/// configuration string in `pReserved`.
 #[test]
 fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     unsafe extern "C" fn make(_: *mut *mut c_void) -> CK_RV {
@@ -105,7 +106,8 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     let at = ExclusiveFixture::new();
     // SAFETY: the tests of this file run one at a time.
     unsafe { std::env::set_var("STRONGROOM_CONFIG", &at.config) };
-    // The kernel truncates thread names, so that all tests of this suite have the same one. New threads inherit it.
+    // Give this thread a unique name, which new threads inherit. The default names are not unique, because the kernel
+    // truncates them.
     std::fs::write("/proc/thread-self/comm", "nss-flags").expect("a thread name");
     let mut text =
         b"configdir='sql:/nowhere' certPrefix='' keyPrefix='' secmod='secmod.db' flags=readOnly \0".to_vec();
@@ -143,7 +145,8 @@ fn two_slots(directory: &Path) -> PathBuf {
     path
 }
 
-/// SoftHSM2 moves a token to a new slot when it is initialised, and adds an extra empty slot.
+/// Slot IDs stay the same after C_InitToken. SoftHSM2, in contrast, moves the token to a new slot and adds an empty
+/// one.
 #[test]
 fn slot_numbers_never_move() {
     let at = ExclusiveFixture::new();
@@ -171,7 +174,7 @@ fn unreadable_configuration_is_an_error() {
     at.module.initialize(&at.config).expect("a good one after");
 }
 
-/// Two users of the module in one process: the second C_Initialize gets an error, and so do late calls after
+/// When two libraries in one process share the module, the second C_Initialize fails, and so does any call after
 /// C_Finalize.
 #[test]
 fn double_initialize_and_calls_after_finalize_fail() {

@@ -62,7 +62,7 @@ impl MatrixFixture {
         all
     }
 
-    /// Keys that fit the mechanism, and one that does not.
+    /// Returns keys of the right type for the mechanism, and one key of a wrong type.
     fn keys(&self, kind: CK_MECHANISM_TYPE) -> (KeyPairHandles, CK_OBJECT_HANDLE) {
         let same = |key| KeyPairHandles { public: key, private: key };
         match kind {
@@ -151,7 +151,7 @@ impl MatrixFixture {
         out
     }
 
-    /// The result of the operation if the input comes in parts of uneven size.
+    /// Runs a multi-part operation, with the input split into parts of uneven size, and returns its output.
     fn run_multi_part(
         &self,
         what: &str,
@@ -244,7 +244,7 @@ impl MatrixFixture {
         check(call!(module, C_VerifySignatureFinal, session))
     }
 
-    /// A wrong key, parameter or state each gives its own code, and the session can still be used.
+    /// Checks that a wrong key, parameter or state returns the matching error code, and leaves the session usable.
     fn check_rejections(
         &self,
         what: &str,
@@ -398,7 +398,7 @@ impl MatrixFixture {
             let bare = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
             if known { mechanism(kind) } else { bare }
         };
-        // In a derivation, the missing parameter may be noticed first.
+        // For a derivation mechanism, the module may report the missing parameter before the unsupported function.
         let refused = |code| {
             code == CKR_MECHANISM_INVALID || (flags & CKF_DERIVE != 0 && code == CKR_MECHANISM_PARAM_INVALID)
         };

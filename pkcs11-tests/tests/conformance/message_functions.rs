@@ -42,7 +42,7 @@ fn message_encryption_matches_ordinary_encryption() {
                 "{kind:#x}"
             );
 
-            // The same in parts.
+            // Encrypting the same message in several parts gives the same result.
             let mut again = MessageParams::new(kind, size);
             message_begin(true, session, &mut again).expect("begin");
             assert_eq!(
@@ -79,8 +79,9 @@ fn message_encryption_matches_ordinary_encryption() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// An altered text, tag or nonce is refused and gives no output. It ends the message, but not the operation. The same
-/// holds for a message with additional data only, where a NULL buffer is no length query.
+/// A modified ciphertext, tag or nonce is rejected without output. The error ends the current message, but the
+/// operation stays active. This also applies to a message with only associated data, for which a NULL output buffer is
+/// not a length query.
 #[test]
 fn forged_messages_are_rejected() {
     let (module, session) = (&fixture().module, fixture().open());
@@ -130,7 +131,7 @@ fn forged_messages_are_rejected() {
                 let last = message_next(false, session, &mut parts, &wrong[20..], CKF_END_OF_MESSAGE, size).0;
                 assert_eq!(last, refused, "{kind:#x}");
             }
-            // The operation continues.
+            // The operation is still active, and decrypts a valid message.
             let opened = process_message(false, session, &mut copy(|_| ()), &sealed, Some(size)).0;
             assert_eq!(opened, Ok(vec![8; size]), "{kind:#x}");
         }
@@ -257,14 +258,15 @@ fn wrong_parameters_and_states() {
         &mut length
     );
     assert_eq!(null, CKR_MECHANISM_PARAM_INVALID);
-    // NULL ends the operation, including a message in parts; so does C_SessionCancel.
+    // An Init call with a NULL mechanism cancels the operation, even during a multi-part message. So does
+    // C_SessionCancel.
     message_begin(true, session, &mut parts).expect("begin");
     check(call!(module, C_MessageEncryptInit, session, null_mut(), 0)).expect("NULL ends it");
     assert_eq!(message_final(true, session), Err(CKR_OPERATION_NOT_INITIALIZED));
     message_init(true, session, CKM_AES_GCM, key).expect("init");
     check(call!(module, C_SessionCancel, session, CKF_MESSAGE_ENCRYPT)).expect("cancel");
     assert_eq!(message_final(true, session), Err(CKR_OPERATION_NOT_INITIALIZED));
-    // The key is destroyed, so the operation has none to work with.
+    // After the key is destroyed, the next message fails.
     message_init(true, session, CKM_AES_GCM, key).expect("init");
     process_message(true, session, &mut parts, b"data", Some(4)).0.expect("encrypt");
     module.destroy(session, key).expect("destroy");

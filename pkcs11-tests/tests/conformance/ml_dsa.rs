@@ -6,7 +6,7 @@ use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template,
 use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-/// Parameter set, length of its public key, private key and signature.
+/// For each parameter set: the lengths in bytes of the public key, the private key and the signature.
 const ML_DSA_SIZES: [(CK_ULONG, usize, usize, usize); 3] =
     [(CKP_ML_DSA_44, 1312, 2560, 2420), (CKP_ML_DSA_65, 1952, 4032, 3309), (CKP_ML_DSA_87, 2592, 4896, 4627)];
 
@@ -114,7 +114,8 @@ fn contexts_and_hedging() {
     assert_eq!(check(b""), Err(CKR_SIGNATURE_INVALID));
     let none = verify(module, session, bare_mechanism(CKM_ML_DSA), pair.public, b"data", &fixed);
     assert_eq!(none, Err(CKR_SIGNATURE_INVALID));
-    // Bad parameters: an unknown way to hedge, a context that is too long or NULL, another size, no hash, SHA-1.
+    // Invalid parameters are rejected: an unknown hedge variant, an oversized or NULL context, a structure of the wrong
+    // size, a missing hash, and SHA-1.
     let refused = Err(CKR_MECHANISM_PARAM_INVALID);
     static LONG: [u8; 256] = [1; 256];
     assert_eq!(with_context(3, b"one"), refused);
@@ -197,7 +198,7 @@ fn keys_are_imported_by_seed_value_or_both() {
         assert_eq!(module.create(session, &wrong_set), Err(CKR_PARAMETER_SET_NOT_SUPPORTED));
         let no_set = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_ML_DSA), with_value];
         assert_eq!(module.create(session, &no_set), Err(CKR_TEMPLATE_INCOMPLETE));
-        // The seed may not be in a template for generation, and never changes.
+        // CKA_SEED is not allowed in a key generation template, and is read-only afterwards.
         let own_seed = module.generate_pair(
             session,
             CKM_ML_DSA_KEY_PAIR_GEN,

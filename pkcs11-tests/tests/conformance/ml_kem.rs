@@ -24,7 +24,7 @@ fn read_attribute(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK
     fixture().module.attribute(session, object, kind).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"))
 }
 
-/// Parameter set, length of its public key, private key and ciphertext.
+/// For each parameter set: the lengths in bytes of the public key, the private key and the ciphertext.
 const ML_KEM_SIZES: [(CK_ULONG, usize, usize, usize); 3] = [
     (CKP_ML_KEM_512, 800, 1632, 768),
     (CKP_ML_KEM_768, 1184, 2400, 1088),
@@ -64,7 +64,7 @@ fn encapsulation_and_decapsulation_agree() {
         // With an empty template, the key cannot be read.
         let kept = module.decapsulate(session, pair.private, &[], &ciphertext).expect("decapsulate");
         assert_eq!(module.attribute(session, kept, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
-        // An altered ciphertext gives another key, and no error.
+        // A modified ciphertext yields a different key instead of an error (implicit rejection).
         let mut altered = ciphertext.clone();
         altered[7] ^= 1;
         let other = module

@@ -36,7 +36,7 @@ fn check_initialize_arguments(module: &Module, config: &std::path::Path) {
     assert_eq!(module.initialize(config), Err(CKR_CRYPTOKI_ALREADY_INITIALIZED));
     assert_eq!(call!(module, C_Finalize, addr_of_mut!(some).cast()), CKR_ARGUMENTS_BAD);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    // SAFETY: one thread.
+    // SAFETY: no other thread accesses the environment at this point.
     unsafe { std::env::set_var("STRONGROOM_CONFIG", config) };
     for flags in [0, 1, 2, 3] {
         let mut text = b"configdir='sql:/nowhere' certPrefix='' flags=readOnly\0".to_vec();

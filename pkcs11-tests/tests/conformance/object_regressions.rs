@@ -15,7 +15,8 @@ fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// AWS CloudHSM refuses the search that crypto11 makes for a key without a label.
+/// The Go library crypto11 searches with an empty CKA_LABEL for a key that has no label. AWS CloudHSM rejects that
+/// search, but this token must accept it.
 #[test]
 fn find_with_empty_label() {
     let (at, session) = open_session();
@@ -56,7 +57,7 @@ fn long_ids_and_labels_are_never_cut() {
     at.module.destroy(session, key).expect("destroy");
 }
 
-/// SunPKCS11 and NSS make EC keys without CKA_DERIVE and derive with them.
+/// SunPKCS11 and NSS omit CKA_DERIVE when they generate an EC key, and then use the key for ECDH.
 #[test]
 fn ec_key_without_derive_derives() {
     let (at, session) = open_session();
@@ -80,7 +81,7 @@ fn ec_key_without_derive_derives() {
     assert_eq!(code, CKR_OK);
 }
 
-/// pkcs11-provider passes both pointers; libp11 and NSS pass one.
+/// pkcs11-provider passes both `pApplication` and `Notify` to C_OpenSession. libp11 and NSS pass only one of them.
 #[test]
 fn notify_and_application_pointers_accepted() {
     unsafe extern "C" fn never(_: CK_SESSION_HANDLE, _: CK_NOTIFICATION, _: CK_VOID_PTR) -> CK_RV {
@@ -95,8 +96,8 @@ fn notify_and_application_pointers_accepted() {
     assert_eq!((call!(at.module, C_CloseSession, session), application), (CKR_OK, 0));
 }
 
-/// smallstep, pkcs11-provider and others do arithmetic on the limits, where -1 means "unavailable" and 0 means
-/// "unlimited".
+/// smallstep, pkcs11-provider and others do arithmetic on the maximum session counts. The token therefore reports 0
+/// ("unlimited") instead of -1 ("unavailable").
 #[test]
 fn session_limits_say_unlimited_not_minus_one() {
     let at = fixture();
@@ -128,7 +129,8 @@ fn keytool_copies_a_session_key_to_the_token() {
     at.module.destroy(session, copy).expect("destroy");
 }
 
-/// Engines and providers need the public key. On other tokens it is lost when the public key object is destroyed.
+/// OpenSSL engines and providers need the public key, so it must stay readable from the private key after the public
+/// key object is destroyed.
 #[test]
 fn private_key_exposes_public_key_info() {
     let (at, session) = open_session();
@@ -185,8 +187,8 @@ fn keys_are_found_by_usage_attributes() {
     assert_eq!(at.module.find(session, &[label]).map(|found| found.len()), Ok(2));
 }
 
-/// Java has 32-bit integers, and ignores mechanisms beyond them. A mechanism that verifies but does not sign is
-/// "legacy" to Java, and switched off with everything that needs it.
+/// Java ignores mechanisms whose values do not fit in 32 bits. It also treats a mechanism that can verify but not sign
+/// as "legacy", and disables every algorithm that needs that mechanism.
 #[test]
 fn mechanism_list_is_compatible_with_java() {
     let at = fixture();
@@ -206,7 +208,7 @@ fn mechanism_list_is_compatible_with_java() {
     }
 }
 
-/// NSS and pkcs11-tool seed every token, and both sometimes ask for zero bytes.
+/// NSS and pkcs11-tool call C_SeedRandom on every token, and sometimes request zero random bytes.
 #[test]
 fn seeds_and_empty_random_are_accepted() {
     let (at, session) = open_session();

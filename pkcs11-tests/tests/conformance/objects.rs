@@ -15,7 +15,7 @@ fn function_tables_are_complete_and_consistent() {
     let mut seen = Vec::new();
     for (interface, entries) in list.iter().zip([104, 92, 68]) {
         assert_eq!(interface.flags, CKF_INTERFACE_FORK_SAFE);
-        // SAFETY: a version and then this many function pointers, as the standard lays them out.
+        // SAFETY: the standard lays out a function table as a version followed by `entries` function pointers.
         let (version, functions) = unsafe {
             let version = interface.pFunctionList.cast::<CK_VERSION>().read();
             let first = interface.pFunctionList.cast::<usize>().wrapping_add(1);
@@ -69,7 +69,7 @@ fn async_operations_are_not_supported() {
     assert_eq!(call!(module, C_GetFunctionStatus, session), CKR_FUNCTION_NOT_PARALLEL);
 }
 
-/// This build was not validated, so no object and no flag says that it was.
+/// This build has no validation such as FIPS 140, so no object or flag may claim one.
 #[test]
 fn no_validation_is_claimed() {
     let (at, session) = (fixture(), fixture().open());
@@ -129,7 +129,8 @@ fn every_attribute_of_the_class_is_readable() {
     assert_eq!(module.attribute(session, pair.private, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
     assert_eq!(module.attribute(session, pair.private, CKA_MODULUS), Err(CKR_ATTRIBUTE_TYPE_INVALID));
 
-    // Several at once: the good ones are filled, the bad ones marked.
+    // When several attributes are read in one call, the readable ones are returned, and the others get the length
+    // CK_UNAVAILABLE_INFORMATION.
     let (mut label, mut small) = ([0u8; 8], [0u8; 1]);
     let entry = |kind, capacity: &mut [u8]| CK_ATTRIBUTE {
         type_: kind,
@@ -279,7 +280,7 @@ fn templates_are_checked() {
     let short =
         [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), bytes(CKA_VALUE, &[7; 15])];
     assert_eq!(module.create(session, &short), Err(CKR_ATTRIBUTE_VALUE_INVALID));
-    // A point that is not on the curve, and an RSA key whose parts do not belong together.
+    // An EC point that is not on the curve is rejected.
     let mut point = vec![4, 65, 4];
     point.extend([1; 64]);
     let public = [
@@ -339,8 +340,8 @@ fn copying_or_guessing_cannot_weaken_a_key() {
     assert_eq!(set(open, bytes(CKA_CHECK_VALUE, b"abc")), Err(CKR_ATTRIBUTE_READ_ONLY));
 }
 
-/// Some applications do the context-specific login before C_Sign, others only after CKR_USER_NOT_LOGGED_IN. Of the
-/// latter, some restart the operation and some continue it.
+/// Some applications do the context-specific login before C_Sign. Others log in only after C_Sign returns
+/// CKR_USER_NOT_LOGGED_IN, and then either restart the operation or continue it.
 #[test]
 fn context_login_works_before_or_after_a_rejected_sign() {
     let (at, session) = (fixture(), fixture().open());
@@ -427,12 +428,12 @@ fn bad_handles_and_pointers_get_their_codes() {
     // Unaligned structures, as packed clients pass them.
     let mut memory = [0u8; 64];
     let unaligned = memory.as_mut_ptr().wrapping_add(1).cast::<CK_MECHANISM>();
-    // SAFETY: inside the array.
+    // SAFETY: the write is within the bounds of `memory`.
     unsafe { unaligned.write_unaligned(digest) };
     assert_eq!(call!(module, C_DigestInit, session, unaligned), CKR_OK);
     let mut capacity = [0u8; 80];
     let length = capacity.as_mut_ptr().wrapping_add(3).cast::<CK_ULONG>();
-    // SAFETY: inside the array.
+    // SAFETY: `length` points to enough bytes within the array above.
     unsafe { length.write_unaligned(32) };
     let out = capacity.as_mut_ptr().wrapping_add(17);
     assert_eq!(call!(module, C_Digest, session, byte.as_mut_ptr(), 1, out, length), CKR_OK);

@@ -105,7 +105,7 @@ fn exact_size_plaintext_buffer_is_accepted() {
         let mut walked = 0;
         for length in [1, 5, 15, 16, 17, 47, 48] {
             let plain: Vec<u8> = (0..length).collect();
-            // Some take whole blocks only.
+            // Unpadded block modes reject partial blocks, so those lengths are skipped.
             if let Ok(sealed) = run.encrypt(&mut kind, &plain) {
                 run.check_single_and_multi_part(&mut kind, &sealed, &plain);
                 walked += 1;
@@ -118,10 +118,11 @@ fn exact_size_plaintext_buffer_is_accepted() {
     run.check_single_and_multi_part(&mut ccm(5), &sealed, b"plain");
 }
 
-/// Otherwise a single context-specific login would reveal the lengths of many plaintexts.
+/// With a CKA_ALWAYS_AUTHENTICATE key, CKR_BUFFER_TOO_SMALL reports the maximum plaintext length instead of the actual
+/// one. Otherwise one context-specific login would reveal the lengths of many plaintexts.
 #[test]
 fn always_authenticate_key_does_not_leak_plaintext_lengths() {
-    // One configuration for this process.
+    // Use the same fixture as the other test, because a process can load only one configuration.
     let (at, session) = (relaxed_fixture(), relaxed_fixture().open());
     let (module, mut kind) = (&at.module, mechanism(CKM_RSA_PKCS));
     let (public, private) =

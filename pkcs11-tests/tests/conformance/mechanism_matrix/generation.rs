@@ -48,7 +48,7 @@ impl MatrixFixture {
         let refused = module.generate_pair(session, kind, &[], &[]).expect_err("an empty template");
         assert_eq!(refused, CKR_TEMPLATE_INCOMPLETE, "{kind:#x}");
         let (bad, code) = match kind {
-            // Not one of the known primes.
+            // DH key generation rejects a prime that does not belong to a known group.
             CKM_DH_PKCS_KEY_PAIR_GEN => {
                 let group = [bytes(CKA_PRIME, &[0xff; 256]), bytes(CKA_BASE, &[2])];
                 let refused = module.generate_pair(session, kind, &group, &[]).err();

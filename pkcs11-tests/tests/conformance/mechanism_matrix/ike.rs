@@ -56,7 +56,7 @@ impl MatrixFixture {
                 let whole = [one, two].concat();
                 assert_eq!(value(ike1_extended(PRF, Some(agreed), b"data"), 50), Ok(whole[..50].to_vec()));
                 assert_eq!(value(ike1_extended(PRF, Some(agreed), b"data"), 20), Ok(whole[..20].to_vec()));
-                // Without a seed, a key that is long enough is only shortened.
+                // Without seed data, the base key is simply truncated if it is at least as long as the requested key.
                 let of_agreed = |data: &[u8]| self.run_single_part("sign", mechanism(PRF), agreed, data);
                 let one = of_agreed(&[0]);
                 let whole = [&one[..], &of_agreed(&one)].concat();

@@ -32,7 +32,7 @@ impl MatrixFixture {
         let one = value(with(RANDOMS.0)).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         assert_eq!((one.len(), value(with(RANDOMS.0))), (48, Ok(one.clone())), "{kind:#x}");
         assert_ne!(value(with(&[9; 32])), Ok(one), "{kind:#x}");
-        // SAFETY: the module wrote a version there, or nothing.
+        // SAFETY: `version` points to a leaked, initialised `CK_VERSION`.
         let report = unsafe { read(version) };
         assert_eq!((report.major, report.minor), if of_rsa { (3, 3) } else { (9, 9) }, "{kind:#x}");
         if !of_rsa {
@@ -91,7 +91,7 @@ impl MatrixFixture {
         let aes = [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)];
         let (out, tells) = (key_block_output(), kind == CKM_TLS12_KEY_AND_MAC_DERIVE);
         derive([160, 128, 96], out, &aes).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
-        // SAFETY: the module wrote the handles and IVs there.
+        // SAFETY: `out` points to a valid output structure, to which the module has written the handles and IVs.
         let (made, vectors) = unsafe {
             let made = read(out);
             (made, [made.pIVClient, made.pIVServer].map(|vector| read(vector.cast::<[u8; 12]>())))
@@ -99,13 +99,13 @@ impl MatrixFixture {
         let keys = [made.hClientMacSecret, made.hServerMacSecret, made.hClientKey, made.hServerKey];
         let pieces = keys.map(|key| module.attribute(session, key, CKA_VALUE).expect("a key of the block"));
         let whole = module.derived_value(session, export(CKM_TLS_KDF, b"key expansion", None), base, 96);
-        // The randoms are in the other order.
+        // The exporter concatenates the client and server randoms in the opposite order to key expansion, so swap them.
         let turned = (RANDOMS.1, RANDOMS.0);
         let again = key_block_output();
         let mut with = key_block(kind, turned, [160, 128, 96], again);
         let (mut list, count) = (template(&aes), aes.len() as CK_ULONG);
         let code = call!(module, C_DeriveKey, session, &mut with, base, list.as_mut_ptr(), count, null_mut());
-        // SAFETY: as above.
+        // SAFETY: `again` points to a valid output structure.
         let turned = unsafe { read(again) };
         let first = module.attribute(session, turned.hClientMacSecret, CKA_VALUE);
         assert_eq!((code, first), (CKR_OK, whole.map(|whole| whole[..20].to_vec())), "{kind:#x}");
@@ -113,7 +113,7 @@ impl MatrixFixture {
         assert_eq!(vectors.iter().all(|vector| *vector != [0; 12]), tells, "{kind:#x}");
         // Without MAC keys, no handles are returned for them. A key block without any key is rejected.
         derive([0, 256, 32], out, &aes).expect("keys for AES-GCM");
-        // SAFETY: as above.
+        // SAFETY: `out` points to a valid output structure.
         let made = unsafe { read(out) };
         assert_eq!((made.hClientMacSecret, made.hServerMacSecret), (0, 0), "{kind:#x}");
         assert!(made.hClientKey != 0 && made.hServerKey != made.hClientKey, "{kind:#x}");

@@ -51,7 +51,7 @@ fn message_signatures_round_trip() {
             assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}");
             assert_eq!(verify(session, b"other", &signature), Err(CKR_SIGNATURE_INVALID), "{kind:#x}");
             assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}: the process goes on");
-            // In parts.
+            // Sign and verify the same message in several parts.
             let begin = |what: &str| {
                 check(match what {
                     "sign" => call!(module, C_SignMessageBegin, session, null_mut(), 0),
