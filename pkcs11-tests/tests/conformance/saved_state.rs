@@ -43,7 +43,7 @@ impl TestSession {
         output(|out, length| call!(self.fixture.module, C_DigestFinal, self.session, out, length))
     }
 
-    /// A digest in one call.
+    /// Computes the digest of `data`, from `C_DigestInit` to `C_DigestFinal`.
     fn digest(&self, kind: CK_MECHANISM_TYPE, data: &[u8]) -> Vec<u8> {
         self.digest_init(kind);
         self.digest_update(data).expect("update");
@@ -130,7 +130,7 @@ fn digest_state_can_be_cloned_as_java_does() {
             assert_eq!(one.save().err(), Some(CKR_STATE_UNSAVEABLE), "{kind:#x}");
             continue;
         }
-        // 0: no data yet; 64, 128, 136: whole blocks.
+        // Save the state after this many bytes. The cases include no data, and the block boundaries 64, 128 and 136.
         for cut in [0, 1, 63, 64, 65, 128, 136, 200, 300] {
             one.digest_init(kind);
             one.digest_update(&DATA[..cut]).expect("update");
@@ -187,7 +187,8 @@ fn new_init_replaces_a_restored_operation_that_was_not_continued() {
     other.restore_with(&state, 0, one.private).expect("restore");
     other.sign_update(b"");
     assert_eq!(begin(other.session, two.private), CKR_OPERATION_ACTIVE, "it was continued");
-    // The state held two operations. If the signature is replaced, the digest still continues.
+    // Save a signing and a digest operation together. Replacing the restored signing operation leaves the digest
+    // active.
     other.digest_init(CKM_SHA256);
     other.digest_update(b"beside").expect("update");
     let both = other.save().expect("save");
@@ -320,8 +321,8 @@ fn unsaveable_operations_return_state_unsaveable() {
         assert_eq!(again, CKR_OPERATION_ACTIVE, "it still runs");
         check(call!(module, C_SignInit, run.session, null_mut(), 0)).expect("its end");
     }
-    // One context-specific login authorises one use. When saving fails, OpenSSL's provider continues with the original
-    // operation; otherwise it would sign with the copy.
+    // An operation with a CKA_ALWAYS_AUTHENTICATE key cannot be saved, because one login authorises only one use. When
+    // saving fails, OpenSSL's provider signs with the original operation instead of a copy.
     let asking = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let curve = [bytes(CKA_EC_PARAMS, P256)];
     let pair = module.generate_pair(run.session, CKM_EC_KEY_PAIR_GEN, &curve, &asking).expect("a pair");
@@ -331,16 +332,16 @@ fn unsaveable_operations_return_state_unsaveable() {
     run.sign_update(b"data");
     assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "after it");
     run.sign_final().expect("it still runs");
-    // A digest runs beside an encryption. The encryption cannot be saved, and a state with only the digest would be
-    // wrong.
+    // A digest and an encryption are both active. The encryption cannot be saved, so the call fails rather than return
+    // an incomplete state.
     let mut gcm = mechanism(CKM_AES_GCM);
     check(call!(module, C_EncryptInit, run.session, &mut gcm, aes)).expect("C_EncryptInit");
     run.digest_init(CKM_SHA256);
     assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE));
     check(call!(module, C_EncryptInit, run.session, null_mut(), 0)).expect("end it");
     assert!(run.save().is_ok());
-    // A signature runs beside a verification. C_SetOperationState takes only one authentication key, so both cannot be
-    // restored.
+    // A signing and a verification operation are both active. They cannot be saved together, because
+    // C_SetOperationState takes only one authentication key.
     run.sign_init(CKM_ECDSA_SHA256, ec.private);
     run.verify_init(CKM_ECDSA_SHA256, ec.public);
     assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE));
@@ -427,7 +428,7 @@ fn mac_resumes_when_restored_with_its_key() {
             assert_ne!(run.verify_final(&this), Ok(()), "{kind:#x}");
         }
     }
-    // A key that may only verify cannot sign with a state from a time when it could.
+    // A saved signing operation cannot be restored once the key's CKA_SIGN has been cleared.
     run.sign_init(CKM_SHA256_HMAC, secret);
     let state = run.save().expect("save");
     assert_eq!(other.restore_with(&state, 0, aes), Err(CKR_KEY_CHANGED));

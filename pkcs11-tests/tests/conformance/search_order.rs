@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 const LABEL: &[u8] = b"the same for all";
 const BUILT_IN: &str = "built-in";
 
-/// Creates a key or a data object whose [`name`] is the given one.
+/// Creates a key or a data object, and stores `name` in its CKA_ID or CKA_APPLICATION.
 fn create(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -55,7 +55,8 @@ fn reconnect(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
     module.user()
 }
 
-/// Creates the token's oldest objects as bob: a public one, two that he shares, and two that he transfers.
+/// Logs in as the user bob and creates the token's oldest objects: one public object, two keys shared with the default
+/// user, and two keys transferred to that user.
 fn create_as_bob(alone: &ExclusiveFixture) {
     let module = &alone.module;
     create_crypto_user(&alone.config, "bob", b"bob-9876");
@@ -115,8 +116,8 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
     }
 }
 
-/// Covers both read paths: a few objects are read one by one, and many in a batch. With 2 of the user's objects among
-/// 40 of bob's, the data keys are looked up one by one, too.
+/// Covers both ways of reading objects: individually when there are few, and in a batch when there are many. When the
+/// user owns 2 objects and bob owns 40, the data keys are also looked up individually.
 #[test]
 fn search_order_is_the_same_locally_remotely_and_after_restore() {
     for (count, hidden) in [(2, 40), (36, 0)] {
@@ -159,8 +160,8 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     (directory, restored)
 }
 
-/// On another host of a cluster, or in a token from an earlier release, the file holds the records in a different
-/// order.
+/// Search order must not depend on the order of rows in the database, which differs between the hosts of a cluster and
+/// in tokens from earlier releases.
 #[test]
 fn keys_are_oldest_first_whatever_their_order_in_the_file() {
     let alone = ExclusiveFixture::with_token();

@@ -35,12 +35,12 @@ impl RsaSession {
     }
 
     fn sign_function(&self) -> Transform {
-        // SAFETY: the table is the module's.
+        // SAFETY: `list` points to the loaded module's function table.
         unsafe { (*self.fixture.module.list).C_SignRecover }.expect("C_SignRecover")
     }
 
     fn verify_function(&self) -> Transform {
-        // SAFETY: as above.
+        // SAFETY: `list` points to the loaded module's function table.
         unsafe { (*self.fixture.module.list).C_VerifyRecover }.expect("C_VerifyRecover")
     }
 
@@ -54,7 +54,7 @@ impl RsaSession {
     ) -> std::result::Result<Vec<u8>, (CK_RV, usize)> {
         let (mut out, mut length) = (vec![0; capacity + 1], capacity as CK_ULONG);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
-        // SAFETY: the lengths are the vectors' own. One more byte behind the buffer must not change.
+        // SAFETY: both pointers are valid for the lengths passed. `out` has one extra guard byte to detect an overrun.
         let code = unsafe { function(self.session, data, size, out.as_mut_ptr(), &mut length) };
         assert_eq!(out[capacity], 0, "nothing is written beyond the buffer");
         if code != CKR_OK {
@@ -67,7 +67,7 @@ impl RsaSession {
     fn query_length(&self, function: Transform, input: &[u8]) -> Result<usize> {
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         let mut length = 0xdead_beef;
-        // SAFETY: NULL asks for the length.
+        // SAFETY: the input pointer is valid, and a NULL output pointer only queries the length.
         check(unsafe { function(self.session, data, size, null_mut(), &mut length) })?;
         Ok(length as usize)
     }
@@ -87,7 +87,7 @@ impl RsaSession {
         let code =
             call!(self.fixture.module, C_SignInit, self.session, &mut mechanism(kind), self.pair.private);
         assert_eq!(code, CKR_OK);
-        // SAFETY: the table is the module's.
+        // SAFETY: `list` points to the loaded module's function table.
         let function = unsafe { (*self.fixture.module.list).C_Sign }.expect("C_Sign");
         self.call_with_buffer(function, data, 256).expect("C_Sign")
     }
@@ -99,7 +99,7 @@ impl Drop for RsaSession {
     }
 }
 
-/// Every mechanism, with whether it advertises recovery.
+/// Lists every mechanism, and whether it advertises signatures with message recovery.
 fn mechanisms() -> Vec<(CK_MECHANISM_TYPE, bool)> {
     let module = &fixture().module;
     let mut count = 0;
@@ -374,7 +374,8 @@ fn signature_recovery_interoperates_with_openssl() {
     let byte = |place: usize| u8::from_str_radix(&digits[place..place + 2], 16).expect("a byte");
     let modulus: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
     let theirs = import_public_key(&run, &modulus, &[1, 0, 1], &[]);
-    // `pkeyutl -sign` accepts no more bytes than a hash has. Without padding, decrypting is the same operation.
+    // `openssl pkeyutl -sign` rejects input longer than a digest. For raw RSA, use `-decrypt`, which performs the same
+    // private key operation.
     for (kind, padding, sign) in [(CKM_RSA_PKCS, "pkcs1", "-sign"), (CKM_RSA_X_509, "none", "-decrypt")] {
         let (data, padding) = (data(kind), format!("-pkeyopt rsa_padding_mode:{padding}"));
         write("signature", &run.sign(kind, run.pair.private, &data).expect("sign"));

@@ -44,7 +44,7 @@ sets! {
     CKP_SLH_DSA_SHAKE_256F "SLH-DSA-SHAKE-256f" slh_dsa_shake_256f;
 }
 
-/// CKM_SLH_DSA with a context, which has to live as long as the mechanism.
+/// Builds a CKM_SLH_DSA mechanism that points to `parameter`, which must outlive the mechanism.
 fn mechanism(parameter: &mut CK_SIGN_ADDITIONAL_CONTEXT) -> CK_MECHANISM {
     CK_MECHANISM {
         mechanism: CKM_SLH_DSA,
@@ -145,7 +145,8 @@ fn imported_keys_match_the_nist_vectors() {
         let whole = field("sk");
         let seeds = ["skSeed", "skPrf", "pkSeed"].map(field).concat();
         assert_eq!(whole[..seeds.len()], seeds, "as FIPS 205 writes a key");
-        // The token computes the root from the seeds. It must be the vector's.
+        // On import, the token recomputes the public root from the seeds. The result must match the test vector's
+        // public key.
         let key = create(&whole).expect("private key");
         assert!(read(session, key, CKA_PUBLIC_KEY_INFO).ends_with(&field("pk")));
         for at in [0, whole.len() / 2, whole.len() - 1] {

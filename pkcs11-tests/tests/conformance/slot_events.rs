@@ -24,7 +24,7 @@ fn blocking_wait_for_slot_event_freed_by_finalize() {
     for _ in 0..WAITERS {
         let (here, freed) = (here.clone(), freed.clone());
         std::thread::spawn(move || {
-            // SAFETY: no arguments.
+            // SAFETY: `gettid` takes no arguments and has no preconditions.
             here.send(unsafe { libc::gettid() }).expect("send");
             freed.send(call!(module, C_WaitForSlotEvent, 0, &mut 0, null_mut())).expect("send");
         });

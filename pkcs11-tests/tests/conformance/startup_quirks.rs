@@ -43,8 +43,9 @@ fn a_label_ends_at_its_first_zero_byte() {
     }
 }
 
-/// NSS relies on `CKP_PUBLIC_CERTIFICATES_TOKEN`. If the token always advertised that profile, NSS would not find
-/// client certificates whose keys were created by keytool.
+/// NSS trusts the `CKP_PUBLIC_CERTIFICATES_TOKEN` profile, and then looks for keys without logging in. The token must
+/// stop advertising the profile when a certificate's key has no public key object, as happens with keytool. Otherwise
+/// NSS would not find such client certificates.
 #[test]
 fn public_certificates_profile_is_advertised_only_while_it_holds() {
     let at = ExclusiveFixture::with_token();

@@ -19,8 +19,8 @@ struct SignedDigest {
 }
 
 impl SignedDigest {
-    /// Signs many digests until a signature `fits`. One digest is not enough: in a build that signs deterministically,
-    /// its signature is always the same.
+    /// Signs different digests until a signature satisfies the predicate `fits`. The digest must vary, because a build
+    /// that signs deterministically always returns the same signature for the same digest.
     fn new(params: &[u8], fits: fn(&[u8]) -> bool) -> SignedDigest {
         let at = fixture();
         let session = at.open();
@@ -55,14 +55,14 @@ impl SignedDigest {
         check(call!(module, C_Verify, session, self.digest.as_ptr().cast_mut(), 32, pointer, length))
     }
 
-    /// r and s, each without its first `cut` bytes.
+    /// Returns the signature with the first `cut` bytes removed from both r and s.
     fn strip_leading_bytes(&self, cut: usize) -> Vec<u8> {
         let (r, s) = self.signature.split_at(self.signature.len() / 2);
         [&r[cut..], &s[cut..]].concat()
     }
 }
 
-/// Java drops the leading zeros that r and s have in common; PKCS#11 3.2 §6.3.1 lets it.
+/// Java strips the leading zero bytes that r and s have in common, which PKCS#11 3.2 §6.3.1 allows.
 #[test]
 fn jdk_short_ecdsa_signatures() {
     // One in four signatures with P-521 can be shortened.
@@ -104,7 +104,7 @@ fn jdk_generic_secrets_derive_and_sign() {
     let session = at.open();
     let key = at.module.create(session, &template).expect("a secret");
     let made = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
-    // HKDF's hash may also be given as its HMAC.
+    // The HKDF hash may be specified as either a digest mechanism or the corresponding HMAC mechanism.
     for hash in [CKM_SHA256, CKM_SHA256_HMAC] {
         let hkdf = with(CKM_HKDF_DERIVE, CK_HKDF_PARAMS { prfHashMechanism: hash, ..HKDF });
         at.module.derive(session, hkdf, key, &made).expect("HKDF");
@@ -129,7 +129,7 @@ fn decrypt(
     let end = out.as_mut_ptr().wrapping_add(first as usize);
     let answer = call!(at.module, C_DecryptFinal, session, end, &mut last);
     if answer == CKR_BUFFER_TOO_SMALL {
-        // The operation continues, and the length that it asked for is enough.
+        // The operation stays active, and a retry with the reported length succeeds.
         let mut more = vec![0; last as usize];
         check(call!(at.module, C_DecryptFinal, session, more.as_mut_ptr(), &mut last)).expect("again");
         return Err(answer);
@@ -174,7 +174,7 @@ fn jdk_padded_decryption_into_exact_size_buffer() {
     }
 }
 
-/// The output of `strongroom key …` on the fixture's token, with its notices.
+/// Runs `strongroom key …` on the fixture's token, and returns its standard output followed by its standard error.
 fn key_command(at: &Fixture, words: &[&str]) -> String {
     let mut command = cli::program();
     command.arg("key").args(words).arg("--config").arg(&at.config);
@@ -182,7 +182,7 @@ fn key_command(at: &Fixture, words: &[&str]) -> String {
     [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text")).concat()
 }
 
-/// Java's keys have a CKA_ID and no label. The certificate beside the key has the label.
+/// Java gives its keys a CKA_ID but no label. Only the certificate with the same CKA_ID has a label.
 #[test]
 fn cli_shows_a_name_for_unlabelled_java_keys() {
     let at = fixture();

@@ -114,7 +114,7 @@ fn no_signature_begins_after_the_logout() {
 /// Creates a FIFO at the log file's path and fills it. Returns its read end.
 fn full_pipe(path: &Path) -> File {
     let name = std::ffi::CString::new(path.to_str().expect("path")).expect("path");
-    // SAFETY: a C string.
+    // SAFETY: `name` is a valid NUL-terminated string.
     assert_eq!(unsafe { libc::mkfifo(name.as_ptr(), 0o600) }, 0);
     let reader = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).expect("reader");
     let mut writer =
@@ -188,8 +188,8 @@ fn forked_child_does_not_deadlock_on_contended_locks() {
     assert_eq!(stuck, 0);
 }
 
-/// After a fork the module reopens the token's files. While they are missing, no new operation starts, but active ones
-/// continue. Once they are back, suspending the key ends those too.
+/// After a fork, the module reopens the token's files. While the files are missing, no new operation can start, but
+/// active operations continue. Once the files are back, suspending the key terminates the active operations too.
 #[test]
 fn active_operation_continues_while_token_files_are_missing() {
     let alone = ExclusiveFixture::with_token();
@@ -226,7 +226,8 @@ fn active_operation_continues_while_token_files_are_missing() {
     assert_eq!(refusal, Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
 }
 
-/// GnuTLS before 3.8 (p11tool, and Knot DNS on Debian 12) generates Ed25519 keys with the mechanism that signs.
+/// GnuTLS before 3.8 (p11tool, and Knot DNS on Debian 12) passes the signing mechanism CKM_EDDSA to generate Ed25519
+/// keys.
 #[test]
 fn gnutls_makes_ed25519_keys_with_ckm_eddsa() {
     let alone = ExclusiveFixture::with_token();

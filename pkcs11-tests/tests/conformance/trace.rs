@@ -142,7 +142,7 @@ fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
     assert_eq!(call!(module, C_DigestFinal, session, digest.as_mut_ptr(), &mut length), CKR_OK);
     let mut random = [0u8; 16];
     assert_eq!(call!(module, C_GenerateRandom, session, random.as_mut_ptr(), 16), CKR_OK);
-    // An unaligned mechanism: the trace must read it as carefully as the calls do.
+    // Pass an unaligned mechanism, to check that the trace code also handles unaligned pointers.
     let mut capacity = [0u8; size_of::<CK_MECHANISM>() + 1];
     let odd: *mut CK_MECHANISM = capacity.as_mut_ptr().wrapping_add(1).cast();
     // SAFETY: the buffer is large enough for a mechanism at the odd address.
@@ -158,14 +158,14 @@ fn in_child(f: impl FnOnce() -> bool) -> i32 {
     number
 }
 
-/// A forked child's calls are traced too, with its own process ID. Daemons close every descriptor after a fork, so one
-/// of their files may reuse the trace's descriptor number: nothing may be written to it.
+/// Checks that a forked child's calls are traced with the child's process ID. Daemons close every file descriptor after
+/// a fork, so a new file may reuse the trace file's descriptor number. The module must not write to that new file.
 fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
     let child = in_child(|| call!(module, C_SessionCancel, session, CKF_DIGEST) == CKR_OK);
     println!("child {child}");
     let daemon = in_child(|| {
         for descriptor in 3..256 {
-            // SAFETY: closes what this child has; nothing here uses it again.
+            // SAFETY: this closes only the child's inherited descriptors, which the test code does not use again.
             unsafe { libc::close(descriptor) };
         }
         let own: Vec<_> = (0..20).map(|_| tempfile::tempfile().expect("a file of its own")).collect();

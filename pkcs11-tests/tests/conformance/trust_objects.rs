@@ -97,7 +97,7 @@ fn check_invalid_templates(at: &TrustSession) {
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_ANCHOR).bytes);
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_MUST_VERIFY_TRUST).bytes);
     let object = at.make(&distrust).expect("distrust");
-    // It cannot become trust without a hash.
+    // A distrust object without a certificate hash cannot be changed to trusted.
     let raised = set(&at.module, at.session, object, CKA_TRUST_SERVER_AUTH, &CKT_TRUSTED.to_ne_bytes());
     assert_eq!(raised, CKR_TEMPLATE_INCOMPLETE);
     at.module.destroy(at.session, object).expect("destroy");
@@ -129,8 +129,7 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
     for kind in [CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_HASH_OF_CERTIFICATE] {
         assert_eq!(set(module, session, own, kind, b"x"), CKR_ATTRIBUTE_READ_ONLY);
     }
-    // A session object may be public, because only this program sees it. It can be copied to the token only as a
-    // private one.
+    // A session trust object may be public, because only this application sees it. A copy on the token must be private.
     let here = at.make(&without(trust_anchor_template(), CKA_TOKEN)).expect("for the session");
     assert_eq!(module.attribute(session, here, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     let copied = |attributes: &[Attribute]| {

@@ -9,7 +9,8 @@ use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// One round of a worker. Returns `false` if the library or the session was closed meanwhile.
+/// Opens a session, generates a key, encrypts with it, and closes the session. Returns `false` if another thread
+/// finalised the library or closed the session meanwhile.
 fn run_round(module: &Module) -> bool {
     let gone = |code: CK_RV| {
         let away = [

@@ -1,7 +1,7 @@
 //! Performance regression test: counts the instructions of the most frequent calls with callgrind, and fails if a call
 //! exceeds its ceiling. It counts instructions because `ci/check` tests the debug build, whose timings are meaningless.
 
-// `call!` is a test client's own shorthand.
+// The `call!` macro is only a shorthand for tests, so it may expand its arguments inside an unsafe block.
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 use cryptoki_sys::*;
@@ -28,15 +28,15 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_CloseSession", 6_335),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
-    // Four objects.
+    // This ceiling covers the four objects that each round destroys.
     ("C_DestroyObject", 48_300),
     ("C_WrapKey", 40_000),
     ("C_UnwrapKey", 80_000),
     ("C_DeriveKey", 130_000),
     ("C_EncapsulateKey", 490_000),
-    // The second login of a user in the process.
+    // This measures repeated logins of a user, not the first login in the process.
     ("C_Login", 560_000),
-    // A token key, not a session key.
+    // This measures the generation of a token key, not a session key.
     ("C_GenerateKey", 1_200_000),
 ];
 
@@ -140,7 +140,8 @@ fn no_call_takes_more_instructions_than_before() {
         is_debug_build && counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
     };
     let mut lowest = measure();
-    // Load on the machine only adds instructions, in whichever call checks the file next. A regression is in every run.
+    // Load on the machine can only add instructions, to whichever call next polls the token file. A real regression
+    // shows in every run, so retry and keep the lowest counts.
     for _ in 0..RETRIES {
         if exceeds(&lowest) {
             lowest = lowest.into_iter().zip(measure()).map(|(old, new)| old.min(new)).collect();

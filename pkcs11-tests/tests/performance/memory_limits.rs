@@ -24,7 +24,7 @@ fn generate_aes(
     module.generate(session, CKM_AES_KEY_GEN, &attributes)
 }
 
-/// Repeats `work` until it fails, at most a million times. Returns how often it succeeded, and the code.
+/// Calls `f` until it fails, at most a million times. Returns the number of successful calls, and the last return code.
 fn repeat_until_error(mut work: impl FnMut() -> Result<()>) -> (usize, CK_RV) {
     for done in 0..MILLION {
         if let Err(code) = work() {

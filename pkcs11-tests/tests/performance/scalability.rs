@@ -80,7 +80,7 @@ fn command(config: &Path, words: &[&str]) -> Command {
 }
 
 /// Runs a command. Returns its CPU time and the number of lines that it printed.
-// wait4 waits for the child, and clippy looks for Child::wait.
+// The child is reaped with `wait4`, but clippy recognises only `Child::wait`.
 #[allow(clippy::zombie_processes)]
 fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
     let mut child = command(config, words).stdout(Stdio::piped()).spawn().expect("strongroom");
@@ -90,7 +90,7 @@ fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
     // SAFETY: both pointers refer to locals, and nothing else waits for this child.
     let ended = unsafe { libc::wait4(child.id() as i32, &mut status, 0, usage.as_mut_ptr()) };
     assert!(ended > 0 && status == 0, "{words:?}: {status}");
-    // SAFETY: zeroed, and filled by wait4.
+    // SAFETY: `usage` was zero-initialised and then filled in by `wait4`.
     let usage = unsafe { usage.assume_init() };
     let time = |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
     (time(usage.ru_utime) + time(usage.ru_stime), output.lines().count())
@@ -146,7 +146,7 @@ fn assert_terminal_list_is_truncated(config: &Path, keys: usize) {
     assert_eq!(shown.matches("key-").count(), 10_000);
 }
 
-/// One search, with one C_FindObjects for all results. Returns their number.
+/// Runs a search that fetches all results with a single C_FindObjects call. Returns the number of results.
 fn search(
     module: &Module,
     session: CK_SESSION_HANDLE,
@@ -191,7 +191,7 @@ fn measure_through_service(module: &Module, config: &Path, keys: usize) -> [Dura
     let by_class = find("by class", &[number(CKA_CLASS, CKO_SECRET_KEY)]);
     let searched = processor_time(&service);
     assert_eq!(by_class.len(), keys);
-    // Threads create the keys, so the two searches may order neighbours differently.
+    // The keys were created concurrently, so the two searches may return adjacent keys in a different order.
     let (stored, built_in) = all.split_at(keys);
     assert!(HashSet::<&CK_OBJECT_HANDLE>::from_iter(stored) == HashSet::from_iter(&by_class));
     assert_eq!(built_in[0], find("profiles", &[number(CKA_CLASS, CKO_PROFILE)])[0]);
@@ -257,7 +257,8 @@ fn check_instructions(counts: [[u64; 4]; 2]) {
     println!("instructions of searches: {counts:?}");
     for (index, (name, ceilings)) in MAX_INSTRUCTIONS.into_iter().enumerate() {
         let [tenth, all] = counts.map(|counts| counts[index]);
-        // A few results cost a little more in a large token, because its B-trees are deeper and its buckets fuller.
+        // Even a search with few results costs slightly more in a large token, whose B-trees are deeper and whose
+        // buckets are fuller.
         let limit = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
         assert!(all <= limit, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
         let is_below = tenth <= ceilings[0] && all <= ceilings[1];
