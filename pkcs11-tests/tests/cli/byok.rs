@@ -75,7 +75,7 @@ fn keys_wrapped_by_openssl_are_imported() {
     let key = hex(&vault.read("aes"));
     assert_eq!(vault.openssl(&format!("enc -d -aes-256-cbc -K {key} -iv {iv} -in sealed")), b"text");
     let left = vault.keys();
-    assert!(left.iter().all(|key| key["label"] != "way"), "the transport key is gone: {left:?}");
+    assert!(left.iter().all(|key| key["label"] != "way"), "the transport key should have been deleted: {left:?}");
     assert_eq!(vault.audit_events("unwrap").len(), 4);
     assert_eq!(vault.audit_events("destroy").len(), 2);
     let unwrapped = &vault.audit_events("unwrap")[0];
@@ -137,7 +137,7 @@ fn openssl_unwraps_keys_wrapped_by_token() {
 fn wrap_for_works_without_a_token() {
     let vault = CliFixture::new();
     transport(&vault, "way");
-    let customer = tempfile::tempdir().expect("temporary folder");
+    let customer = tempfile::tempdir().expect("a temporary directory");
     let alone = |words: &[&str]| {
         let mut command = vault.command(words);
         let ran =
@@ -164,8 +164,8 @@ fn wrap_for_works_without_a_token() {
         "--mgf",
         "sha1",
     ]);
-    let files = std::fs::read_dir(customer.path()).expect("folder").count();
-    assert_eq!(files, 1, "nothing was made on the customer's side");
+    let files = std::fs::read_dir(customer.path()).expect("read the directory").count();
+    assert_eq!(files, 1, "wrap-for should create no files in the home directory");
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "ec-private"];
     let import =
         [&import[..], &["--label", "own", "--share-with", "bob", "--hash-function", "sha384"]].concat();

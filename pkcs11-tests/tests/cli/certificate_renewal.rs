@@ -80,7 +80,7 @@ fn import_keeps_certificates_of_other_keys() {
     issue(&vault, "other", 20, "other.crt");
     vault.checked_output(&["certificate", "import", "web.crt"]);
     vault.checked_output(&["certificate", "import", "other.crt"]);
-    assert_eq!(certificates(&vault).len(), 2, "of one name and issuer, for two keys");
+    assert_eq!(certificates(&vault).len(), 2, "certificates of different keys should both be kept");
     // Even if the chain is in the wrong order, each certificate gets the `CKA_ID` of its own key.
     let chain = ["root.crt", "renewed.crt"];
     issue(&vault, "web", 30, chain[1]);

@@ -104,7 +104,7 @@ fn ca_signs_certificate_requests() {
     }
     // Signing fails if the request was tampered with, or if the CA certificate belongs to a different key.
     let der = vault.openssl("req -in leaf.csr -outform der");
-    let name = der.windows(4).position(|part| part == b"leaf").expect("its name");
+    let name = der.windows(4).position(|part| part == b"leaf").expect("the subject name in the request");
     vault.write("altered", [&der[..name], b"LEAF", &der[name + 4..]].concat());
     assert!(vault.expect_failure(1, &["certificate", "sign", "P-384", "altered"]).contains("altered"));
     vault.expect_failure(1, &["certificate", "sign", "P-384", "leaf.csr", "--ca-certificate", "ca.crt"]);
@@ -174,7 +174,7 @@ fn documented_key_export_commands_work() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/certificates.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let part =
-        page.split("\n## ").find(|part| part.starts_with("Exporting a private key")).expect("its part");
+        page.split("\n## ").find(|part| part.starts_with("Exporting a private key")).expect("the section on exporting a private key");
     let commands: String =
         part.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     vault.run_shell(&commands);

@@ -14,14 +14,14 @@ fn run_shell(home: &Path, line: &str) -> Output {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new("bash");
     command.args(["-c", line]).current_dir(home).env_clear().env("HOME", home).stdin(Stdio::null());
-    command.env("PATH", format!("{}:{path}", tool.parent().expect("folder").display()));
+    command.env("PATH", format!("{}:{path}", tool.parent().expect("the parent directory").display()));
     command.env("STRONGROOM_OFFICER_PASSWORD", "87654321").env("STRONGROOM_PASSWORD", "12345678");
     command.output().expect("bash")
 }
 
 #[test]
 fn init_creates_a_token_and_suggests_working_commands() {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     let made = run_shell(home.path(), "strongroom init");
     assert!(made.status.success(), "{}", combined_output(&made));
     let output = combined_output(&made);
@@ -34,7 +34,7 @@ fn init_creates_a_token_and_suggests_working_commands() {
     let again = run_shell(home.path(), "strongroom init");
     assert!(combined_output(&again).contains("is already initialised"), "{}", combined_output(&again));
     // If `init` rejects a password as too short, it leaves no partial token, so a second `init` succeeds.
-    let other = tempfile::tempdir().expect("folder");
+    let other = tempfile::tempdir().expect("a temporary directory");
     let short = run_shell(other.path(), "STRONGROOM_PASSWORD=1 strongroom init");
     assert_eq!(short.status.code(), Some(1));
     assert!(run_shell(other.path(), "strongroom init").status.success());
@@ -42,7 +42,7 @@ fn init_creates_a_token_and_suggests_working_commands() {
 
 #[test]
 fn default_user_is_chosen_without_user_option() {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     let done = |line: &str| {
         let ran = run_shell(home.path(), line);
         assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
@@ -61,7 +61,7 @@ fn default_user_is_chosen_without_user_option() {
 /// Each row is a command line and a text that its output must contain.
 #[test]
 fn messages_suggest_the_next_step() {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     let output = |line: &str| combined_output(&run_shell(home.path(), line));
     output("strongroom init && strongroom user create bob && strongroom key create signing");
     let lines = [
@@ -97,7 +97,7 @@ fn messages_suggest_the_next_step() {
 
 #[test]
 fn config_expands_home_paths_and_detects_encodings() {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     let home = home.path();
     let state = |text: &[u8]| {
         std::fs::write(home.join("c.toml"), text).expect("file");
@@ -115,7 +115,7 @@ fn config_expands_home_paths_and_detects_encodings() {
     let empty = state(b"\n");
     assert!(empty.status.success() && empty.stderr.is_empty(), "{}", combined_output(&empty));
     // If an earlier version created a directory literally named `~`, the token stays there.
-    std::fs::create_dir_all(home.join("~/old")).expect("folder");
+    std::fs::create_dir_all(home.join("~/old")).expect("create the directory");
     std::fs::write(home.join("~/old/token.db"), "").expect("file");
     assert!(
         combined_output(&state(b"[[slot]]\npath = \"~/old/token.db\"\n"))
@@ -125,7 +125,7 @@ fn config_expands_home_paths_and_detects_encodings() {
 
 #[test]
 fn unwritable_log_falls_back_to_stderr() {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = run_shell(home.path(), "strongroom --config c.toml doctor --quick");
     assert_eq!(doctor.status.code(), Some(1));
@@ -185,7 +185,7 @@ fn everyday_commands_give_informative_output() {
 #[ignore = "needs root"]
 fn as_root_a_group_shares_a_token() {
     let (first, second, group) = (64001, 64002, 60);
-    let place = tempfile::tempdir().expect("folder");
+    let place = tempfile::tempdir().expect("a temporary directory");
     let at = |name: &str| place.path().join(name);
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o755)).expect("mode");
     pkcs11_tests::copy_tool(&at("strongroom"));
@@ -221,7 +221,7 @@ fn as_root_a_group_shares_a_token() {
     done(0, &["seal", "rotate"]);
     done(second, &["key", "list"]);
     // Give the user outside the group a token in their home directory.
-    std::fs::create_dir_all(at(".local/share/strongroom")).expect("folder");
+    std::fs::create_dir_all(at(".local/share/strongroom")).expect("create the directory");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
         let stranger = combined_output(&run(64003, 64003, command));
@@ -229,9 +229,9 @@ fn as_root_a_group_shares_a_token() {
             assert!(stranger.contains(expected), "{command:?}: {stranger}");
         }
     }
-    std::fs::remove_dir_all(at(".local")).expect("folder");
+    std::fs::remove_dir_all(at(".local")).expect("remove the directory");
     let is_shared = |path: &Path| {
-        for entry in std::fs::read_dir(path).expect("folder").map(|entry| entry.expect("entry").path()) {
+        for entry in std::fs::read_dir(path).expect("read the directory").map(|entry| entry.expect("entry").path()) {
             let file = std::fs::metadata(&entry).expect("file");
             let is_seal = entry.extension().is_some_and(|end| end == "seal");
             let mode = if is_seal { 0o640 } else { 0o660 };
@@ -244,7 +244,7 @@ fn as_root_a_group_shares_a_token() {
     // A restored token belongs to the group again.
     std::fs::remove_file(at("hsm/token.db")).expect("file");
     let backup =
-        std::fs::read_dir(at("hsm/backups")).expect("folder").next().expect("backup").expect("entry");
+        std::fs::read_dir(at("hsm/backups")).expect("read the directory").next().expect("backup").expect("entry");
     let backup = backup.path();
     done(first, &["backup", "restore", backup.to_str().expect("path"), "--passphrase-file", "words"]);
     done(second, &["key", "list"]);
@@ -259,7 +259,7 @@ fn as_root_a_group_shares_a_token() {
 #[ignore = "needs root"]
 fn as_root_the_owner_keeps_everything() {
     const OWNER: u32 = 64001;
-    let place = tempfile::tempdir().expect("folder");
+    let place = tempfile::tempdir().expect("a temporary directory");
     let at = |name: &str| place.path().join(name);
     chown(place.path(), Some(OWNER), Some(OWNER)).expect("chown");
     pkcs11_tests::copy_tool(&at("strongroom"));
@@ -279,7 +279,7 @@ fn as_root_the_owner_keeps_everything() {
     };
     done(OWNER, "./strongroom init");
     std::fs::remove_file(at("token.db-reserve")).expect("reserve");
-    let before: Vec<_> = std::fs::read_dir(place.path()).expect("folder").flatten().collect();
+    let before: Vec<_> = std::fs::read_dir(place.path()).expect("read the directory").flatten().collect();
     let before: Vec<_> = before.iter().map(std::fs::DirEntry::path).collect();
     for user in [0, OWNER] {
         done(user, "./strongroom key import key.pem --skip-existing");
@@ -291,7 +291,7 @@ fn as_root_the_owner_keeps_everything() {
     let mut folders = vec![place.path().to_owned()];
     let mut made = 0;
     while let Some(directory) = folders.pop() {
-        for entry in std::fs::read_dir(directory).expect("folder").map(|entry| entry.expect("entry").path()) {
+        for entry in std::fs::read_dir(directory).expect("read the directory").map(|entry| entry.expect("entry").path()) {
             let found = std::fs::metadata(&entry).expect("entry");
             folders.extend(found.is_dir().then(|| entry.clone()));
             if !before.contains(&entry) {
@@ -300,7 +300,7 @@ fn as_root_the_owner_keeps_everything() {
             }
         }
     }
-    assert_eq!(made, 7 + 4, "files and folders of the token, and backups in two folders");
+    assert_eq!(made, 7 + 4, "unexpected number of new token files, backups and directories");
     // Root restores a token that was lost.
     ["token.db", "token.db-reserve"].iter().for_each(|name| std::fs::remove_file(at(name)).expect("file"));
     done(0, "./strongroom backup restore $(ls backups/* | head -1) --passphrase-file words");

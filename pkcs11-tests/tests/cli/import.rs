@@ -51,7 +51,7 @@ fn private_keys_import_in_every_format() {
             assert_eq!(info[attribute], false, "{name} {attribute}");
         }
         let both = vault.keys().iter().filter(|key| key["label"] == name).count();
-        assert_eq!(both, 2, "{name}: the private and the public half");
+        assert_eq!(both, 2, "{name}: expected a private and a public key");
     }
     let created = vault.audit_events("create");
     assert_eq!(created.len(), forms.len());
@@ -132,7 +132,7 @@ fn pkcs12_imports_keys_with_their_certificates() {
         .iter()
         .filter(|row| row["label"] == "root")
         .collect();
-    assert_eq!(roots.len(), 1, "the root of three files is there once");
+    assert_eq!(roots.len(), 1, "the root certificate should be imported only once");
     assert_eq!(roots[0]["key_id"], root.to_lowercase());
     vault.checked_output(&["certificate", "delete", "root"]);
     assert!(vault.expect_failure(1, &["certificate", "import", "modern.pem"]).contains("it contains keys"));
@@ -180,7 +180,7 @@ fn invalid_pkcs12_files_are_rejected() {
 
 /// Returns a copy of `bytes` with the first occurrence of `pattern` replaced.
 fn replace_first(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
-    let at = whole.windows(what.len()).position(|window| window == what).expect("the bytes");
+    let at = whole.windows(what.len()).position(|window| window == what).expect("the pattern to replace");
     [&whole[..at], with, &whole[at + what.len()..]].concat()
 }
 
@@ -264,7 +264,7 @@ fn different_secret_key_with_same_label_is_not_a_duplicate() {
     }
     assert_eq!(labels(&vault), ["data"]);
     vault.checked_output(&["key", "rotate", "data"]);
-    assert_eq!(outcome(&import("one.bin", "aes")), "there already", "as an earlier version");
+    assert_eq!(outcome(&import("one.bin", "aes")), "there already", "a retired key version should count as a duplicate");
     // Keys may share a label if their `CKA_ID` differs, because applications can still distinguish them.
     let with_id = [&import("other.bin", "aes")[..], &["--id", "02"]].concat();
     assert_eq!([outcome(&with_id), outcome(&with_id)], ["imported", "there already"]);
@@ -334,7 +334,7 @@ fn malformed_key_files_are_rejected() {
     // The same key twice in a file is imported once.
     vault.write("twice.pem", [&pem[..], &pem].concat());
     vault.checked_output(&["key", "import", "pem", "twice.pem"]);
-    assert_eq!(labels(&vault), ["twice", "twice"], "the halves of one pair");
+    assert_eq!(labels(&vault), ["twice", "twice"], "expected exactly one key pair");
     generate_key_pair(&vault, "other", EC_P256);
     let pem = vault.read("other.pem");
     // A file whose name is not valid UTF-8 is imported like any other.
@@ -410,7 +410,7 @@ fn secret_key_import_checks_encoding_and_permissions() {
 
 /// Generates `count` key files in the directory `many`, and returns their names.
 fn generate_key_files(vault: &CliFixture, count: usize) -> Vec<String> {
-    std::fs::create_dir(vault.path("many")).expect("folder");
+    std::fs::create_dir(vault.path("many")).expect("create the directory");
     let names: Vec<_> = (0..count).map(|number| format!("key-{number:03}")).collect();
     for name in &names {
         vault.openssl(&format!("genpkey -algorithm ED25519 -out many/{name}.pem"));
@@ -501,7 +501,7 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
                 }
             }
         }
-        assert!(cut >= 3, "{mode}: only {cut} runs were cut short");
+        assert!(cut >= 3, "{mode}: only {cut} runs were interrupted");
         vault.checked_output(&["key", "import", "pem", "many", "--skip-existing"]);
         assert_eq!(labels(&vault).len(), 2 * names.len());
         vault.checked_output(&["audit", "verify"]);

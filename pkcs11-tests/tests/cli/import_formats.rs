@@ -361,7 +361,7 @@ fn truncated_files_are_called_truncated() {
     ];
     let others =
         [vault.read("ssh"), vault.read("ssh.pub")[..80].into(), br#"{"kty":"oct","k":"AAAA"}"#.into()];
-    std::fs::create_dir(vault.path("cut")).expect("folder");
+    std::fs::create_dir(vault.path("cut")).expect("create the directory");
     let mut count = 0;
     for whole in made.map(|command| vault.openssl(command)).into_iter().chain(others) {
         for length in (12..whole.len() - 1).step_by(5).chain([whole.len() - 2]) {

@@ -84,7 +84,7 @@ impl RotationFixture {
     fn start_server(&self, label: &str) -> ServerCredentials {
         let key = self.find_one(label, CKO_PRIVATE_KEY);
         let public = self.public_info(self.find_one(label, CKO_CERTIFICATE));
-        assert_eq!(self.public_info(key), public, "the certificate is not that of the key: no server starts");
+        assert_eq!(self.public_info(key), public, "the certificate does not match the private key");
         ServerCredentials { key, public }
     }
 
@@ -120,7 +120,7 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
     let rotated = fixture.run_json(&["key", "rotate", "web"]);
     assert_eq!((&rotated["key"], &rotated["old"]), (&"web.next".into(), &"web".into()));
     assert_eq!((&rotated["version"], &rotated["waits"]), (&2.into(), &true.into()));
-    assert_eq!(fixture.start_server("web"), running, "nothing has changed for a server");
+    assert_eq!(fixture.start_server("web"), running, "a pending rotation should not change the server's credentials");
     assert_eq!(fixture.sign(running.key), Ok(()));
     // A second call returns the same pending version. A user with whom the key is shared meanwhile also gets access to
     // that version.
@@ -134,10 +134,10 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
     assert_eq!(
         fixture.sign(running.key),
         Ok(()),
-        "a server that runs has the old certificate until it is restarted"
+        "the old key should still sign for servers that have not restarted"
     );
     let until = fixture.run_json(&["key", "info", "web.v1"])["end_date"].clone();
-    assert!(until.as_str().is_some_and(|day| !day.is_empty()), "and not for ever");
+    assert!(until.as_str().is_some_and(|day| !day.is_empty()), "the old key should have an end date");
     assert_eq!(fixture.public_info(fixture.find_one("web.v1", CKO_CERTIFICATE)), running.public);
     assert!(fixture.find("web.next", CKO_PRIVATE_KEY).is_empty());
     let versions = fixture.run_json(&["key", "versions", "web"])["versions"].clone();
@@ -194,8 +194,8 @@ fn rotate_in_terminal(fixture: &RotationFixture, answer: &str) -> Output {
     terminal.user_password(PIN);
     let mut terminal =
         terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("script");
-    writeln!(terminal.stdin.as_mut().expect("stdin"), "{answer}").expect("answer");
-    terminal.wait_with_output().expect("its end")
+    writeln!(terminal.stdin.as_mut().expect("stdin"), "{answer}").expect("write to the terminal");
+    terminal.wait_with_output().expect("wait for the command")
 }
 
 #[test]

@@ -190,7 +190,7 @@ fn rotation_is_atomic_for_a_concurrent_signer() {
     }
     let end = bytes(CKA_LABEL, b"under-use-end");
     let end = [yes(CKA_TOKEN), end, number(CKA_VALUE_LEN, 32), bytes(SHARED_WITH, b"bob")];
-    at.module.generate(at.session, CKM_AES_KEY_GEN, &end).expect("the end");
+    at.module.generate(at.session, CKM_AES_KEY_GEN, &end).expect("generate the key that signals the end");
     let refused = bob.read_response();
     println!("refused {refused} times, signed {} times", bob.request("signed now"));
     assert!(refused.parse::<u32>().is_ok(), "{refused}");
@@ -267,7 +267,7 @@ fn keys_of_every_type_get_new_versions() {
             let read = |key| at.module.attribute(at.session, key, same);
             assert_eq!(read(old), read(new[0]), "{label}");
         }
-        assert_eq!(at.module.attribute(at.session, new[0], CKA_LOCAL), Ok(vec![1]), "{label}: made here");
+        assert_eq!(at.module.attribute(at.session, new[0], CKA_LOCAL), Ok(vec![1]), "{label}: the new version should have CKA_LOCAL set");
         // Programs find the new version by the same CKA_ID, where the key had one.
         let id = at.module.attribute(at.session, new[0], CKA_ID).expect("id");
         assert_eq!(id == [7], class == CKO_PRIVATE_KEY, "{label}");
@@ -286,7 +286,7 @@ fn keys_of_every_type_get_new_versions() {
     assert_eq!(
         run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA),
         Ok(sealed.clone()),
-        "until the end of tomorrow"
+        "the old version should still encrypt until the end of tomorrow"
     );
     assert_ne!(run_operation(ours, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
 }
@@ -299,7 +299,7 @@ fn run_with_fault_injection(
     mode: &str,
     step: usize,
 ) -> (bool, Vec<String>) {
-    let directory = config.parent().expect("folder");
+    let directory = config.parent().expect("the parent directory");
     let log = directory.with_extension("steps");
     let mut command = command(config, words);
     command.env("LD_PRELOAD", preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
@@ -315,7 +315,7 @@ fn run_with_fault_injection(
 fn a_killed_rotation_leaves_one_key() {
     let (at, label) = (shared_fixture(), "killed");
     generate_ec_key(label, &[]);
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let preloaded = steps::build(directory.path());
     let words = ["key", "rotate", label, "--retire-now"];
     let (whole, names) = run_with_fault_injection(&at.config, &preloaded, &words, "count", 0);

@@ -140,8 +140,8 @@ fn failed_write_keeps_the_existing_output_file() {
     vault.checked_output(&line);
     assert!(vault.read("sealed").len() > 3 << 20);
     let mode = std::fs::metadata(vault.path("sealed")).expect("a file").permissions().mode();
-    assert_eq!(mode & 0o777, 0o640, "whoever could read the file still can");
-    let drafts = std::fs::read_dir(vault.folder()).expect("the folder").flatten();
+    assert_eq!(mode & 0o777, 0o640, "the file's permissions should be preserved");
+    let drafts = std::fs::read_dir(vault.folder()).expect("read the directory").flatten();
     assert_eq!(drafts.filter(|one| one.file_name().to_string_lossy().starts_with(".strongroom-")).count(), 0);
 }
 
@@ -169,7 +169,7 @@ fn input_too_long_for_the_mechanism_gets_a_clear_error() {
             "{output}"
         );
     }
-    File::create(vault.path("plain")).and_then(|file| file.set_len(1 << 36)).expect("a file with a hole");
+    File::create(vault.path("plain")).and_then(|file| file.set_len(1 << 36)).expect("a sparse file");
     let output =
         vault.expect_failure(1, &["crypto", "encrypt", "aes", "--data-path", "plain", "--out", "sealed"]);
     assert!(output.contains("AES-GCM takes up to 64 GiB"), "{output}");

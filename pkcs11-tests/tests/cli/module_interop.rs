@@ -88,7 +88,7 @@ fn keys_work_from_the_command_line() {
     let none = run(&["crypto", "sign", "-m", "ecdsa-sha256", "--key-label", "nothing"], b"x");
     assert_eq!(none.status.code(), Some(1));
     let both = run(&["crypto", "sign", "-m", "ecdsa-sha256"], b"x");
-    assert_eq!(both.status.code(), Some(2), "which key?");
+    assert_eq!(both.status.code(), Some(2), "omitting the key should be a usage error");
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
         .env("ALICE_CONFIG", &fixture.config)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("this test");
+        .expect("spawn the subprocess");
     let ready = fixture.directory().join("ready");
     for _ in 0..600 {
         if ready.exists() {
@@ -231,12 +231,12 @@ fn a_deleted_user_is_out_of_a_running_program() {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert!(ready.exists(), "alice does not work");
+    assert!(ready.exists(), "alice's subprocess did not become ready");
     let kept = strongroom(fixture, &["user", "delete", "alice"], b"");
-    assert_eq!(kept.status.code(), Some(1), "she owns a key");
+    assert_eq!(kept.status.code(), Some(1), "deleting a user who owns a key should fail");
     run_ok(fixture, &["user", "delete", "alice", "--destroy-objects"], b"");
     std::fs::write(fixture.directory().join("deleted"), b"").expect("mark");
-    assert!(program.wait().expect("alice").success(), "see above");
+    assert!(program.wait().expect("alice").success(), "alice's subprocess failed; see its output above");
 }
 
 /// Subprocess entry point, not a test: the application that runs as alice.
@@ -244,7 +244,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
 #[ignore = "started by a_deleted_user_is_out_of_a_running_program"]
 fn works_as_alice() {
     let Some(config) = std::env::var_os("ALICE_CONFIG").map(std::path::PathBuf::from) else { return };
-    let directory = config.parent().expect("folder");
+    let directory = config.parent().expect("the parent directory");
     let module = pkcs11_tests::Module::load();
     module.initialize(&config).expect("C_Initialize");
     let session = module.session(RW).expect("session");
@@ -290,7 +290,7 @@ fn shell_history_omits_secret_data() {
     assert!(kept.contains("user list") && !kept.contains("top-secret"), "{kept}");
     use std::os::unix::fs::PermissionsExt;
     assert_eq!(std::fs::metadata(history).expect("history").permissions().mode() & 0o077, 0);
-    assert_eq!(state(fixture, fixture.session), CKS_RW_USER_FUNCTIONS, "logged out over there only");
+    assert_eq!(state(fixture, fixture.session), CKS_RW_USER_FUNCTIONS, "the shell's logout should not affect this process");
 }
 
 /// A failed write must be reported, or a user could encrypt to a full disk and then delete the original.
@@ -318,7 +318,7 @@ fn upgrade_script_sanitizes_process_names() {
 fn key_list_shows_who_transferred_a_key() {
     let vault = CliFixture::new();
     vault.checked_output(&["key", "create", "own", "--type", "AES-256"]);
-    assert_eq!(vault.keys()[0].get("given_by"), None, "no column where nothing was given");
+    assert_eq!(vault.keys()[0].get("given_by"), None, "given_by should be absent if no key was transferred");
     vault.checked_output(&["key", "create", "gift", "--type", "AES-256", "--user", "bob"]);
     vault.checked_output(&["key", "transfer", "gift", "--to", "user", "--user", "bob"]);
     let givers: Vec<_> =
@@ -349,14 +349,14 @@ fn json_error_includes_pkcs11_error_name() {
 /// Each fsync costs some milliseconds on a real disk, in every command and every short-lived application.
 #[test]
 fn single_login_needs_at_most_six_fsyncs() {
-    let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("temporary folder"));
+    let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("a temporary directory"));
     vault.checked_output(&["key", "create", "signing"]);
-    let (directory, log) = (vault.folder().canonicalize().expect("the folder"), tools.path().join("steps"));
+    let (directory, log) = (vault.folder().canonicalize().expect("the canonical path"), tools.path().join("steps"));
     let counting = steps::environment(&steps::build(tools.path()), &directory, "count", 0);
     for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
         let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");
-        let done = std::fs::read_to_string(&log).expect("the steps");
+        let done = std::fs::read_to_string(&log).expect("the I/O log");
         let waits: Vec<_> = done.lines().filter(|step| step.starts_with("sync ")).collect();
         assert!((1..=6).contains(&waits.len()), "{words:?}: {waits:?}");
     }

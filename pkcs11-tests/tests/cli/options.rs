@@ -74,7 +74,7 @@ fn no_option_is_ignored_and_suggested_commands_parse() {
         }
     });
     let (mut faults, advice) = results.into_inner().expect("results");
-    assert!(advice.len() > 20 || !only.is_empty(), "too little advice was found: {advice:?}");
+    assert!(advice.len() > 20 || !only.is_empty(), "too few suggested commands were found: {advice:?}");
     faults.extend(advice::parse_failures(&advice));
     assert_no_failures(&faults);
 }

@@ -136,7 +136,7 @@ fn keys_and_certificates_are_imported() {
         assert!(rows(&output).iter().all(|[_, outcome, ..]| outcome == "there already"), "{output}");
     }
     assert_eq!((vault.keys(), vault.audit_events("create").len()), (keys, events));
-    assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the old token is as it was");
+    assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the source token should be unchanged");
 }
 
 #[test]

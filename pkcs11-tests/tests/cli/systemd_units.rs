@@ -245,7 +245,7 @@ fn failed_socket_activation_does_not_hang_clients() {
     let mut tool = KillOnDrop(tool.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pkcs11-tool"));
     let has_ended = (0..20).any(|_| {
         run();
-        tool.0.try_wait().expect("its status").is_some()
+        tool.0.try_wait().expect("the status of pkcs11-tool").is_some()
     });
     assert!(has_ended);
 }
@@ -258,7 +258,7 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
     let vault = CliFixture::new();
     fs::set_permissions(vault.folder(), Permissions::from_mode(0o755)).expect("a mode");
     copy_tool(&vault.path("strongroom"));
-    fs::create_dir(vault.path("closed")).expect("a folder");
+    fs::create_dir(vault.path("closed")).expect("create the directory");
     fs::set_permissions(vault.path("closed"), Permissions::from_mode(0o700)).expect("a mode");
     vault.write("closed.toml", "[[slot]]\npath = \"closed/token.db\"\n");
     fs::set_permissions(vault.path("closed.toml"), Permissions::from_mode(0o644)).expect("a mode");
@@ -272,10 +272,10 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
             let [unit, warning] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text"));
             (ran.status.success(), settings(&unit, "User").concat(), warning.contains("would run as root"))
         };
-        assert_eq!(print_as(4001, 4002), (true, "4002".into(), false), "a closed folder");
-        assert_eq!(print_as(4001, 0), (false, String::new(), true), "a closed folder of root");
+        assert_eq!(print_as(4001, 4002), (true, "4002".into(), false), "an inaccessible directory");
+        assert_eq!(print_as(4001, 0), (false, String::new(), true), "an inaccessible directory owned by root");
         assert_eq!(print_as(0, 4002), (true, "4002".into(), false), "no token yet");
-        assert_eq!(print_as(0, 0), (true, String::new(), true), "no token yet, in a folder of root");
+        assert_eq!(print_as(0, 0), (true, String::new(), true), "no token yet, in a directory owned by root");
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// Runs a shell command line in a new process session, as a terminal would, with no password in the environment.
 fn run_in_terminal(vault: &CliFixture, line: &str) -> Output {
     let own = vault.command::<&str>(&[]);
-    let tool = std::path::Path::new(own.get_program()).parent().expect("its folder").to_owned();
+    let tool = std::path::Path::new(own.get_program()).parent().expect("the parent directory").to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
     // The trailing `exit` keeps the shell from `exec`ing the last command.
     let mut shell = Command::new("setsid");
@@ -92,14 +92,14 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
         String::from_utf8_lossy(&ran.stdout).into_owned()
     };
     assert_eq!(answer(""), "alice\nbattery-staple");
-    assert_eq!(answer("setsid --wait"), "", "another terminal");
+    assert_eq!(answer("setsid --wait"), "", "another terminal must not get the password");
     let is_root =
         std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
     if !is_root {
         eprintln!("only root can try other accounts");
         return;
     }
-    assert_eq!(answer("setpriv --reuid 65534 --clear-groups"), "", "another account");
+    assert_eq!(answer("setpriv --reuid 65534 --clear-groups"), "", "another account must not get the password");
     // Check that the login process is non-dumpable: the kernel then makes root the owner of its `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(
@@ -138,7 +138,7 @@ fn login_process_exits_with_its_terminal() {
     let place = format!("/proc/{}", process.parse::<u32>().expect("one process"));
     let until = Instant::now() + Duration::from_secs(10);
     while std::path::Path::new(&place).exists() {
-        assert!(Instant::now() < until, "it goes on without its terminal");
+        assert!(Instant::now() < until, "the login process outlived its terminal");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -25,7 +25,7 @@ struct PageEnvironment {
 
 impl PageEnvironment {
     fn new() -> PageEnvironment {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let config = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(directory.path().join("strongroom.toml"), config).expect("configuration");
         PageEnvironment { folder: directory, exports: String::new() }
@@ -44,7 +44,7 @@ impl PageEnvironment {
             .arg(format!("exec 2>&1\n{}{line}", self.exports))
             .current_dir(self.folder.path())
             .env_clear()
-            .env("PATH", format!("{}:{path}", tools.parent().expect("folder").display()))
+            .env("PATH", format!("{}:{path}", tools.parent().expect("the parent directory").display()))
             .env("HOME", self.folder.path())
             .env("STRONGROOM", module_path())
             .env("STRONGROOM_CONFIG", "strongroom.toml")
@@ -112,7 +112,7 @@ fn parse(text: &str) -> Vec<PagePart<'_>> {
         } else if let Some(command) = line.strip_prefix("$ ") {
             let (mut source, mut joined) = (format!("{line}\n"), command.to_owned());
             while joined.ends_with('\\') {
-                let (more, _) = lines.next().expect("a line goes on");
+                let (more, _) = lines.next().expect("a continuation line");
                 source += &format!("{more}\n");
                 joined = format!("{}{more}", joined.trim_end_matches('\\'));
             }
@@ -144,7 +144,7 @@ fn sorted_entries(directory: &Path) -> Vec<PathBuf> {
 fn pages(directory: &Path) -> Vec<PathBuf> {
     let mut pages = sorted_entries(directory);
     pages.retain(|path| path.extension().is_some_and(|e| e == "md"));
-    assert!(pages.len() > 3, "only {} pages: the walk has gone blind", pages.len());
+    assert!(pages.len() > 3, "found only {} transcript pages; has the directory moved?", pages.len());
     pages
 }
 
@@ -208,7 +208,7 @@ fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(S
 fn scripts_of_released_builds_keep_working() {
     let (directory, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
     let releases: Vec<_> = sorted_entries(&directory).into_iter().filter(|path| path.is_dir()).collect();
-    assert!(releases.len() >= 3, "only these released builds: {releases:?}");
+    assert!(releases.len() >= 3, "expected at least three released builds: {releases:?}");
     let play = |release: &Path| -> Vec<_> {
         let commit = release.file_name().and_then(|name| name.to_str()).expect("a commit");
         let pages = pages(&release.join("transcripts"));

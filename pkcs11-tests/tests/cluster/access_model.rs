@@ -47,7 +47,7 @@ impl HostPair {
         let hosts = TestCluster::new();
         USERS.iter().for_each(|user| drop(hosts.strongroom(A, &["user", "create", user], SECRETS[1].1)));
         let pair = HostPair { hosts, first_day: SystemTime::now() };
-        std::fs::create_dir(pair.directory()).expect("folder");
+        std::fs::create_dir(pair.directory()).expect("create the directory");
         let slots = [A, C].into_iter().enumerate().map(|(slot, host)| pair.configuration(slot, host));
         std::fs::write(pair.directory().join("config.toml"), slots.collect::<String>())
             .expect("configuration");
@@ -171,7 +171,7 @@ fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut HostPair) {
         pair.perform_event(&Command::Heal, 0);
         pair.settle(TokenRelation::Connected);
         std::thread::sleep(PROPAGATION_DELAY);
-        assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; cut off: {is_cut_off}");
+        assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; partitioned: {is_cut_off}");
     }
 }
 
@@ -185,7 +185,7 @@ fn key_changes_take_effect_on_all_hosts() {
     for (rule, steps) in Rule::CLUSTER_RULES {
         assert!(
             search::differ(steps, [model(&[]), model(&[rule])]),
-            "{rule:?}: the sequence does not show it"
+            "{rule:?}: the sequence does not exercise this rule"
         );
         if let Err((_, wrong)) = search::play(&mut fixture, steps, model(&[])) {
             panic!("{rule:?}: {wrong}\n{}", fixture.script());

@@ -114,7 +114,7 @@ fn backup_of_lost_host_is_merged() {
     let user = hosts.user(A);
     assert!(hosts.find(user, "only-on-c").is_empty());
     let merged = json(&run_ok(&mut restore(hosts, A, &file, &["--merge"])));
-    assert_eq!(merged["data"]["objects"], 2, "both halves: {merged}");
+    assert_eq!(merged["data"]["objects"], 2, "expected the private and the public key: {merged}");
     let there = hosts.user(B);
     let key = poll_until_some("B has it from A", || hosts.find(there, "only-on-c").first().copied());
     assert_eq!(hosts.sign(there, key), CKR_OK);
@@ -159,13 +159,13 @@ struct RemoteSite {
 
 impl RemoteSite {
     fn new(hosts: &TestCluster, has_etcd: bool) -> RemoteSite {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let etcd = has_etcd.then(|| {
             let etcd = Etcd::start(directory.path());
             let wires = etcd.wires();
             (etcd, wires)
         });
-        let near = hosts.config.parent().expect("folder").display().to_string();
+        let near = hosts.config.parent().expect("the parent directory").display().to_string();
         let slot = |id: usize, wires: &FaultProxies, place: &str, prefix: &str| {
             let endpoints: Vec<String> =
                 wires.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
@@ -268,7 +268,7 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
             .filter(|key| key.contains("/m/") && !key.contains("/clone/"))
             .collect()
     };
-    let (here, there) = (members(&hosts.etcd), members(&remote.etcd.as_ref().expect("its etcd").0));
+    let (here, there) = (members(&hosts.etcd), members(&remote.etcd.as_ref().expect("the remote site's etcd").0));
     assert_eq!((here.len(), there.len()), (3, 1));
     assert!(!here.contains(&there[0]));
     let log = hosts.strongroom(A, &["audit", "list", "--json"], "");
@@ -281,7 +281,7 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
 fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "later");
-    assert!(!remote.labels(0).contains("later"), "nothing goes by itself");
+    assert!(!remote.labels(0).contains("later"), "keys must not replicate to a clone automatically");
     let to = remote.config.to_str().expect("text").to_owned();
     let replicate = |words: &[&str], who: &str, password: &str, there: &str| {
         let words = [words, &["--to-config", &to, "--user", who, "--json"]].concat();
@@ -294,7 +294,7 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let owner = |key: &str| replicate(&["key", "replicate", key], "user", "", pin);
     assert_fails(&mut replicate(&["key", "replicate", "later"], "user", "", "wrong-one"), &["is wrong"]);
     let done = json(&run_ok(&mut owner("later")));
-    assert_eq!(done["data"]["replicated"], 2, "both halves");
+    assert_eq!(done["data"]["replicated"], 2, "expected the private and the public key");
     remote.assert_can_sign(0, "later");
     assert_eq!(json(&run_ok(&mut owner("later")))["data"]["same"], 2);
     // A key cannot be replicated before the users who share it, and only an officer can replicate a user.
@@ -317,7 +317,7 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
         (run_ok(&mut remote.command(0, &["audit", "list", "--json"])), "replicated-in"),
     ];
     for (log, event) in logs {
-        assert_eq!(log.matches(event).count(), 4, "both halves, carol, and the private half with her share");
+        assert_eq!(log.matches(event).count(), 4, "expected events for both keys, carol, and the shared private key");
     }
     assert!(run_ok(&mut remote.command(0, &["verify"])).contains(" 0 faults"));
 }

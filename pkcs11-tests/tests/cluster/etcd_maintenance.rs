@@ -108,7 +108,7 @@ fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
     assert_eq!(
         hosts.log(A).matches(COMPACTION_WARNING).count(),
         usize::from(is_left_to_operator),
-        "told once"
+        "the warning should be logged once, and only if hosts cannot compact"
     );
 }
 

@@ -71,8 +71,8 @@ fn remove_host_b(hosts: &mut TestCluster) {
     let output = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
     let output: Value = serde_json::from_str(&output).expect("JSON");
     assert_eq!(output["data"]["epoch"], 2);
-    assert_eq!(output["data"]["members"], serde_json::json!(["a", "c"]), "who gets the new secrets");
-    assert_eq!(output["data"]["backup_recipients"], serde_json::json!([key]), "and who gets them in backups");
+    assert_eq!(output["data"]["members"], serde_json::json!(["a", "c"]), "only the remaining members should get the new secrets");
+    assert_eq!(output["data"]["backup_recipients"], serde_json::json!([key]), "the output should list the backup recipients");
     // Kill the agent several times during re-encryption.
     for _ in 0..3 {
         hosts.kill_agent(A);
@@ -107,8 +107,8 @@ fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(Stri
     let (mut own, mut others) = (0, 0);
     let now = capture_values(hosts, &hosts.prefix());
     for (key, value) in everything.iter().filter(|(key, _)| !key.contains("/m/")) {
-        let there = &now.iter().find(|(name, _)| name == key).expect("still there").1;
-        assert_ne!(there, value, "{key} was sealed anew");
+        let there = &now.iter().find(|(name, _)| name == key).expect("the key should still be in etcd").1;
+        assert_ne!(there, value, "{key} should have been re-encrypted");
         *if value[..16] == everything[0].1[..16] { &mut own } else { &mut others } += 1;
     }
     assert!(own > 0 && others > 0);
@@ -132,7 +132,7 @@ fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(Stri
     assert!(!list.contains(" b "), "{list}");
     let user = hosts.user(A);
     let key = hosts.find(user, "by-b")[0];
-    assert_eq!(hosts.sign(user, key), CKR_OK, "what it made before is everybody's");
+    assert_eq!(hosts.sign(user, key), CKR_OK, "keys created by the removed host should remain usable");
 }
 
 /// Destroys a key, starts a new epoch, and waits until etcd's history has been compacted.
@@ -166,7 +166,7 @@ fn offline_member_catches_up(hosts: &mut TestCluster) {
             let key = poll_until_some(label, || hosts.find(user, label).first().copied());
             assert_eq!(hosts.sign(user, key), CKR_OK);
         }
-        assert!(hosts.find(user, "doomed").is_empty(), "what was destroyed comes back nowhere");
+        assert!(hosts.find(user, "doomed").is_empty(), "the destroyed key reappeared");
     }
 }
 

@@ -38,7 +38,7 @@ fn program(config: &Path, threads: &str) -> Role {
     let mut role = Role::start(config, "role_program");
     let answer = role.request(&format!("initialize {threads}"));
     assert!(answer.starts_with("0:"), "C_Initialize: {answer}");
-    assert_eq!(role.request("threads -"), "0:0", "nothing is used yet");
+    assert_eq!(role.request("threads -"), "0:0", "no thread should start before the first use");
     assert_eq!(role.request("login -"), "0");
     role
 }
@@ -84,8 +84,8 @@ fn without_a_thread_the_caller_sends_its_change() {
         let times: Vec<_> =
             (0..7).map(|n| time_key_generation(&mut role, &format!("alone-{threads}-{n}"))).collect();
         println!("threads {what}: a quorum write that connects by itself: {:?}", median(times));
-        assert_eq!(role.request("threads -"), "0:0", "of ours, and any others, {what}");
-        assert!(hosts.replicator_status(B).is_none(), "it is over with the call");
+        assert_eq!(role.request("threads -"), "0:0", "no thread should be running when threads are {what}");
+        assert!(hosts.replicator_status(B).is_none(), "replication should stop when the call returns");
         role.finish();
     }
     let begun = Instant::now();
@@ -112,7 +112,7 @@ fn without_a_thread_the_caller_sends_its_change() {
     let answer = role.request("pair unreachable");
     assert!(answer.starts_with(&format!("{CKR_TOKEN_WRITE_PROTECTED}:")), "{answer}");
     hosts.proxies[B].heal();
-    assert_eq!(role.request("find unreachable"), "0", "nothing was done");
+    assert_eq!(role.request("find unreachable"), "0", "the rejected write should have no effect");
     time_key_generation(&mut role, "reachable");
     role.finish();
 }
@@ -252,7 +252,7 @@ fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
     wait_until_replicator_is(hosts, parent.pid());
     assert_eq!(connection_count(parent.pid(), ports), 1);
     let child: u32 = parent.request("fork idle").parse().expect("a process");
-    assert_eq!(connection_count(child, ports), 0, "etcd would keep it");
+    assert_eq!(connection_count(child, ports), 0, "the child must not inherit the etcd connection");
     let inherited = open_descriptors(child);
     let ours = |link: &&String| link.contains("inotify") || link.contains(".sync");
     assert_eq!(inherited.iter().find(ours), None);
@@ -264,7 +264,7 @@ fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
     (0..20).for_each(|n| hosts.generate_pair(user, &format!("while-b-forks-{n}")));
     println!("60 forks, of a program whose thread takes 20 pairs: {} us", parent.read_response());
     poll_until_some("all have come", || (parent.request("find while-b-forks-19") == "1").then_some(()));
-    assert_eq!(connection_count(parent.pid(), ports), 1, "the parent's goes on");
+    assert_eq!(connection_count(parent.pid(), ports), 1, "the parent's connection should stay open");
     // The child outlives its parent, and holds none of the parent's locks.
     let other = program(&config, "allowed");
     parent.kill();
@@ -295,7 +295,7 @@ fn end(child: u32) {
 fn wait_for_log_line(agent: &mut Child, what: &str) {
     let stderr = agent.stderr.as_mut().expect("stderr");
     let mut lines = BufReader::new(stderr).lines().map(|line| line.expect("line"));
-    assert!(lines.any(|line| line.contains(what)), "the agent never said {what:?}");
+    assert!(lines.any(|line| line.contains(what)), "the agent never logged {what:?}");
 }
 
 #[test]
@@ -499,7 +499,7 @@ impl Program {
                     let mut status = 0;
                     // SAFETY: `child` is our own child, and `status` is writable.
                     assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
-                    assert_eq!(status, 0, "a child's own words, or its alarm");
+                    assert_eq!(status, 0, "a forked child failed or timed out");
                 }
             }
         }

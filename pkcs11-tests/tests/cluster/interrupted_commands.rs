@@ -37,7 +37,7 @@ fn approval_while_agent_is_frozen(hosts: &mut TestCluster) {
     let code = hosts.approve(&asking.fingerprint).expect("a code");
     let request = format!("strongroom/join/{}", asking.fingerprint);
     poll_until_some("B has its answer", || hosts.etcd.keys(&request).is_empty().then_some(()));
-    assert_eq!(hosts.approve(&asking.fingerprint).as_ref(), Some(&code), "for who missed it");
+    assert_eq!(hosts.approve(&asking.fingerprint).as_ref(), Some(&code), "a repeated approval should return the same code");
     let (joined, output) = asking.enter_code(&code);
     assert!(joined, "{output}");
     hosts.start_agent(B);
@@ -118,7 +118,7 @@ fn without_inotify(hosts: &mut TestCluster) {
     command.args(["--user", "--map-root-user", "sh", "-c", none]).arg(agent.get_program());
     command.args(agent.get_args()).envs(agent.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command.env("JOURNAL_STREAM", format!("{}:{}", stream.dev(), stream.ino())).stderr(journal);
-    let mut agent = command.spawn().expect("unshare, of util-linux");
+    let mut agent = command.spawn().expect("unshare (from util-linux) must be installed");
     hosts.wait_until_connected(B);
     hosts.generate_pair(hosts.user(B), "looked-for");
     agent.kill().expect("kill");

@@ -52,7 +52,7 @@ impl Cluster {
         let module = load_client_module(client);
         let session = module.user();
         let host = self.services.iter().zip(before).position(|(host, before)| logins(host) > before);
-        (module, session, host.expect("its host"))
+        (module, session, host.expect("the client's preferred host"))
     }
 
     /// How many private keys with this label a host's file has.
@@ -108,7 +108,7 @@ fn client_reads_its_own_writes_on_every_host() {
         module.destroy(session, key).expect("C_DestroyObject");
         everywhere(key, &[CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID]);
     }
-    assert!(cluster.services[1 - home].calls() > 20, "both hosts worked");
+    assert!(cluster.services[1 - home].calls() > 20, "the other host should have served calls too");
     let key = pair(&module, session, "last").expect("a pair");
     cluster.services[home].kill();
     assert_eq!((find(&module, session, "last"), sign(&module, session, key)), (vec![key], CKR_OK));
@@ -161,7 +161,7 @@ fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
     poll_until_some("the client hears of it", || {
         String::from_utf8_lossy(&status()).contains("cut off").then_some(())
     });
-    let key = pair(&module, session, "elsewhere").expect("the other host makes it");
+    let key = pair(&module, session, "elsewhere").expect("the call should fail over to the other host");
     assert_eq!((find(&module, session, "elsewhere"), sign(&module, session, key)), (vec![key], CKR_OK));
     cluster.hosts.heal(home);
     poll_until_some("it has the key", || (cluster.count_private_keys(home, "elsewhere") == 1).then_some(()));
@@ -185,7 +185,7 @@ fn membership_changes_and_client_revocations_propagate() {
     cluster.add(C, "c");
     let text = read(&client);
     let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
-    std::fs::write(&client, with_third).expect("its configuration");
+    std::fs::write(&client, with_third).expect("write the client's configuration");
     assert!(run_expecting_failure(&client, &["serve", "status"]).contains("enroll --update"));
     cluster.hosts.assert_all_converged();
     assert_eq!(run_for_json(&client, &["enroll", "--update"])["added"], 1);

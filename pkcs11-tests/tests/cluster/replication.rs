@@ -151,7 +151,7 @@ fn destroyed_key_stays_destroyed_after_partition_heals() {
     let user = hosts.user(B);
     assert!(hosts.find(user, "doomed").is_empty());
     let log = hosts.strongroom(C, &["audit", "list", "--json"], "");
-    assert!(log.contains("overruled"), "C's log says that its change gave way");
+    assert!(log.contains("overruled"), "C's audit log should record that its change lost the conflict");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn partitioned_host_keeps_serving() {
     hosts.generate_pair(user, "before");
     let key = hosts.find(user, "before")[0];
     [B, C].iter().for_each(|host| hosts.partition(*host));
-    assert_eq!(hosts.sign(user, key), CKR_OK, "signing needs nobody");
+    assert_eq!(hosts.sign(user, key), CKR_OK, "signing should work during a partition");
     // With durability `quorum`, the call is rejected and has no effect. With `local`, it succeeds and is replicated
     // later.
     assert_eq!(hosts.try_generate_pair(user, "refused").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
@@ -180,7 +180,7 @@ fn partitioned_host_keeps_serving() {
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
     hosts.generate_pair(alone, "made-alone");
-    assert_eq!(pending(), counted + 2, "both halves");
+    assert_eq!(pending(), counted + 2, "the private and the public key should be pending");
     let user = hosts.user(A);
     hosts.generate_pair(user, "made-meanwhile");
     [B, C].iter().for_each(|host| hosts.heal(*host));
@@ -209,7 +209,7 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     };
     let (one, other) = (record("sealed"), record("older"));
     let (genuine, old) = (hosts.etcd.get(&one), hosts.etcd.get(&other));
-    assert!(!genuine.windows(6).any(|part| part == b"sealed"), "labels are sealed");
+    assert!(!genuine.windows(6).any(|part| part == b"sealed"), "labels must be encrypted in etcd");
     let key = hosts.find(user, "older")[0];
     assert_eq!(hosts.set(user, key, &[bytes(CKA_LABEL, b"newer")]), CKR_OK);
     let newer = hosts.etcd.get(&other);
@@ -271,7 +271,7 @@ fn cluster_survives_killed_etcd_members_and_agents() {
     let there = hosts.user(B);
     let key = poll_until_some("B has read on", || hosts.find(there, "while-b-slept").first().copied());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    assert!(hosts.stop_agent(B) < WAIT_TIMEOUT, "a clean stop");
+    assert!(hosts.stop_agent(B) < WAIT_TIMEOUT, "the agent took too long to stop");
     hosts.start_agent(B);
     hosts.assert_all_converged();
 }
@@ -333,8 +333,8 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
     for host in [A, B, C] {
         let user = hosts.user(host);
         let there = |label: &String| hosts.find(user, label).len();
-        assert!(made.iter().all(|label| there(label) == 1), "{host}: a confirmed key is lost");
-        assert!(destroyed.iter().all(|label| there(label) == 0), "{host}: a destroyed key is back");
+        assert!(made.iter().all(|label| there(label) == 1), "{host}: an acknowledged key is lost");
+        assert!(destroyed.iter().all(|label| there(label) == 0), "{host}: a destroyed key reappeared");
         ids.push(shared.map(|label| hosts.id_of(user, hosts.find(user, label)[0])));
     }
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");

@@ -110,9 +110,9 @@ fn a_storm() {
         let user = hosts.user(host);
         let there = |label: &String| hosts.find(user, label).len();
         let lost: Vec<_> = made.iter().filter(|label| there(label) != 1).collect();
-        assert!(lost.is_empty(), "SOAK_SEED={seed}: confirmed keys are lost on {host}: {lost:?}");
+        assert!(lost.is_empty(), "SOAK_SEED={seed}: acknowledged keys are lost on {host}: {lost:?}");
         let back: Vec<_> = destroyed.iter().filter(|label| there(label) != 0).collect();
-        assert!(back.is_empty(), "SOAK_SEED={seed}: destroyed keys are back on {host}: {back:?}");
+        assert!(back.is_empty(), "SOAK_SEED={seed}: destroyed keys reappeared on {host}: {back:?}");
         poll_until_some("it works on", || hosts.try_generate_pair(user, "after-the-storm").ok());
     }
 }

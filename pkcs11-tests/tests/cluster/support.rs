@@ -29,7 +29,7 @@ pub fn in_parallel<T: Send>(hosts: &[usize], f: impl Fn(usize) -> T + Sync) -> V
     let f = &f;
     std::thread::scope(|scope| {
         let asked: Vec<_> = hosts.iter().map(|host| scope.spawn(move || f(*host))).collect();
-        asked.into_iter().map(|one| one.join().expect("an answer")).collect()
+        asked.into_iter().map(|one| one.join().expect("a worker thread panicked")).collect()
     })
 }
 
@@ -90,7 +90,7 @@ impl TestCluster {
     /// Creates a cluster of only A, with the default user and an agent. The caller joins the other hosts, and then
     /// initialises the module.
     pub fn with_first_host(options: &[&str]) -> TestCluster {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let etcd = Etcd::start_with(directory.path(), options);
         let proxies: Vec<FaultProxies> = (0..3).map(|_| etcd.wires()).collect();
         let config = directory.path().join("config.toml");

@@ -24,7 +24,7 @@ fn every_host_serves_the_same_key_store() {
     hosts.strongroom(A, &["kms", "add-key", "pay", "orders"], "");
     let store = ExternalKeyStore::read(&file, REGION);
     let directory = hosts.directory().join("certificates");
-    std::fs::create_dir(&directory).expect("a folder");
+    std::fs::create_dir(&directory).expect("create the directory");
     let certificates = Certificates::new(&directory);
     let serve = |host| {
         let mut command = hosts.command(host, &["kms", "serve"]);
@@ -46,7 +46,7 @@ fn every_host_serves_the_same_key_store() {
     poll_until_some("B says that it is cut off", || {
         (health(&b, &store) == ("DEGRADED".into(), 3)).then_some(())
     });
-    assert_eq!(bytes(&opens().expect("KMS is served all the same")["plaintext"]), b"a data key");
+    assert_eq!(bytes(&opens().expect("a partitioned host should still serve KMS requests")["plaintext"]), b"a data key");
     hosts.heal(B);
     poll_until_some("B is in step again", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
 }

@@ -52,7 +52,7 @@ fn every_secure_signature_algorithm_is_accepted() {
         vault.write("leaf.pem", vault.checked_output(&SIGN));
         vault.openssl("verify -CAfile ca.pem leaf.pem");
         let der = vault.openssl("req -in request -outform der");
-        let name = der.windows(4).position(|part| part == b"leaf").expect("its name");
+        let name = der.windows(4).position(|part| part == b"leaf").expect("the subject name in the request");
         vault.write("request", [&der[..name], b"LEAF", &der[name + 4..]].concat());
         assert!(vault.expect_failure(1, &SIGN).contains("signature is invalid"), "{options}");
     }

@@ -21,9 +21,9 @@ fn expect_failure(home: &Path, code: i32, line: &str) -> String {
 
 /// Creates a home directory with no token, configured with a cheap KDF.
 fn empty_home() -> tempfile::TempDir {
-    let home = tempfile::tempdir().expect("folder");
+    let home = tempfile::tempdir().expect("a temporary directory");
     let directory = home.path().join(".config/strongroom");
-    std::fs::create_dir_all(&directory).expect("folder");
+    std::fs::create_dir_all(&directory).expect("create the directory");
     let config = "[[slot]]\npath = \"~/.local/share/strongroom/token-0.db\"\nkdf = { memory_kib = 8192, passes = 1 }\n";
     std::fs::write(directory.join("config.toml"), config).expect("file");
     home
@@ -188,7 +188,7 @@ fn key_list_output_is_valid_input() {
     );
     let found = json_output(home, "strongroom key list some --json");
     let found = found["keys"].as_array().expect("keys");
-    assert_eq!(found.len(), 18, "two halves of eight pairs, and two secret keys");
+    assert_eq!(found.len(), 18, "expected eight key pairs and two secret keys");
     for key in found {
         assert_eq!(key["label"], format!("Some-{}", key["algorithm"].as_str().expect("algorithm")));
     }
@@ -252,7 +252,7 @@ fn piped_lines_that_fail_make_the_interactive_mode_fail() {
         assert_eq!(
             combined_output(&ran).lines().count(),
             2,
-            "one answer for each line: {}",
+            "expected one response per input line: {}",
             combined_output(&ran)
         );
     }

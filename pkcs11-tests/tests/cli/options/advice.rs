@@ -82,7 +82,7 @@ pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
 
 /// Appends the Rust source files under `directory` to `text`, without their unit tests.
 fn append_sources(directory: &Path, text: &mut String) {
-    for path in std::fs::read_dir(directory).expect("folder").flatten().map(|entry| entry.path()) {
+    for path in std::fs::read_dir(directory).expect("read the directory").flatten().map(|entry| entry.path()) {
         if path.is_dir() {
             append_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {

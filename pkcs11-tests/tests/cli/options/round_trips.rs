@@ -49,7 +49,7 @@ fn unusual_labels_round_trip_through_all_outputs() {
         for (command, key_state) in [("suspend", "in use"), ("rotate", "")] {
             let output = sandbox.output(&format!("strongroom key {command} -- {}", shell_quote(label)));
             let [next] = &advice::extract_command_lines(&output)[..] else {
-                panic!("one command line in: {output}")
+                panic!("expected exactly one suggested command in: {output}")
             };
             sandbox.output(&format!("strongroom {next}"));
             let is_in_use = sandbox.json(&format!("key info {id}"))["state"] == key_state;

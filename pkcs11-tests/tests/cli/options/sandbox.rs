@@ -54,7 +54,7 @@ pub fn fixture() -> &'static Sandbox {
     static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
     FIXTURE.get_or_init(|| {
         // A static is never dropped, so create this directory where `cargo clean` removes it.
-        let sandbox = Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("folder"));
+        let sandbox = Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory"));
         sandbox.output(&data_file("fixture.sh"));
         sandbox
     })
@@ -62,7 +62,7 @@ pub fn fixture() -> &'static Sandbox {
 
 impl Sandbox {
     pub fn empty() -> Sandbox {
-        Sandbox(tempfile::tempdir().expect("folder"))
+        Sandbox(tempfile::tempdir().expect("a temporary directory"))
     }
 
     pub fn copy(&self) -> Sandbox {
@@ -73,7 +73,7 @@ impl Sandbox {
 
     /// Runs a script with the functions of `functions.sh`. In its output the sandbox's path is `~`.
     pub fn run(&self, script: &str) -> ScriptOutput {
-        let home = self.0.path().canonicalize().expect("folder");
+        let home = self.0.path().canonicalize().expect("the canonical path");
         let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
@@ -81,7 +81,7 @@ impl Sandbox {
             .current_dir(&home)
             .env_clear()
             .env("HOME", &home)
-            .env("PATH", format!("{}:{path}", tool.parent().expect("folder").display()))
+            .env("PATH", format!("{}:{path}", tool.parent().expect("the parent directory").display()))
             .env("STRONGROOM_CONFIG", home.join("config.toml"))
             .officer_password(pkcs11_tests::SO_PIN)
             .env("STRONGROOM_PASSWORD", "user-1234")
@@ -89,7 +89,7 @@ impl Sandbox {
             .output()
             .expect("bash");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(&*home.to_string_lossy(), "~");
-        let entries = std::fs::read_dir(&home).expect("folder").flatten();
+        let entries = std::fs::read_dir(&home).expect("read the directory").flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
         ScriptOutput {
             succeeded: output.status.success(),
@@ -115,10 +115,10 @@ impl Sandbox {
 
 /// Copies a directory recursively, except the token's one-megabyte disk space reserve file.
 fn copy_directory(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).expect("folder").flatten() {
+    for entry in std::fs::read_dir(from).expect("read the directory").flatten() {
         let (kind, target) = (entry.file_type().expect("file type"), to.join(entry.file_name()));
         if kind.is_dir() {
-            std::fs::create_dir(&target).expect("folder");
+            std::fs::create_dir(&target).expect("create the directory");
             copy_directory(&entry.path(), &target);
         } else if kind.is_file() && !target.ends_with("token.db-reserve") {
             std::fs::copy(entry.path(), target).expect("copy");

@@ -61,7 +61,7 @@ pub fn with_concurrent_writers(
     let (there, made) = (hosts.user(C), made.into_inner().expect("list"));
     println!("  {name}: {} keys were confirmed meanwhile", made.len());
     let lost: Vec<_> = made.iter().filter(|label| hosts.find(there, label).len() != 1).collect();
-    assert!(lost.is_empty(), "confirmed and lost: {lost:?}");
+    assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
 }
 
 fn write(

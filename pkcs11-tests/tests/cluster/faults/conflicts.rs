@@ -30,7 +30,7 @@ pub fn conflicts_during_partition(hosts: &mut TestCluster) {
     }
     let used = of(there, "used");
     assert_eq!(hosts.destroy(here, of(here, "used")), CKR_OK);
-    assert_eq!(hosts.sign(there, used), CKR_OK, "C has not heard of it");
+    assert_eq!(hosts.sign(there, used), CKR_OK, "C is partitioned, so the key should still work there");
     for guess in 0..5 {
         assert_eq!(hosts.log_in(C, format!("bob:wrong-{guess}").as_bytes()).err(), Some(CKR_PIN_INCORRECT));
     }
@@ -39,15 +39,15 @@ pub fn conflicts_during_partition(hosts: &mut TestCluster) {
     hosts.heal(C);
     hosts.assert_all_converged();
     for host in [A, B, C] {
-        hosts.log_in(host, b"bob:bob-reset-1").expect("the reset counts, not the lock");
+        hosts.log_in(host, b"bob:bob-reset-1").expect("the password reset should win over the lockout");
         assert_eq!(hosts.log_in(host, BOB).err(), Some(CKR_PIN_INCORRECT));
     }
     let ids = [A, B, C].map(|host| {
         let user = hosts.user(host);
-        assert!(hosts.find(user, "used").is_empty(), "{host}: destroyed beats used");
+        assert!(hosts.find(user, "used").is_empty(), "{host}: the destroyed key should stay destroyed");
         let strict = hosts.find(user, "strict")[0];
         let loose = hosts.set(user, strict, &[no(CKA_WRAP_WITH_TRUSTED)]);
-        assert_ne!(loose, CKR_OK, "{host}: what was made stricter stays so");
+        assert_ne!(loose, CKR_OK, "{host}: the restriction should survive the conflict");
         hosts.id_of(user, hosts.find(user, "both")[0])
     });
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");

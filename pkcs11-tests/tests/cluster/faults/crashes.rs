@@ -20,7 +20,7 @@ pub fn fault_injection_env(
 ) -> Vec<(String, String)> {
     let library = hosts.directory().join("steps.so");
     let library = if library.exists() { library } else { steps::build(hosts.directory()) };
-    let directory = hosts.file(host).parent().expect("a folder").to_owned();
+    let directory = hosts.file(host).parent().expect("the parent directory").to_owned();
     let full = hosts.directory().join("full").to_str().expect("path").to_owned();
     let mut environment = steps::environment(&library, &directory, mode, step);
     environment.push(("STEPS_WHILE".to_owned(), full));
@@ -42,7 +42,7 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
         let numbers = line.map(|line| line.split(' ').map(|word| word.parse().expect("a number")).collect());
         numbers.map(|numbers: Vec<usize>| (numbers[0] as CK_RV, numbers[1]))
     };
-    let (code, count) = write("count", 0, "struck-count").expect("it ran");
+    let (code, count) = write("count", 0, "struck-count").expect("the writer's result");
     assert!(code == CKR_OK && count > 1, "{count} steps");
     let mut confirmed = vec!["struck-count".to_owned()];
     // `storage::crash_consistency` checks the local token file after each fault. This test checks what is replicated to
@@ -60,7 +60,7 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
         let label = format!("struck-{mode}-{step}");
         let found = users.map(|user| hosts.find(user, &label).len());
         assert!(found == [0, 0] || found == [1, 1], "{label}: {found:?}");
-        assert!(found[0] == 1 || !confirmed.contains(&label), "{label} was confirmed, and is lost");
+        assert!(found[0] == 1 || !confirmed.contains(&label), "{label} was acknowledged but is lost");
     }
     println!("  {count} steps");
 }

@@ -18,7 +18,7 @@ pub fn bad_input(hosts: &mut TestCluster) {
 fn foreign_certificates(directory: &Path) {
     let openssl = |words: &str| {
         let done = Command::new("openssl").current_dir(directory).args(words.split(' ')).output();
-        assert!(done.expect("openssl; ci/install openssl").status.success(), "{words}");
+        assert!(done.expect("openssl is needed: run `ci/install openssl`").status.success(), "{words}");
     };
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
     openssl(&format!(

@@ -93,7 +93,7 @@ pub fn kill_at_each_message(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     let there = hosts.user(B);
     for label in &confirmed {
-        assert_eq!(hosts.find(there, label).len(), 1, "{label} was confirmed, and is lost");
+        assert_eq!(hosts.find(there, label).len(), 1, "{label} was acknowledged but is lost");
     }
 }
 

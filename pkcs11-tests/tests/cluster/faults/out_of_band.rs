@@ -9,8 +9,8 @@ use pkcs11_tests::wait::poll_until_some;
 use std::path::Path;
 
 fn copy_files(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("folder");
-    for entry in std::fs::read_dir(from).expect("folder") {
+    std::fs::create_dir_all(to).expect("create the directory");
+    for entry in std::fs::read_dir(from).expect("read the directory") {
         let path = entry.expect("entry").path();
         std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
     }
@@ -25,7 +25,7 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     }
     hosts.assert_all_converged();
     let (directory, copy) =
-        (hosts.file(C).parent().expect("folder").to_owned(), hosts.directory().join("old"));
+        (hosts.file(C).parent().expect("the parent directory").to_owned(), hosts.directory().join("old"));
     hosts.stop_agent(C);
     hosts.without_module(|| copy_files(&directory, &copy));
     hosts.start_agent(C);
@@ -37,7 +37,7 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     hosts.stop_agent(C);
     hosts.without_module(|| {
-        std::fs::remove_dir_all(&directory).expect("folder");
+        std::fs::remove_dir_all(&directory).expect("remove the directory");
         copy_files(&copy, &directory);
     });
     // Before C catches up, it modifies a key that has since been destroyed, and an attribute that has since been
@@ -175,7 +175,7 @@ fn snapshot_restore(hosts: &mut TestCluster) {
     partition_all(hosts);
     let before = hosts.etcd.revision();
     hosts.etcd.restore_snapshot("snapshot");
-    assert!(hosts.etcd.keys(&made).is_empty(), "it was put back");
+    assert!(hosts.etcd.keys(&made).is_empty(), "the restored snapshot should lack the newer key");
     while hosts.etcd.revision() <= before + 3 {
         hosts.etcd.put("elsewhere", b"going on");
     }

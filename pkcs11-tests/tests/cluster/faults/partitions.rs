@@ -26,9 +26,9 @@ pub fn one_way_partition(hosts: &mut TestCluster) {
         hosts.proxies[A].hold(Direction::Response);
         poll_until_some("C hears of it", || hosts.find(there, "one-way-0").first().copied());
         for writer in writers {
-            assert_eq!(writer.join().expect("a writer"), Err(CKR_PENDING), "nobody can know");
+            assert_eq!(writer.join().expect("a writer"), Err(CKR_PENDING), "the outcome of the write should be unknown");
         }
-        assert!(hosts.find(there, "one-way-1").is_empty(), "B's request did not");
+        assert!(hosts.find(there, "one-way-1").is_empty(), "B's request should not have reached etcd");
     });
     for host in [A, B] {
         let why = hosts.wait_until_disconnected(host);
@@ -37,7 +37,7 @@ pub fn one_way_partition(hosts: &mut TestCluster) {
         assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
         assert!(hosts.find(user, "refused").is_empty());
         let key = hosts.find(user, &format!("one-way-{host}"))[0];
-        assert_eq!(hosts.sign(user, key), CKR_OK, "it is here, and pending");
+        assert_eq!(hosts.sign(user, key), CKR_OK, "the pending key should be usable locally");
     }
     [A, B].iter().for_each(|host| hosts.heal(*host));
     assert_keys_on_all_hosts(hosts, &["one-way-0", "one-way-1"]);

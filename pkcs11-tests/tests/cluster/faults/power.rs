@@ -76,7 +76,7 @@ pub fn power_failure(hosts: &mut TestCluster) {
     let steps = std::fs::read_to_string(&steps).expect("steps");
     let since: Vec<&str> = steps.lines().skip(steps_before).collect();
     let waited = since.iter().any(|step| step.starts_with("sync token.db"));
-    assert!(!waited, "what the agent did since does not wait for the disk: {since:?}");
+    assert!(!waited, "the agent should not have synced the token file: {since:?}");
     let (saved, log) = (hosts.directory().join("power.db"), Wal::read(&token));
     copy(&token, &saved);
     let mut ends: Vec<usize> = log.commits().into_iter().filter(|end| *end >= durable).collect();
@@ -104,7 +104,7 @@ pub fn power_failure(hosts: &mut TestCluster) {
     assert_eq!(hosts.destroy(user, hosts.find(user, "power-0")[0]), CKR_OK);
     restart_and_catch_up(hosts, ends[ends.len() - 2]);
     for host in [A, B, C] {
-        assert!(hosts.find(hosts.user(host), "power-0").is_empty(), "{host}: it was destroyed");
+        assert!(hosts.find(hosts.user(host), "power-0").is_empty(), "{host}: the destroyed key reappeared");
     }
 }
 

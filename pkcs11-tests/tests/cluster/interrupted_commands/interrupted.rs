@@ -48,7 +48,7 @@ impl Round<'_> {
 
     /// Runs a command on A with fault injection, and then reruns it. Returns whether the first run finished.
     fn kill_and_rerun(&self, words: &[&str]) -> bool {
-        let directory = self.hosts.file(A).parent().expect("a folder").to_owned();
+        let directory = self.hosts.file(A).parent().expect("the parent directory").to_owned();
         let (survived, _) = self.run_with_kill(self.command(words), &directory);
         let again = self.command(words).run();
         assert!(again.status.success(), "{words:?}: {}", String::from_utf8_lossy(&again.stderr));
@@ -72,7 +72,7 @@ impl Round<'_> {
     fn join_and_remove_host(&self) -> bool {
         let name = format!("guest-{}", self.step);
         let (config, directory) = (self.guest_config(&name), self.hosts.directory().join(&name));
-        std::fs::create_dir_all(&directory).expect("a folder");
+        std::fs::create_dir_all(&directory).expect("create the directory");
         let join = |more: &[&str]| {
             let mut join = cli::program();
             join.args(["cluster", "join", "--name", &name]).args(more).arg("--config").arg(&config);
@@ -82,7 +82,7 @@ impl Round<'_> {
         struck.envs(steps::environment(self.library, &directory, "kill", self.step));
         let asking = PendingJoin::new(self.hosts, struck);
         let approve = ["cluster", "approve", &asking.fingerprint, "--json"];
-        let home = self.hosts.file(A).parent().expect("a folder").to_owned();
+        let home = self.hosts.file(A).parent().expect("the parent directory").to_owned();
         let (survived, first) = self.run_with_kill(self.command(&approve), &home);
         let code = self.hosts.approve(&asking.fingerprint).expect("a code");
         assert!(approval_code(&first).is_none_or(|first| first == code));

@@ -33,7 +33,7 @@ fn a_host_catches_up_over_a_slow_link() {
     hosts.start_agent(B);
     let took = begun.elapsed();
     println!("read over a slow link in {took:?}");
-    assert!(took >= MIN_TRANSFER_TIME, "the link is not slow");
+    assert!(took >= MIN_TRANSFER_TIME, "the bandwidth limit had no effect");
     hosts.proxies[B].heal();
     hosts.assert_all_converged();
 }
@@ -44,7 +44,7 @@ fn agent(hosts: &TestCluster, more: &str, own: bool) -> Child {
     let config = hosts.single_host_config(B, "");
     let text = std::fs::read_to_string(&config).expect("configuration");
     let (before, endpoints) = text.split_once("endpoints = [").expect("endpoints");
-    let (endpoints, after) = endpoints.split_once(']').expect("their end");
+    let (endpoints, after) = endpoints.split_once(']').expect("the end of the endpoint list");
     let endpoints = if own { endpoints } else { "" };
     let config = config.with_extension("silent.toml");
     std::fs::write(&config, format!("{before}endpoints = [{more}{endpoints}]{after}"))

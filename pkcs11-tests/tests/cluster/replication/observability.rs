@@ -132,7 +132,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
         "{code}: {output}"
     );
     let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
-    assert_eq!(public.status.code(), Some(2), "an address that others reach must be asked for");
+    assert_eq!(public.status.code(), Some(2), "a non-loopback metrics address should need an explicit option");
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();
     let mut agent = hosts.command(B, &["agent", "--metrics", &format!("127.0.0.1:{port}")]);
     let manager = hosts.directory().join("manager");
@@ -141,7 +141,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     agent.env("NOTIFY_SOCKET", manager);
     let agent = CapturedProcess::start(agent, true);
     let mut word = [0; 1024];
-    let length = heard.recv(&mut word).expect("the service manager's line");
+    let length = heard.recv(&mut word).expect("the readiness notification");
     assert!(String::from_utf8_lossy(&word[..length]).contains("READY=1"));
     for line in
         ["connected to https://", "caught up: ", "a appeared, and is in sync", "c appeared, and is in sync"]
@@ -199,7 +199,7 @@ fn status_reports_hosts_with_different_settings() {
     let hosts = &*hosts();
     let text = std::fs::read_to_string(&hosts.config).expect("the configuration");
     let other = hosts.directory().join("other.toml");
-    std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("another one");
+    std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("write the second configuration");
     let mut status = cli::program();
     status.args(["cluster", "status", "--slot", "1", "--config"]).arg(other);
     let output = status.run().stdout;
@@ -241,7 +241,7 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert_eq!(
         member(&watch.next(), "c")["state"],
         "not kept in step",
-        "a line for a change, and for nothing else"
+        "--watch should print a line only when the state changes"
     );
     let mut value = hosts.etcd.get(&place_1);
     *value.last_mut().expect("bytes") ^= 1;
@@ -258,7 +258,7 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert_eq!(about(&deleted)["difference"], "missing in etcd");
     assert_eq!((&about(&foreign)["difference"], &about(&foreign)["kind"]), (&"refused".into(), &"".into()));
     let pending = found.iter().filter(|one| one["pending"] == true);
-    assert_eq!(pending.count(), 2, "both halves of a pair that waits in the outbox");
+    assert_eq!(pending.count(), 2, "both keys of the pair should be pending in the outbox");
     assert!(
         output["shown"]["members"].as_array().expect("members").iter().all(|row| row["same_digest"] != false)
     );
@@ -322,7 +322,7 @@ fn divergence_is_detected_and_repaired() {
     agent.wait_for_output("c is in sync again");
     let there = hosts.user(B);
     poll_until_some("it was sent", || hosts.find(there, "never-sent").first().copied());
-    assert_eq!(agent.text().matches("its digest").count(), 1, "told once");
+    assert_eq!(agent.text().matches("its digest").count(), 1, "the divergence should be logged only once");
     drop(agent);
     hosts.start_agent(A);
     hosts.assert_all_converged();
