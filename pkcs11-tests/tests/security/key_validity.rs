@@ -104,11 +104,11 @@ impl TestKeys {
     /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
     fn begin(&self, begin: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
         let begin = begin.expect("function");
-        // SAFETY: `begin` is a function of the loaded module, and the mechanism outlives the call.
+        // SAFETY: the function pointer comes from the loaded module, and the mechanism outlives the call.
         let code = unsafe { begin(self.session, &mut mechanism(kind), key) };
         if code == CKR_OK {
-            // SAFETY: `begin` is a function of the loaded module, and a NULL mechanism is allowed: it cancels the
-            // operation.
+            // SAFETY: the function pointer comes from the loaded module, and a NULL mechanism is allowed: it cancels
+            // the operation.
             assert_eq!(unsafe { begin(self.session, null_mut(), 0) }, CKR_OK);
         }
         code

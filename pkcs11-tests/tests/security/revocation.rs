@@ -35,7 +35,7 @@ macro_rules! begun {
     };
 }
 
-/// A step that takes 16 bytes and returns some.
+/// Builds a step that passes 16 bytes to a multi-part function and receives output.
 macro_rules! part {
     ($name:ident) => {
         |module, session, _| {
@@ -45,7 +45,7 @@ macro_rules! part {
     };
 }
 
-/// A length query of a single-part operation, which leaves the operation active.
+/// Builds a step that only queries the output length of a single-part operation, which leaves the operation active.
 macro_rules! query {
     ($name:ident) => {
         |module, session, _| {
@@ -123,7 +123,7 @@ fn begin_decrypted_message(module: &Module, session: CK_SESSION_HANDLE, key: CK_
     ])
 }
 
-/// A step of a multi-part message.
+/// Builds a step that processes one part of a multi-part message.
 macro_rules! message_part {
     ($name:ident) => {
         |module, session, _| {
@@ -143,7 +143,7 @@ const fn operation_case(
     OperationCase { name, begin, step, protects_new_data }
 }
 
-/// All kinds of operation, with an AES key.
+/// Every kind of operation that can stay active between calls. All cases use an AES key.
 const OPERATION_CASES: &[OperationCase] = &[
     operation_case("C_EncryptUpdate", true, begun!(C_EncryptInit CKM_AES_ECB), part!(C_EncryptUpdate)),
     operation_case("C_DecryptUpdate", false, begun!(C_DecryptInit CKM_AES_ECB), part!(C_DecryptUpdate)),
@@ -172,7 +172,7 @@ const OPERATION_CASES: &[OperationCase] = &[
         both!(C_DecryptInit, C_VerifyInit),
         part!(C_DecryptVerifyUpdate),
     ),
-    // Messages, whole and in parts.
+    // Message-based operations, single-part and multi-part.
     operation_case(
         "C_EncryptMessage",
         true,
@@ -234,7 +234,7 @@ const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
     ("unshared", &["key", "unshare", "unshared", "bob"], true),
     ("suspended", &["key", "suspend", "suspended"], true),
     ("deleted", &["key", "delete", "deleted", "--yes"], true),
-    // These two still allow decryption and verification.
+    // Retiring a key and ending its validity still allow decryption and verification.
     ("retired", &["key", "rotate", "retired", "--retire-now"], false),
     ("over", &["key", "set-validity", "over", "--until", "2020-01-01"], false),
     // Must come last, because it ends all access.
@@ -307,7 +307,7 @@ fn operation_ends_when_key_access_is_revoked() {
     }
 }
 
-/// Session keys follow the same rule. In the process that destroys the key, the operation ends immediately.
+/// Destroying a session key also ends its operations. In the process that destroys the key, they end immediately.
 #[test]
 fn operation_ends_when_its_session_key_is_destroyed() {
     let alone = ExclusiveFixture::with_token();

@@ -48,7 +48,7 @@ fn role_user() {
     });
 }
 
-/// The bytes of a key, computed from its label. They are unlike anything else in the files.
+/// Returns a key value computed from the label, distinctive enough not to occur in the files by chance.
 fn key_value(label: &str) -> Vec<u8> {
     label.bytes().cycle().take(640).enumerate().map(|(at, byte)| byte ^ (at * 7 % 251) as u8).collect()
 }
@@ -113,7 +113,7 @@ impl Traces {
         Traces(traces)
     }
 
-    /// The kinds of traces that are still in the files.
+    /// Returns the kinds of traces that are still in the files.
     fn remaining(&self, file: &Path) -> Vec<&str> {
         let mut wanted = HashMap::new();
         for (name, piece) in &self.0 {

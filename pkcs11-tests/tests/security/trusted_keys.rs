@@ -83,7 +83,7 @@ fn officer_can_trust_a_users_key_by_its_id() {
 
     let done = at.set_trusted_as_officer(&at.id(wrapping), "false");
     assert!(done.status.success(), "{}", combined_output(&done));
-    // A program that uses the key notices it within 50 ms.
+    // A running program notices within 50 ms that the key is no longer trusted.
     let until = Instant::now() + Duration::from_secs(60);
     while at.wrap(wrapping, kept) == CKR_OK {
         assert!(Instant::now() < until, "it wraps on");

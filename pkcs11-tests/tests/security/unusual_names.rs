@@ -11,8 +11,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Output;
 
-/// Names that are refused. Only ASCII letters, digits and `. _ - @` are allowed, because other characters can look
-/// like them.
+/// User names that must be rejected. Only ASCII letters, digits and `. _ - @` are allowed, because other characters
+/// could be used to imitate an existing name.
 const INVALID_NAMES: &[&str] = &[
     "",
     " ",
@@ -100,7 +100,7 @@ fn invalid_user_names_are_rejected_everywhere() {
         check(call!(module, C_CloseSession, session)).expect("close");
         assert_eq!(user_names(&at), before, "{name:?}");
     }
-    // Bytes that are not text.
+    // Names that are not valid UTF-8 are rejected too.
     let session = module.session(RW).expect("session");
     assert_eq!(module.login_user(session, CKU_USER, b"user\xff", PIN), Err(CKR_PIN_INCORRECT));
     let bytes = [OsStr::new("user"), OsStr::new("create"), OsStr::from_bytes(b"user\xff")];
@@ -141,7 +141,7 @@ fn odd_labels_of_keys_can_be_named_and_shown() {
     assert!(lines.len() == 3 && lines.iter().filter(|length| **length < 200).count() == 2, "{lines:?}");
 }
 
-/// The default names in the configuration become users, so the same rule holds for them.
+/// `default_officer` and `default_user` in the configuration become user names, so they are validated in the same way.
 #[test]
 fn invalid_default_names_create_no_user() {
     for (option, name) in
@@ -166,7 +166,7 @@ fn invalid_default_names_create_no_user() {
     }
 }
 
-/// Passwords, and whether their length is allowed.
+/// Returns test passwords, each with a flag that says whether its length is valid.
 fn sample_passwords() -> Vec<(Vec<u8>, bool)> {
     let mut all = vec![
         (b"".to_vec(), false),
@@ -214,7 +214,7 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
             assert_eq!(module.init_pin(session, &password), Err(CKR_PIN_LEN_RANGE), "{shown:?}");
         }
         check(call!(module, C_Logout, session)).expect("logout");
-        // The user changes the password, and back.
+        // The user changes the password, and then changes it back.
         if fine {
             present = password.clone();
         }
@@ -238,7 +238,7 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
         }
         assert_eq!(at.flags() & CKF_USER_PIN_COUNT_LOW, 0);
     }
-    // The officer's own password. The rule for a new token is the same.
+    // The same length limits apply to the officer's password.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     for (password, fine) in sample_passwords().iter().filter(|(_, fine)| !fine) {
         assert_eq!(module.set_pin(session, SO_PIN, password), Err(CKR_PIN_LEN_RANGE), "{fine}");
@@ -286,7 +286,7 @@ fn unusual_passwords_work_through_the_cli() {
         );
         check(call!(at.module, C_CloseSession, session)).expect("close");
     }
-    // Notepad and PowerShell save a text in these ways.
+    // Notepad and PowerShell save text as UTF-8 with a byte order mark, or as UTF-16.
     let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
     std::fs::write(&file, "saved").expect("password");
     assert!(with(&["user", "create", "notepad"], "--new-password-file", &file).status.success());
@@ -295,8 +295,8 @@ fn unusual_passwords_work_through_the_cli() {
         let listed = with(&["key", "list", "--user", "notepad"], "--password-file", &file);
         assert!(listed.status.success(), "{saved:?}: {listed:?}");
     }
-    // A password that begins with a user's name and a colon is read as that user's. So its owner has to put their own
-    // name first.
+    // A password that starts with `name:` is treated as a login of the user `name`. To use such a password, its owner
+    // must prefix it with their own name.
     assert!(run(&at, &["user", "create", "alice"]).status.success());
     let session = at.module.session(RW).expect("session");
     at.module.set_pin(session, PIN, b"user:alice:secret").expect("C_SetPIN");

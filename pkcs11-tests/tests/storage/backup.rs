@@ -109,7 +109,7 @@ fn verify(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, si
     call!(module, C_Verify, session, data.as_mut_ptr(), 32, signature.as_mut_ptr(), 64)
 }
 
-/// AES-CMAC of a text.
+/// Returns the AES-CMAC of a fixed message.
 fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Vec<u8> {
     let (mut data, mut out, mut length) = (*b"text", vec![0; 16], 16);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
@@ -217,7 +217,7 @@ fn running_application_sees_restored_objects() {
     assert!(ran.status.success(), "{}", combined_output(&ran));
     assert_eq!((count("old"), count("new")), (1, 0));
     module.create(session, &note("after")).expect("the login is good still");
-    // The user was deleted while they were logged in.
+    // Delete the user while the application is logged in, and then restore only that user.
     run_ok(&site.config, &["user", "delete", "user", "--destroy-objects"]);
     assert!(module.create(session, &note("late")).is_err());
     let ran = restore(&["--only-user", "user"]);
@@ -289,7 +289,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
     assert!(!directory.path().join("token.db").exists(), "no half token");
     run_ok(&site.config, &["verify"]);
     run_ok(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery]);
-    // If nobody can log in to the present token, restoring over it fails, and the message says why.
+    // If the existing token is too damaged for a login, restoring over it fails with an explanation.
     let kept = std::fs::read(site.path("token.db")).expect("token");
     std::fs::write(site.path("token.db"), "damaged for good").expect("token");
     assert_fails(
@@ -298,7 +298,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
         "move its files away",
     );
     std::fs::write(site.path("token.db"), kept).expect("token");
-    // The backup of another token is refused with every option.
+    // A backup of a different token is rejected, even with `--force`.
     let foreign = BackupFixture::new();
     foreign.finalize();
     let theirs = foreign.back_up("b.strongroom-backup");

@@ -7,7 +7,7 @@ use pkcs11_tests::{Fixture, SO_PIN, call, fixture};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Enough objects that a backup can be halted before its end.
+/// The number of objects in the token, large enough that the test can stop a backup before it finishes.
 const OBJECT_COUNT: usize = 600;
 const OBJECT_LENGTH: usize = 100_000;
 /// How often each operation runs while the backup is frozen. An operation that waited for the backup would fail after
@@ -42,7 +42,7 @@ fn signal(process: &Child, signal: i32) {
     assert_eq!(unsafe { libc::kill(process.id() as i32, signal) }, 0);
 }
 
-/// A backup process that was halted after it had written part of its file.
+/// Starts a backup, and stops it with SIGSTOP once it has written part of its file.
 fn start_and_freeze_backup(fixture: &Fixture) -> Child {
     let mut command = backup(fixture, &["create", "--out", "halted.strongroom-backup"]);
     let mut running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("strongroom");

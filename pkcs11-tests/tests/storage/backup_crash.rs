@@ -40,8 +40,8 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 impl CrashFixture {
-    /// Creates two templates. `token` has a token with alice, a backup of it, and bob, who was added later. `nothing`
-    /// has only the backup.
+    /// Creates two template directories. `token` holds a token with the user alice, a backup of that token, and the
+    /// user bob, who was added after the backup. `nothing` holds only the backup.
     fn new() -> CrashFixture {
         let directory = tempfile::tempdir().expect("temporary folder");
         let preloaded = pkcs11_tests::steps::build(directory.path());

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 const NEW_PIN: &[u8] = b"new-pin-5678";
 
-/// A change to interrupt.
+/// A write operation that the test interrupts with a fault.
 struct Operation {
     name: &'static str,
     /// The prepared directory that the operation starts from.
@@ -171,7 +171,8 @@ fn role_tell() {
     println!("seen officer {:x?}", module.login(session, CKU_SO, SO_PIN));
 }
 
-/// One line for each object except the profiles, sorted. Also checks that a search by label finds the same objects.
+/// Returns one line for each object except the profile objects, sorted. Also checks that a search by label finds each
+/// object.
 fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
     let mut lines = Vec::new();
     for object in module.find(session, &[]).expect("find") {
@@ -325,7 +326,7 @@ struct Outcome {
     /// What the module logged.
     stderr: String,
     killed: bool,
-    /// The code and the number of steps; `None` if the process was killed first.
+    /// The return code and the number of I/O steps, or `None` if the process was killed first.
     result: Option<(CK_RV, usize)>,
     again: Option<CK_RV>,
 }

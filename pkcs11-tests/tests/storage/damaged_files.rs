@@ -32,7 +32,7 @@ fn note_text(number: usize) -> Vec<u8> {
 }
 
 impl FaultFixture {
-    /// Creates a token with a user and `NOTE_COUNT` private data objects ("notes"), and finalises the library.
+    /// Creates a token with a user and `DATA_OBJECT_COUNT` private data objects, and finalises the library.
     fn new(extra: &str) -> FaultFixture {
         let (directory, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
@@ -68,7 +68,7 @@ impl FaultFixture {
         (call!(self.module, C_GetTokenInfo, 0, &mut info), info.flags)
     }
 
-    /// Checks that all the notes are there and unchanged.
+    /// Checks that all test data objects are present and unchanged.
     fn assert_intact(&self, what: &str) {
         self.initialize();
         let session = self.module.session(RW).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
@@ -103,7 +103,7 @@ fn note_template(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     ]
 }
 
-/// The numbers of the notes that the module returns. Fails if one of them is altered.
+/// Returns the indices of the test data objects that the module can read. Panics if any of them has altered contents.
 fn readable_notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
     let mut served = Vec::new();
     for at in 0..NOTE_COUNT {
@@ -204,7 +204,7 @@ fn unsupported_formats_and_foreign_files_are_rejected() {
     let fixture = FaultFixture::new("");
     let file = fixture.path("token.db");
     let good = std::fs::read(&file).expect("token file");
-    // SQLite's header: user_version at 60, application_id at 68.
+    // SQLite's file header has `user_version` at offset 60 and `application_id` at offset 68.
     for (offset, value, word) in [
         (63, 200, "newer"),
         (60, 0x7f, "newer"),
@@ -234,7 +234,7 @@ fn unsupported_formats_and_foreign_files_are_rejected() {
 #[ignore = "a role of the test below"]
 fn role_reader() {
     let module = Module::load();
-    // SAFETY: plain system calls; no other thread of this process is doing any work.
+    // SAFETY: these calls take no pointers, and no other thread is active while the user ID changes.
     unsafe {
         if libc::geteuid() == 0 {
             assert_eq!((libc::setgid(65534), libc::setuid(65534)), (0, 0));
@@ -275,7 +275,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
     let mode = |path: &Path, mode: u32| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("mode");
     };
-    // SAFETY: only reads the user's id.
+    // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     for entry in std::fs::read_dir(fixture.folder.path()).expect("folder") {
         let path = entry.expect("entry").path();
@@ -333,9 +333,9 @@ fn read_only_token_is_usable_but_write_protected() {
     check_read_only_access(&copy, "a copy with its log", 0o400, 0o500);
 }
 
-/// Flips one bit in every `stride` bytes of a file, one at a time. Each flip is either harmless or detected by
-/// `strongroom verify`; the module never returns a corrupt note or crashes. Returns the number of flips, and how many
-/// were detected.
+/// Flips one bit in every `stride` bytes of a file, one at a time. Each flip must be either harmless or detected by
+/// `strongroom verify`, and the module must never return corrupt data or crash. Returns the number of flips, and how
+/// many were detected.
 fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
     let keep: Vec<_> = [&[file], others]
         .concat()

@@ -125,7 +125,7 @@ fn run_and_capture(command: &mut Command) -> (bool, String) {
 
 /// Runs a script as root in a private mount namespace. Returns whether it succeeded, and its output.
 fn with_mounts(script: &str, config: &Path) -> (bool, String) {
-    // SAFETY: only reads the user's id.
+    // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     let mut command = Command::new(if root { "env" } else { "sudo" });
     command.args(if root { &[][..] } else { &["--preserve-env"] });
@@ -282,9 +282,9 @@ fn fork_preserves_the_contents_of_a_deleted_wal() {
     place.assert_token_intact();
 }
 
-/// A daemon closes some or all descriptors, and reuses their numbers for its own files. That releases its locks on the
-/// token, so another process may remove the WAL meanwhile. Whatever the daemon does next must harm neither its files
-/// nor the token.
+/// A daemon closes some or all file descriptors, and reuses their numbers for other files. Closing them releases its
+/// locks on the token, so another process may remove the WAL. Whatever the daemon does next must damage neither its own
+/// files nor the token.
 #[test]
 fn reusing_the_tokens_file_descriptors_corrupts_nothing() {
     let mut place = TokenFixture::new();

@@ -79,7 +79,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     }
     let states = |all: [&str; 3]| (1..).zip(all.map(str::to_owned)).collect::<Vec<_>>();
     assert_eq!(place.seals(&words), states(["intact", "intact", "in use"]));
-    // A credential that systemd made from a key file.
+    // Use a credential that `systemd-creds` created from a key file.
     let held = place.path("credentials");
     std::fs::create_dir(&held).expect("folder");
     let encrypt =
@@ -90,7 +90,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     std::fs::set_permissions(held.join("strongroom"), PermissionsExt::from_mode(0o400)).expect("mode");
     let credential = place.config_with_seal("credential = \"strongroom\"");
     place.assert_opens(&credential, Some(&held));
-    // Another credential, with another name.
+    // A credential with a different name and key opens the token only after it has been added as a seal.
     std::fs::write(held.join("third"), "e1".repeat(32)).expect("credential");
     std::fs::set_permissions(held.join("third"), PermissionsExt::from_mode(0o440)).expect("mode");
     let third = place.config_with_seal("credential = \"third\"");
@@ -98,7 +98,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     let mut add = place.command(&place.config, &["seal", "add", "--credential", "third"]);
     stdout_of_success(&add.env("CREDENTIALS_DIRECTORY", &held).run());
     place.assert_opens(&third, Some(&held));
-    // Each message says what is wrong.
+    // Each failure to open the token logs its cause.
     place.assert_does_not_open(&credential, None, "CREDENTIALS_DIRECTORY is not set");
     place.assert_does_not_open(&credential, Some(place.directory.path()), "strongroom: No such file");
     std::fs::set_permissions(held.join("third"), PermissionsExt::from_mode(0o444)).expect("mode");
@@ -168,7 +168,7 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
 fn seal_commands_fail_cleanly_on_a_read_only_token() {
     let _one = MODULE_LOCK.lock();
     let place = SealFixture::new("key_file = \"token.seal\"");
-    // SAFETY: only reads the user's id.
+    // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     // The binary is copied, because the unprivileged user may not have access to the build directory.
     let tool = tempfile::tempdir().expect("folder");
@@ -225,7 +225,7 @@ fn seal_rotation_does_not_disturb_running_programs() {
         scope.spawn(|| again(&opened, &|| drop(place.run_ok(&["status"]))));
         for _ in 0..20 {
             place.run_ok(&["seal", "rotate"]);
-            // Wait until both have used the new seal key before rotating again.
+            // Wait until both threads have made progress since this rotation before rotating again.
             for count in [&signed, &opened] {
                 let before = count.load(Ordering::Relaxed);
                 poll_until_some("it goes on", || (count.load(Ordering::Relaxed) > before + 1).then_some(()));
@@ -267,7 +267,7 @@ fn a_removed_seal_is_gone_from_the_disk() {
     place.run_ok(&["seal", "add", "--key-file", "second.seal"]);
     let file = std::fs::read(place.path("token.db")).expect("token file");
     let at = seal_row_offset(&file, "seal-2");
-    // The salt, and the encrypted file key.
+    // The two parts of the row to search for: the salt and the encrypted file key.
     let parts = [&file[at + 18..at + 34], &file[at + 54..at + 102]];
     let traces = || {
         let read = |name: &&str| std::fs::read(place.path(name)).unwrap_or_default();

@@ -47,7 +47,7 @@ fn role_client() {
     role::serve_requests(|word, rest| match word {
         "as" => {
             let user = rest.parse().expect("a user's number");
-            // SAFETY: plain system calls; no other thread of this process is doing any work.
+            // SAFETY: these calls take no pointers, and no other thread is active while the user ID changes.
             format_code(unsafe { libc::setgid(user) | libc::setuid(user) } as CK_RV)
         }
         "login" => format_result((|| {

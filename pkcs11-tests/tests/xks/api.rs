@@ -58,8 +58,8 @@ fn encrypt_and_decrypt_round_trip() {
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let data: Vec<u8> = (0..65_536_u32).map(|number| (number % 251) as u8).collect();
-    // Every proxy must accept 4300 bytes of plaintext with 8192 bytes of additional data. This one accepts more of
-    // each.
+    // The XKS API requires a proxy to accept 4300 bytes of plaintext with 8192 bytes of additional data. Strongroom
+    // accepts larger sizes for both.
     let sizes =
         [(0, None), (1, Some(0)), (32, Some(33)), (4300, Some(8192)), (65_536, None), (32, Some(32_768))];
     let mut ivs = HashSet::new();

@@ -45,7 +45,7 @@ impl Pkcs11Client {
         )
     }
 
-    /// Ciphertext and tag.
+    /// Encrypts with AES-GCM, and returns the ciphertext followed by the tag.
     fn encrypt(&self, plaintext: &[u8], iv: &[u8], additional: &[u8]) -> Vec<u8> {
         let (mut out, mut length) = (vec![0; plaintext.len() + 16], plaintext.len() as CK_ULONG + 16);
         let (mut mechanism, from) = (Pkcs11Client::gcm(iv, additional), plaintext.as_ptr().cast_mut());

@@ -88,7 +88,8 @@ fn unsuitable_keys_are_rejected() {
     proxy.connect().request(&fixture.pay.encrypt("new", b"a data key", None)).expect_ok();
 }
 
-/// Otherwise a script that rotates all keys would lock KMS out.
+/// `key rotate` must reject the key that holds a key store's credentials, or a script that rotates all keys would lock
+/// KMS out.
 #[test]
 fn key_rotate_rejects_kms_credentials() {
     let fixture = KeyStore::new();
@@ -96,7 +97,7 @@ fn key_rotate_rejects_kms_credentials() {
     let output = fixture.vault.expect_failure(1, &["key", "rotate", &label]);
     assert!(output.contains("strongroom kms rotate-credentials pay"), "{output}");
     fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
-    // A key that merely has such a label is treated like any other.
+    // An ordinary key whose label only resembles that of KMS credentials can be rotated.
     fixture.vault.checked_output(&["key", "create", "AWS KMS pay MINE", "--type", "AES-256"]);
     fixture.vault.checked_output(&["key", "rotate", "AWS KMS pay MINE"]);
 }
@@ -125,7 +126,7 @@ fn objects_forged_by_another_user_are_ignored() {
     let fixture = KeyStore::new();
     let stores = || fixture.vault.json(&["kms", "list"]);
     let (before, encrypted) = (stores(), fixture.pay.encrypt("orders", b"a data key", None));
-    // Two keys that are in no key store, and that bob's objects claim for one.
+    // These two keys belong to no key store, but bob's forged objects claim that they do.
     let rotated = ["letters", "AWS KMS a ABCDEFGHIJKLMNOPQRST"];
     for label in rotated {
         fixture.vault.checked_output(&["key", "create", label, "--type", "AES-256"]);

@@ -279,7 +279,8 @@ fn errors_are_reported_in_order_of_precedence() {
     assert_rejected(&mut kms, "an unknown key", &store.metadata("unknown"), KEY_NOT_FOUND);
 }
 
-/// The integrity value is checked by decrypting what was encrypted, so a key that only encrypts cannot have one.
+/// The proxy verifies the integrity value by decrypting the new ciphertext, so it cannot return one for a key that may
+/// only encrypt.
 #[test]
 fn encrypt_only_key_cannot_decrypt_or_give_an_integrity_value() {
     let fixture = KeyStore::new();

@@ -18,7 +18,7 @@ fn set_mode(fixture: &KeyStore, name: &str, mode: u32) {
     std::fs::set_permissions(fixture.vault.path(name), mode).expect("a mode");
 }
 
-/// The service without a password in its environment.
+/// Builds the command that starts the proxy, without a password in its environment.
 fn command_without_password(fixture: &KeyStore) -> Command {
     let mut command = fixture.command(&[]);
     command.env_remove("STRONGROOM_PASSWORD");
@@ -92,7 +92,8 @@ fn the_password_is_a_credential_of_systemd() {
     proxy.connect().request(&fixture.pay.metadata("orders")).expect_ok();
 }
 
-/// Otherwise the order of the configuration would decide whose keys are used.
+/// If two users have key stores with the same path prefix, neither is served. Otherwise the order of users in the
+/// configuration would decide whose keys are used.
 #[test]
 fn a_prefix_that_two_users_have_is_served_for_neither() {
     let fixture = KeyStore::new();
@@ -266,7 +267,7 @@ fn audit_log_records_the_kms_principal() {
     kms.request(&with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "second")).expect_ok();
     let uses = fixture.vault.audit_events("use");
     let requests: Vec<&Value> = uses.iter().map(|entry| &entry["details"]["kms_request"]).collect();
-    // An encryption with an integrity value may count its own check as a second use.
+    // An encryption that returns an integrity value also decrypts to verify it, which may be logged as a second use.
     assert!(requests.contains(&&"first".into()) && requests.contains(&&"second".into()), "{uses:?}");
     for entry in &uses {
         assert!(entry["details"]["kms_request"].is_string(), "{entry}");

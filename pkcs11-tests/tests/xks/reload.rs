@@ -94,7 +94,7 @@ fn key_validity_dates_are_enforced() {
     let store = &fixture.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
     let encrypted = kms.request(&encryption).expect_ok();
-    // Two days, so that midnight makes no difference.
+    // Use dates two days away, so that the result is the same if the test runs across midnight.
     let two_days = Duration::from_secs(2 * 86_400);
     let day = |time| humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned();
     let (before, after) = (day(SystemTime::now() - two_days), day(SystemTime::now() + two_days));
@@ -172,7 +172,7 @@ fn a_pending_version_encrypts_nothing() {
     assert_decrypts(&mut kms, &fixture.pay, &encrypted);
 }
 
-/// Earlier builds encrypted under the newest version, even a pending one.
+/// A pending key version must decrypt, because earlier builds encrypted with the newest version even if it was pending.
 #[test]
 fn a_pending_version_decrypts() {
     let fixture = KeyStore::new();
@@ -180,7 +180,7 @@ fn a_pending_version_decrypts() {
     vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
     vault.checked_output(&["key", "rotate", "orders"]);
     vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "orders"]);
-    // Version 2 encrypts while it is active, and then the token's files go back to when it was pending.
+    // Encrypt while version 2 is active, and then roll the token's files back to when that version was pending.
     vault.run_shell("mkdir pending && cp token.db* pending");
     vault.checked_output(&["key", "rotate", "orders", "--finish"]);
     let proxy = fixture.serve();

@@ -12,16 +12,17 @@ enum Restore {
     Token,
     User,
     DeletedUser,
-    /// After `key delete`.
+    /// Restores the key after it was deleted with `key delete`.
     DeletedKey,
-    /// After `key delete --only` of the active version.
+    /// Restores the active version after it was deleted with `key delete --only`.
     DeletedVersion,
 }
 
 const ALL: [Restore; 5] =
     [Restore::Token, Restore::User, Restore::DeletedUser, Restore::DeletedKey, Restore::DeletedVersion];
 
-/// A token with the default user, driven by the command. In a command line, `@NAME` is a file in the token's folder.
+/// A token with the default user, operated through the CLI. In a command line, `@NAME` stands for a file in the token's
+/// directory.
 struct Host {
     folder: tempfile::TempDir,
     config: PathBuf,
@@ -66,7 +67,8 @@ impl Host {
         self.run(&format!("backup create --recipient {} --out @{name}", self.recipient));
     }
 
-    /// Prepares this kind of restore for the key `k`, and returns its command line. `id`: one of the key's versions.
+    /// Deletes what this kind of restore needs to be missing, and returns the restore command line. `id` identifies a
+    /// version of the key `k`.
     fn prepare(&self, kind: Restore, backup: &str, id: &str) -> String {
         let (before, options) = match kind {
             Restore::Token => (None, "--force".to_owned()),
@@ -87,13 +89,13 @@ impl Host {
         self.json(&format!("key versions {key}"))["versions"].as_array().expect("versions").clone()
     }
 
-    /// The id of the version with this label.
+    /// Returns the ID of the key version with this label.
     fn id(&self, key: &str) -> String {
         let version = self.versions(key).into_iter().find(|version| version["label"] == key);
         version.expect("a version")["id"].as_str().expect("an id").to_owned()
     }
 
-    /// The keys and certificates that are called `k`, and the keys called `k.next`.
+    /// Returns the keys and certificates labelled `k`, and the keys labelled `k.next`.
     fn current_objects(&self) -> Vec<String> {
         let (keys, certificates) = (self.json("key list"), self.json("certificate list"));
         let all = [&keys["keys"], &certificates["certificates"]].map(|list| list.as_array().expect("a list"));
@@ -331,7 +333,7 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
         assert_eq!((&rotated["key"], &rotated["version"]), (&json!("k"), &json!(4)), "{kind}");
         host.run(&format!("crypto {operation} k --data x"));
         host.fails(&format!("crypto {operation} k.v2 --data x"));
-        // The deleted version's public key and certificate no longer have the name.
+        // The deleted version's public key and certificate no longer have the label `k`.
         assert_eq!(host.current_objects().len(), if kind == "P-256" { 2 } else { 1 });
     }
 }

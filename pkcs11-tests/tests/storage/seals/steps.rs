@@ -61,8 +61,8 @@ fn check_recovery_from_fault(
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
-/// Injects faults at the steps of one command that `steps::select_faults` selects, in three threads, and returns their number.
-/// `crash_consistency` covers the officer's login, which precedes these steps.
+/// Injects faults into one command, at the steps that `steps::select_faults` chooses, using three threads. Returns the
+/// number of faults. The steps of the officer's login are skipped, because `crash_consistency` covers them.
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
