@@ -151,7 +151,7 @@ fn buffers_of_exactly_the_queried_length_lose_no_data() {
                 call_with_length_query(|out, length| call!(module, C_EncryptFinal, session, out, length));
             sealed.extend(last.expect("C_EncryptFinal"));
 
-            check(call!(module, C_DecryptInit, session, &mut with, key)).expect("nothing runs any more");
+            check(call!(module, C_DecryptInit, session, &mut with, key)).expect("no operation should still be active");
             let mut opened = Vec::new();
             for part in sealed.chunks(part) {
                 let (data, size) = (part.as_ptr().cast_mut(), part.len() as CK_ULONG);
@@ -221,7 +221,7 @@ fn unsupported_rsa_sizes_return_key_size_range() {
         assert_eq!(make(CKM_RSA_PKCS_KEY_PAIR_GEN, bits), Err(CKR_KEY_SIZE_RANGE), "{bits}");
         assert_eq!(make(CKM_RSA_X9_31_KEY_PAIR_GEN, bits), Err(CKR_KEY_SIZE_RANGE), "{bits}");
     }
-    let key = make(CKM_RSA_PKCS_KEY_PAIR_GEN, 2176).expect("a whole step");
+    let key = make(CKM_RSA_PKCS_KEY_PAIR_GEN, 2176).expect("a supported modulus size");
     assert_eq!(at.module.attribute(session, key, CKA_MODULUS).map(|modulus| modulus.len()), Ok(272));
 }
 

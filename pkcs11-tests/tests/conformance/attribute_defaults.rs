@@ -53,7 +53,7 @@ fn load_module(library: &Path) -> &'static Module {
 fn shared_fixture() -> &'static DefaultsFixture {
     static FIXTURE: OnceLock<DefaultsFixture> = OnceLock::new();
     FIXTURE.get_or_init(|| {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let config = directory.path().join("config.toml");
         let slot = |id: usize, more: &str| {
             format!(

@@ -113,7 +113,7 @@ fn check_attributes(
     assert_eq!(
         module.attribute(session, object, CKA_ID).unwrap_or_default(),
         b"",
-        "{what}: nobody gave an ID"
+        "{what}: CKA_ID should be empty by default"
     );
     let unique = module.attribute(session, object, CKA_UNIQUE_ID).expect("CKA_UNIQUE_ID");
     assert!(!unique.is_empty(), "{what}");
@@ -229,7 +229,7 @@ fn secret_keys_have_standard_attributes() {
         }
         assert_eq!(read(CKA_KEY_GEN_MECHANISM), CK_UNAVAILABLE_INFORMATION.to_ne_bytes(), "{what}");
         let open = [&own[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat();
-        let open = module.create(session, &open).expect("an open key");
+        let open = module.create(session, &open).expect("a readable key");
         assert_eq!(module.attribute(session, open, CKA_VALUE), Ok(value), "{what}");
     }
 }
@@ -275,10 +275,10 @@ fn certificates_data_and_profiles_have_standard_attributes() {
         let part = read(part);
         assert!(
             !part.is_empty() && der.windows(part.len()).any(|window| window == part),
-            "read out of the certificate"
+            "the attribute should be taken from the certificate"
         );
     }
-    assert_eq!(read(CKA_SUBJECT), read(CKA_ISSUER), "it signed itself");
+    assert_eq!(read(CKA_SUBJECT), read(CKA_ISSUER), "the certificate should be self-signed");
     let data = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"text")];
     let data = module.create(session, &data).expect("data");
     check_attributes("data", data, &[STORAGE, &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE]], &[]);

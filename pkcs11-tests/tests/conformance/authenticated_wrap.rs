@@ -167,8 +167,8 @@ fn wrap_and_unwrap_round_trip() {
         assert_eq!(run.wrap_into(&mut parts, target, AAD, None).1, 32, "a length query");
         let short = run.wrap_into(&mut parts, target, AAD, Some(31));
         assert_eq!((short.0, short.1), (Err(CKR_BUFFER_TOO_SMALL), 32));
-        assert_eq!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]), "nothing was made");
-        let wrapped = run.wrap_into(&mut parts, target, AAD, Some(32)).0.expect("as long as the key");
+        assert_eq!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]), "no nonce or tag should have been written");
+        let wrapped = run.wrap_into(&mut parts, target, AAD, Some(32)).0.expect("a buffer as long as the key should suffice");
         assert_ne!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]));
         run.assert_same_key(target, run.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap"));
         // Without associated data, and with the private key of a pair.
@@ -239,7 +239,7 @@ fn forgeries_are_rejected() {
         }
         refused(|_| (), &wrapped[..16], AAD);
         refused(|_| (), &[], AAD);
-        run.unwrap(&mut good.clone(), &wrapped, AAD, &aes()).expect("the right one");
+        run.unwrap(&mut good.clone(), &wrapped, AAD, &aes()).expect("the unmodified wrapped key should unwrap");
     }
 }
 
@@ -289,7 +289,7 @@ fn wrapping_rules_are_enforced() {
         run.wrap(&mut AeadParams::new(CKM_AES_GCM), key)
     };
     let free = made(&[yes(CKA_EXTRACTABLE)]);
-    wrap(run.wrapping, free).expect("a key that may leave");
+    wrap(run.wrapping, free).expect("an extractable key should be wrapped");
     assert_eq!(wrap(run.wrapping, made(&[])), Err(CKR_KEY_UNEXTRACTABLE));
     let kept = made(&[yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(wrap(run.wrapping, kept), Err(CKR_KEY_NOT_WRAPPABLE));
@@ -309,7 +309,7 @@ fn wrapping_rules_are_enforced() {
     let labelled = made(&[yes(CKA_EXTRACTABLE), only[0].clone()]);
     let by_narrow = WrapFixture { wrapping: narrow, session: module.session(RW).expect("session"), module };
     let mut parts = AeadParams::new(CKM_AES_GCM);
-    let wrapped = by_narrow.wrap(&mut parts, labelled).expect("it fits");
+    let wrapped = by_narrow.wrap(&mut parts, labelled).expect("the key matches CKA_WRAP_TEMPLATE");
     let other = [&aes()[..], &[bytes(CKA_LABEL, b"another")]].concat();
     assert_eq!(by_narrow.unwrap(&mut parts, &wrapped, AAD, &other), Err(CKR_TEMPLATE_INCONSISTENT));
     let back = by_narrow.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap");

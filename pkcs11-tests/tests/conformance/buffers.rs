@@ -119,7 +119,7 @@ impl CipherFixture {
             }
             let mut length = size + 64;
             step(base, &mut length).expect("update");
-            assert!(length <= needed, "{kind:#x}: the query promised enough");
+            assert!(length <= needed, "{kind:#x}: the output exceeds the queried length");
             all.extend_from_slice(&memory[..length as usize]);
         }
         let mut needed = GARBAGE_LENGTH;
@@ -179,7 +179,7 @@ fn results_may_overlap_their_input() {
         }
         walked += 1;
     }
-    assert!(walked >= 5, "only {walked} ciphers");
+    assert!(walked >= 5, "only {walked} ciphers were tested");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn nested_templates_round_trip() {
     let mut asked = CK_ATTRIBUTE { type_: CKA_WRAP_TEMPLATE, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH };
     assert_eq!((read(&mut asked), asked.ulValueLen as usize), (CKR_OK, 2 * size_of::<CK_ATTRIBUTE>()));
     let mut inner = [CK_ATTRIBUTE { type_: 0x99, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH }; 2];
-    assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK, "lengths of the inner ones");
+    assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK, "length query for the nested attributes");
     let mut lengths: Vec<_> = inner.iter().map(|a| (a.type_, a.ulValueLen)).collect();
     lengths.sort_unstable();
     assert_eq!(lengths, [(CKA_LABEL, 7), (CKA_EXTRACTABLE, 1)]);
@@ -352,7 +352,7 @@ fn parameters_are_read_and_checked() {
     assert_eq!(encrypt(with(CKM_AES_ECB, &mut [0u8; 16]), run.key), CKR_OK);
     let mut nothing = with(CKM_AES_ECB, &mut [0u8; 16]);
     nothing.ulParameterLen = 0;
-    assert_eq!(encrypt(nothing, run.key), CKR_OK, "a pointer to nothing is nothing");
+    assert_eq!(encrypt(nothing, run.key), CKR_OK, "a parameter of length 0 should count as absent");
 
     let rsa = module.rsa(session);
     let oaep = |hash, mgf, source, label: &'static [u8]| CK_RSA_PKCS_OAEP_PARAMS {

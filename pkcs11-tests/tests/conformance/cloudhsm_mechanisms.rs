@@ -60,7 +60,7 @@ fn gcm_prepends_generated_iv() {
     let sealed = run(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
     let again = run(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
     assert_eq!(sealed.len(), 12 + 20_000 + 16);
-    assert_ne!(sealed[..12], again[..12], "each has an IV of its own");
+    assert_ne!(sealed[..12], again[..12], "each encryption should use a new IV");
     let standard = gcm(CKM_AES_GCM, &sealed[..12]);
     assert_eq!(run(module, session, false, standard, key, &sealed[12..]), Ok(plain.clone()));
     let opened = run(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed);
@@ -74,7 +74,7 @@ fn gcm_prepends_generated_iv() {
     let short = run(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed[..27]);
     assert_eq!(short, Err(CKR_ENCRYPTED_DATA_LEN_RANGE));
     let own = run(module, session, true, gcm(CLOUDHSM_AES_GCM, &[1; 12]), key, b"data");
-    assert_eq!(own, Err(CKR_MECHANISM_PARAM_INVALID), "the token makes the IV");
+    assert_eq!(own, Err(CKR_MECHANISM_PARAM_INVALID), "a caller-supplied IV should be rejected");
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
@@ -124,7 +124,7 @@ fn derived_keys_match_standard_mechanisms() {
     let (counter, length) =
         (counter(CK_SP800_108_ITERATION_VARIABLE, 16), field(CK_SP800_108_DKM_LENGTH, length));
     let standard = |prf, fields: &[CK_PRF_DATA_PARAM], base| {
-        derive(sp800_108(CKM_SP800_108_COUNTER_KDF, prf, fields, b""), base).expect("the standard's key")
+        derive(sp800_108(CKM_SP800_108_COUNTER_KDF, prf, fields, b""), base).expect("derivation with the standard mechanism")
     };
 
     let named = [

@@ -29,7 +29,7 @@ fn coexist(scenario: &str, arguments: &[&OsStr], directory: &Path) -> String {
 }
 
 fn folder() -> tempfile::TempDir {
-    tempfile::tempdir().expect("temporary folder")
+    tempfile::tempdir().expect("temporary directory")
 }
 
 #[test]

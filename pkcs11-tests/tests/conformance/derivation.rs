@@ -67,7 +67,7 @@ fn derived_keys_inherit_protection_flags() {
         let from_open = if kind == CKM_HKDF_DERIVE { [true, false] } else { [false, true] };
         assert_eq!(derive(open, &[])[..2], from_open, "{kind:#x}");
         assert_eq!(derive(open, &[])[2..], [false, false], "{kind:#x}");
-        assert_eq!(derive(kept, &[])[..2], [true, false], "{kind:#x}: what cannot leave is hidden");
+        assert_eq!(derive(kept, &[])[..2], [true, false], "{kind:#x}: a non-extractable base key should yield a sensitive key");
         assert_eq!(derive(open, &[yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]), [true, false, false, false]);
     }
 }
@@ -90,12 +90,12 @@ fn imported_session_secrets_are_readable_by_default() {
     assert_eq!(
         protection(create_base_key(session, &[yes(CKA_SENSITIVE)])),
         [true, false, true],
-        "whoever says more"
+        "a key with CKA_SENSITIVE should be protected"
     );
     assert_eq!(
         protection(create_base_key(session, &[yes(CKA_TOKEN)])),
         [true, false, true],
-        "and what stays"
+        "a token key should be protected by default"
     );
 }
 
@@ -109,7 +109,7 @@ fn derive_template_restricts_derived_keys() {
     let key = create_base_key(session, &[nested(CKA_DERIVE_TEMPLATE, &inner)]);
     for kind in SP800_108.into_iter().chain([CKM_HKDF_DERIVE]) {
         let derive = |more: &[Attribute]| module.derive(session, mechanism(kind), key, more);
-        let derived = derive(&[]).expect("as the template says");
+        let derived = derive(&[]).expect("derivation with the attributes of CKA_DERIVE_TEMPLATE");
         assert_eq!(protection_flags(module, session, derived)[..2], [true, false], "{kind:#x}");
         for loose in [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 1)] {
             assert_eq!(derive(&[loose]), Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");

@@ -52,7 +52,7 @@ impl DualSession {
             SignEncrypt => call!(module, C_SignInit, session, &mut mac, self.secret),
             DecryptVerify => call!(module, C_VerifyInit, session, &mut mac, self.secret),
         })
-        .expect("the other one");
+        .expect("initialising the digest or MAC operation");
     }
 
     fn raw_update(
@@ -124,9 +124,9 @@ impl DualSession {
         }
         if dual == DecryptVerify {
             let code = call!(module, C_VerifyFinal, session, alone.as_mut_ptr(), 32);
-            return check(code).expect("the verification took in something else");
+            return check(code).expect("the verification processed unexpected data");
         }
-        assert_eq!(out, alone, "{dual:?} took in something else");
+        assert_eq!(out, alone, "{dual:?} processed unexpected data");
     }
 }
 
@@ -216,7 +216,7 @@ fn length_query_and_short_buffer_consume_no_input() {
         assert_eq!(run.raw_update(dual, (place, 80), place, &mut length), CKR_OK);
         assert_eq!(buffer, output, "{dual:?}");
         run.assert_input_was(dual, DATA);
-        run.end_cipher(dual).expect("it still runs");
+        run.end_cipher(dual).expect("the cipher operation should still be active");
     }
 }
 
@@ -235,12 +235,12 @@ fn invalid_states_and_arguments_are_rejected() {
         run.assert_input_was(dual, b"");
         run.begin(dual, mechanism(CKM_AES_CTR));
         run.assert_input_was(dual, b"");
-        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: a cipher alone");
+        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: only the cipher is active");
         run.end_cipher(dual).expect("the cipher was not touched");
 
         run.begin(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw_update(dual, pointer_and_length(DATA), place, null_mut()), CKR_ARGUMENTS_BAD);
-        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: that ended both");
+        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: the error should have terminated both operations");
         run.begin(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw_update(dual, (null_mut(), 5), place, &mut length), CKR_ARGUMENTS_BAD);
         run.begin(dual, mechanism(CKM_AES_CTR));
@@ -260,7 +260,7 @@ fn invalid_states_and_arguments_are_rejected() {
             DecryptVerify => call!(module, C_Verify, session, data, size, place, 32),
         };
         assert_eq!(whole, CKR_OPERATION_ACTIVE, "{dual:?}");
-        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: these two were errors");
+        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: the single-part calls should have terminated both operations");
     }
     let closed = DualSession::new();
     assert_eq!(call!(module, C_CloseSession, closed.session), CKR_OK);
@@ -301,8 +301,8 @@ fn always_authenticate_key_requires_login() {
     // The application may restart the operations, or log in and continue.
     begin();
     assert_eq!(run.update(SignEncrypt, DATA), Err(CKR_USER_NOT_LOGGED_IN));
-    module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the PIN again");
-    let made = run.update(SignEncrypt, DATA).expect("now it may");
+    module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("context-specific login");
+    let made = run.update(SignEncrypt, DATA).expect("the update should succeed after the login");
     let everything = CKF_ENCRYPT | CKF_SIGN;
     check(call!(module, C_SessionCancel, session, everything)).expect("C_SessionCancel");
     assert_eq!(made, run.encrypt(mechanism(CKM_AES_CTR), DATA));

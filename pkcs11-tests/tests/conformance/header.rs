@@ -70,7 +70,7 @@ fn c_structures_match_rust_size_and_alignment() {
     };
     let text = read_header();
     let defined = text.lines().filter(|line| line.starts_with("struct CK_")).count();
-    assert_eq!(defined, sizes.len(), "a structure of the header is not in this list, or the other way");
+    assert_eq!(defined, sizes.len(), "the structures in the header differ from this list");
     let mut source = String::from("#include \"pkcs11.h\"\n#include \"strongroom.h\"\n#include <stddef.h>\n");
     for (name, size, align) in sizes {
         writeln!(source, "_Static_assert(sizeof({name}) == {size}, \"size of {name}\");").expect("text");
@@ -85,7 +85,7 @@ fn c_structures_match_rust_size_and_alignment() {
         "    return list->C_Finalize(NULL_PTR) + C_Finalize(NULL_PTR) + one->type;\n",
         "}\n",
     ));
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let file = directory.path().join("sizes.c");
     std::fs::write(&file, source).expect("source");
     for standard in ["-std=c11", "-std=c17"] {
@@ -122,8 +122,8 @@ fn c_structures_match_rust_size_and_alignment() {
 fn library_is_never_unloaded_and_needs_only_the_c_runtime() {
     let ran = Command::new("readelf").args(["-dW"]).arg(module_path()).output().expect("readelf");
     let text = String::from_utf8_lossy(&ran.stdout).into_owned();
-    assert!(text.contains("INIT_ARRAY"), "readelf says nothing: {text}");
-    assert!(!text.contains("FINI_ARRAY"), "something runs at exit: {text}");
+    assert!(text.contains("INIT_ARRAY"), "readelf shows no INIT_ARRAY: {text}");
+    assert!(!text.contains("FINI_ARRAY"), "the library has finalisers: {text}");
     for flag in ["NODELETE", "SYMBOLIC"] {
         assert!(text.contains(flag), "{flag}: {text}");
     }

@@ -34,10 +34,10 @@ fn repeated_logins_run_the_kdf_once() {
         pays
     };
     assert!(pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)));
-    assert!(pays(PIN, Ok(())), "the first login pays");
-    assert!((0..4).all(|_| !pays(PIN, Ok(()))), "four more do not");
-    assert!(pays(b"another-guess", Err(CKR_PIN_INCORRECT)), "each new guess pays");
-    assert!(!pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a stale PIN does not");
+    assert!(pays(PIN, Ok(())), "the first login should run the KDF");
+    assert!((0..4).all(|_| !pays(PIN, Ok(()))), "repeated logins should not run the KDF");
+    assert!(pays(b"another-guess", Err(CKR_PIN_INCORRECT)), "each new wrong PIN should run the KDF");
+    assert!(!pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a repeated wrong PIN should not run the KDF");
 }
 
 /// Clients pass a NULL PIN to tokens that report a PIN pad. This token has no PIN pad, so it must reject a NULL PIN
@@ -122,12 +122,12 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     assert_eq!(
         std::thread::scope(|scope| scope.spawn(thread_count).join()).expect("thread"),
         2,
-        "a thread is seen"
+        "a spawned thread should be counted"
     );
     assert_eq!(call!(at.module, C_Initialize, (&raw mut arguments).cast()), CKR_OK);
     at.module.init_token(SO_PIN).expect("C_InitToken");
     at.module.session(RW).expect("session");
-    assert_eq!(thread_count(), 1, "a thread was made");
+    assert_eq!(thread_count(), 1, "the module created a thread");
 }
 
 fn slots(module: &Module) -> Vec<CK_SLOT_ID> {
@@ -171,7 +171,7 @@ fn unreadable_configuration_is_an_error() {
     assert_eq!(at.module.initialize(Path::new("config=/no/such/file.toml")), Err(CKR_ARGUMENTS_BAD));
     std::fs::write(at.directory().join("bad.toml"), "slots = 3").expect("file");
     assert_eq!(at.module.initialize(&at.directory().join("bad.toml")), Err(CKR_ARGUMENTS_BAD));
-    at.module.initialize(&at.config).expect("a good one after");
+    at.module.initialize(&at.config).expect("a valid configuration should still be accepted");
 }
 
 /// When two libraries in one process share the module, the second C_Initialize fails, and so does any call after

@@ -285,7 +285,7 @@ impl MatrixFixture {
             "decrypt" => call!(module, C_DecryptInit, session, null_mut(), 0),
             _ => call!(module, C_DigestInit, session, null_mut()),
         };
-        assert_eq!(stop, CKR_OK, "NULL ends {what}");
+        assert_eq!(stop, CKR_OK, "a NULL mechanism should cancel {what}");
     }
 
     fn check_encryption(&self, kind: CK_MECHANISM_TYPE) {
@@ -380,10 +380,10 @@ impl MatrixFixture {
         for never in [CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
             assert_eq!(module.attribute(session, back, never), Ok(vec![CK_FALSE]), "{kind:#x} {never:#x}");
         }
-        let cut = unwrap(&wrapped[..wrapped.len() - 9]).expect_err("a cut key");
+        let cut = unwrap(&wrapped[..wrapped.len() - 9]).expect_err("a truncated wrapped key");
         assert!(matches!(cut, CKR_WRAPPED_KEY_INVALID | CKR_WRAPPED_KEY_LEN_RANGE), "{kind:#x}: {cut:#x}");
         let sealed =
-            module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("sealed key");
+            module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("a non-extractable key");
         assert_eq!(wrap(pair.public, sealed, null_mut(), &mut 0), Err(CKR_KEY_UNEXTRACTABLE), "{kind:#x}");
     }
 }
@@ -499,7 +499,7 @@ fn every_advertised_mechanism_passes_the_common_checks() {
             bench.check_verify_only(kind);
             walked += 1;
         }
-        assert!(walked > before, "{kind:#x} is advertised and can do nothing");
+        assert!(walked > before, "{kind:#x} is advertised without any function");
         bench.check_unadvertised_functions(kind, info.flags);
         for (one, other) in
             [(CKF_ENCRYPT, CKF_DECRYPT), (CKF_WRAP, CKF_UNWRAP), (CKF_ENCAPSULATE, CKF_DECAPSULATE)]
@@ -507,7 +507,7 @@ fn every_advertised_mechanism_passes_the_common_checks() {
             assert_eq!(info.flags & one != 0, info.flags & other != 0, "{kind:#x}");
         }
     }
-    assert!(walked > 80, "only {walked} cells of the matrix");
+    assert!(walked > 80, "only {walked} mechanism checks ran");
     let unknown = call!(module, C_GetMechanismInfo, 0, 0xdead, &mut CK_MECHANISM_INFO::default());
     assert_eq!(unknown, CKR_MECHANISM_INVALID);
 }

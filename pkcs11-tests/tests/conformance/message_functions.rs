@@ -28,7 +28,7 @@ fn message_encryption_matches_ordinary_encryption() {
                 assert_eq!(process_message(true, session, &mut parts, &plain, None).1, size as CK_ULONG);
                 let short = process_message(true, session, &mut parts, &plain, Some(size - 1));
                 assert_eq!(short, (Err(CKR_BUFFER_TOO_SMALL), size as CK_ULONG), "{kind:#x}");
-                assert_eq!(parts.tag, [0; 16], "nothing was made");
+                assert_eq!(parts.tag, [0; 16], "no tag should have been written");
             }
             let sealed = process_message(true, session, &mut parts, &plain, Some(size)).0.expect("encrypt");
             assert_eq!(
@@ -67,7 +67,7 @@ fn message_encryption_matches_ordinary_encryption() {
             assert_eq!(
                 message_next(false, session, &mut again, first, 0, size).0,
                 Ok(vec![]),
-                "nothing unverified"
+                "no plaintext may be returned before the tag is verified"
             );
             let opened = message_next(false, session, &mut again, rest, CKF_END_OF_MESSAGE, size).0;
             assert_eq!(opened, Ok(plain), "{kind:#x} {size}");
@@ -158,7 +158,7 @@ fn generated_nonces_never_repeat() {
                     message_begin(true, session, &mut parts).expect("begin");
                     let made = parts.nonce.clone();
                     message_next(true, session, &mut parts, &[1; 9], CKF_END_OF_MESSAGE, 9).0.expect("last");
-                    assert_eq!(parts.nonce, made, "made once");
+                    assert_eq!(parts.nonce, made, "the nonce should be generated only once per message");
                 } else {
                     process_message(true, session, &mut parts, &[1; 9], Some(9)).0.expect("encrypt");
                 }
@@ -172,7 +172,7 @@ fn generated_nonces_never_repeat() {
             fixed_bits: 8,
             ..MessageParams::with_generated_nonce(kind, 9)
         };
-        process_message(true, session, &mut fixed, &[1; 9], Some(9)).0.expect("a fixed part");
+        process_message(true, session, &mut fixed, &[1; 9], Some(9)).0.expect("a nonce with a fixed prefix");
         assert!(fixed.nonce[0] == 0xee && fixed.nonce[1..] != vec![0xee; longest - 1][..]);
         let refused = |mut parts: MessageParams, why: &str| {
             let made = process_message(true, session, &mut parts, &[1; 9], Some(9)).0;
@@ -241,7 +241,7 @@ fn wrong_parameters_and_states() {
     assert_eq!(
         process_message(true, session, &mut none, b"data", Some(4)).0,
         Err(CKR_MECHANISM_PARAM_INVALID),
-        "another's structure"
+        "the parameter structure of another mechanism should be rejected"
     );
     let mut length = 4;
     let null = call!(
@@ -261,7 +261,7 @@ fn wrong_parameters_and_states() {
     // An Init call with a NULL mechanism cancels the operation, even during a multi-part message. So does
     // C_SessionCancel.
     message_begin(true, session, &mut parts).expect("begin");
-    check(call!(module, C_MessageEncryptInit, session, null_mut(), 0)).expect("NULL ends it");
+    check(call!(module, C_MessageEncryptInit, session, null_mut(), 0)).expect("a NULL mechanism should cancel the operation");
     assert_eq!(message_final(true, session), Err(CKR_OPERATION_NOT_INITIALIZED));
     message_init(true, session, CKM_AES_GCM, key).expect("init");
     check(call!(module, C_SessionCancel, session, CKF_MESSAGE_ENCRYPT)).expect("cancel");

@@ -185,7 +185,7 @@ fn keys_are_imported_by_seed_value_or_both() {
                 assert_eq!(read_attribute(session, key, never), [0], "imported");
             }
             let open = [parts, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat();
-            let open = create(&open).expect("an open key");
+            let open = create(&open).expect("a readable key");
             assert_eq!(read_attribute(session, open, CKA_VALUE), value);
             assert_eq!(read_attribute(session, open, CKA_SEED), if seeded { seed.clone() } else { vec![] });
         }
@@ -303,7 +303,7 @@ fn pkcs8_seed_files_are_imported() {
         let (group, test) = groups
             .iter()
             .find_map(|group| Some((group, group.tests.iter().find(plain)?)))
-            .unwrap_or_else(|| panic!("{name:?}: a plain vector"));
+            .unwrap_or_else(|| panic!("{name:?}: no valid deterministic vector without a context"));
         let (file, label) = (at.directory().join("key.der"), format!("{name:?}"));
         std::fs::write(&file, group.privkey_pkcs8.as_ref().expect("PKCS#8")).expect("key file");
         cli::command(&at.config, &["key", "import", "pem", "--label", &label])

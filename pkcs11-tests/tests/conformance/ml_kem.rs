@@ -118,7 +118,7 @@ fn failed_encapsulation_creates_no_key() {
         &[number(CKA_PARAMETER_SET, CKP_ML_KEM_768), no(CKA_ENCAPSULATE)],
         &[no(CKA_DECAPSULATE)],
     );
-    let not_for = not_for.expect("a pair for nothing");
+    let not_for = not_for.expect("a key pair without usage flags");
     assert_eq!(module.encapsulate(session, not_for.public, &[]).err(), Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
     let refused = module.decapsulate(session, not_for.private, &[], ciphertext);
     assert_eq!(refused, Err(CKR_KEY_FUNCTION_NOT_PERMITTED));

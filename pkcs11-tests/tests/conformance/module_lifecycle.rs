@@ -30,7 +30,7 @@ fn check_initialize_arguments(module: &Module, config: &std::path::Path) {
     assert_eq!(
         call!(module, C_Initialize, addr_of_mut!(some).cast()),
         CKR_ARGUMENTS_BAD,
-        "not all callbacks"
+        "an incomplete set of mutex callbacks should be rejected"
     );
     module.initialize(config).expect("with a configuration");
     assert_eq!(module.initialize(config), Err(CKR_CRYPTOKI_ALREADY_INITIALIZED));
@@ -70,7 +70,7 @@ fn check_key_import_without_login(module: &Module, session: CK_SESSION_HANDLE, s
         bytes(CKA_VALUE, &[1; 32]),
     ];
     for template in [secret, &private] {
-        let key = module.create(session, template).expect("a key of the session");
+        let key = module.create(session, template).expect("a session key");
         let [is_private, sensitive] =
             [CKA_PRIVATE, CKA_SENSITIVE].map(|kind| module.attribute(session, key, kind).expect("a flag"));
         assert_eq!([is_private, sensitive], [[CK_FALSE], [CK_TRUE]]);
@@ -88,7 +88,7 @@ fn check_key_import_without_login(module: &Module, session: CK_SESSION_HANDLE, s
     let made = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 16)]);
     assert_eq!(made, Err(CKR_USER_NOT_LOGGED_IN), "a new key needs a login");
     let asks = module.create(session, &[&private[..], &[yes(CKA_ALWAYS_AUTHENTICATE)]].concat());
-    assert_eq!(asks, Err(CKR_USER_NOT_LOGGED_IN), "there would be nobody to ask");
+    assert_eq!(asks, Err(CKR_USER_NOT_LOGGED_IN), "CKA_ALWAYS_AUTHENTICATE should require a logged-in user");
 }
 
 fn check_accounts_and_logins(module: &Module) {
@@ -115,7 +115,7 @@ fn check_accounts_and_logins(module: &Module) {
     assert_eq!(
         module.create(session, &secret),
         Err(CKR_USER_NOT_LOGGED_IN),
-        "an officer makes no private objects"
+        "an officer must not create private objects"
     );
     check(call!(module, C_Logout, session)).expect("logout");
     assert_eq!(call!(module, C_Logout, session), CKR_USER_NOT_LOGGED_IN);
@@ -138,7 +138,7 @@ fn check_accounts_and_logins(module: &Module) {
     assert_eq!(
         session_state(module, session),
         CKS_RW_PUBLIC_SESSION,
-        "the last session closed ends the login"
+        "closing the last session should log out"
     );
     check_pin_change(module, session);
 }
@@ -163,7 +163,7 @@ fn check_pin_change(module: &Module, session: CK_SESSION_HANDLE) {
     module.generate(session, CKM_AES_KEY_GEN, &key).expect("token key");
     set(PIN, b"new-pin").expect("C_SetPIN");
     check(call!(module, C_Logout, session)).expect("logout");
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_INCORRECT), "the old PIN is forgotten");
+    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_INCORRECT), "the old PIN should be rejected");
     module.login(session, CKU_USER, b"new-pin").expect("new PIN");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"survivor")]).expect("find").len(), 1);
     set(b"new-pin", PIN).expect("back");
@@ -185,11 +185,11 @@ fn check_lockout(module: &Module, config: &std::path::Path) {
         assert_eq!(flags & CKF_USER_PIN_FINAL_TRY != 0, wrong == 4, "attempt {wrong}");
         assert_eq!(flags & CKF_USER_PIN_LOCKED != 0, wrong == 5, "attempt {wrong}");
     }
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "even the right one");
+    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the correct PIN should be rejected while locked");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(config).expect("again");
     let session = module.session(RW).expect("session");
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "a restart changes nothing");
+    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the lockout should survive a restart");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("reset");
     check(call!(module, C_Logout, session)).expect("logout");

@@ -204,7 +204,7 @@ fn mechanism_list_is_compatible_with_java() {
         // Java does not know HSS. It is verify-only, because a stateful key restored from an older copy would reuse a
         // one-time signature.
         let signs = info.flags & CKF_SIGN != 0 || kind == CKM_HSS;
-        assert!(info.flags & CKF_VERIFY == 0 || signs, "{kind:#x} is legacy to Java");
+        assert!(info.flags & CKF_VERIFY == 0 || signs, "{kind:#x} verifies but does not sign, so Java would disable it");
     }
 }
 
@@ -273,6 +273,6 @@ fn fork_after_login() {
     };
     for _ in 0..3 {
         assert!(ForkedChild::start(sign).wait_for_success(), "the child signs");
-        assert!(sign(), "the parent goes on");
+        assert!(sign(), "the parent should still be able to sign");
     }
 }

@@ -124,7 +124,7 @@ fn every_attribute_of_the_class_is_readable() {
     assert_eq!(
         module.attribute(session, pair.private, CKA_DERIVE),
         Ok(vec![CK_TRUE]),
-        "absent counts as true"
+        "CKA_DERIVE should default to true"
     );
     assert_eq!(module.attribute(session, pair.private, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
     assert_eq!(module.attribute(session, pair.private, CKA_MODULUS), Err(CKR_ATTRIBUTE_TYPE_INVALID));
@@ -211,7 +211,7 @@ fn objects_are_found_changed_copied_and_destroyed() {
     assert_eq!(
         module.attribute(session, key, CKA_LABEL),
         Err(CKR_OBJECT_HANDLE_INVALID),
-        "it died with its session"
+        "a session object should be destroyed with its session"
     );
     for fixed in [CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE] {
         let mut attributes = data.to_vec();
@@ -324,11 +324,11 @@ fn copying_or_guessing_cannot_weaken_a_key() {
     for change in [yes(CKA_DECRYPT), no(CKA_SENSITIVE), yes(CKA_MODIFIABLE), bytes(CKA_LABEL, b"mine")] {
         assert_eq!(copy(fixed, change.clone()), Err(CKR_ATTRIBUTE_READ_ONLY), "{:#x}", change.kind);
     }
-    copy(open, yes(CKA_DECRYPT)).expect("a key that works on data may do more with them");
+    copy(open, yes(CKA_DECRYPT)).expect("a copy of a data key may enable CKA_DECRYPT");
     for usage in [CKA_WRAP, CKA_DERIVE] {
-        assert_eq!(copy(open, yes(usage)), Err(CKR_ATTRIBUTE_READ_ONLY), "uses come with a key or never");
+        assert_eq!(copy(open, yes(usage)), Err(CKR_ATTRIBUTE_READ_ONLY), "a copy must not enable CKA_WRAP or CKA_DERIVE");
     }
-    let twin = copy(open, no(CKA_SIGN)).expect("an open key may be copied with fewer uses");
+    let twin = copy(open, no(CKA_SIGN)).expect("a copy of a modifiable key may disable a usage");
     assert_eq!(module.attribute(session, twin, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
     for guess in [value, [8; 16]] {
         assert_eq!(set(open, bytes(CKA_VALUE, &guess)), Err(CKR_ATTRIBUTE_READ_ONLY));

@@ -60,7 +60,7 @@ impl DecryptSession {
         }
         let (code, length, memory) = self.finish_decrypt(sealed, plain.len());
         assert_eq!((code, &memory[..length]), (CKR_OK, plain), "{name}");
-        assert!(memory[length..].iter().all(|byte| *byte == UNTOUCHED), "{name}: behind the buffer");
+        assert!(memory[length..].iter().all(|byte| *byte == UNTOUCHED), "{name}: bytes were written past the buffer");
     }
 
     /// Checks both single-part and multi-part decryption.

@@ -60,7 +60,7 @@ fn null_pointer_terminates_multipart_message() {
         let code = call!(module, C_SignMessageNext, session, none, 0, null_mut(), 9, place, &mut 64);
         assert_eq!(code, CKR_ARGUMENTS_BAD);
     }
-    check(call!(module, C_MessageSignFinal, session)).expect("no message is under way");
+    check(call!(module, C_MessageSignFinal, session)).expect("no message should be in progress");
 }
 
 /// A CKU_CONTEXT_SPECIFIC login authorises one operation: the one most recently started or rejected (§5.6.8).
@@ -78,7 +78,7 @@ fn context_specific_login_authorizes_one_operation() {
     check(call!(module, C_DecryptInit, session, &mut pkcs, pair.private)).expect("C_DecryptInit");
     assert_eq!(sign(), CKR_USER_NOT_LOGGED_IN);
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
-    assert_eq!(sign(), CKR_OK, "the signature asked for it, though the decryption began later");
+    assert_eq!(sign(), CKR_OK, "the login should apply to the most recently rejected operation");
     check(call!(module, C_DecryptInit, session, null_mut(), 0)).expect("the decryption ends");
 
     check(call!(module, C_DecryptInit, session, &mut pkcs, pair.private)).expect("C_DecryptInit");
@@ -86,12 +86,12 @@ fn context_specific_login_authorizes_one_operation() {
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
     assert_eq!(sign(), CKR_OK);
     let opened = call!(module, C_Decrypt, session, data, 256, out, &mut 256);
-    assert_eq!(opened, CKR_USER_NOT_LOGGED_IN, "the decryption began before the signature");
+    assert_eq!(opened, CKR_USER_NOT_LOGGED_IN, "the login should not apply to the earlier decryption");
 
     check(call!(module, C_DecryptInit, session, &mut pkcs, pair.private)).expect("C_DecryptInit");
     check(call!(module, C_SignInit, session, &mut pkcs, pair.private)).expect("C_SignInit");
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
-    module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("once more, for the other");
+    module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("a second login, for the other operation");
     assert_eq!(sign(), CKR_OK);
     assert_ne!(call!(module, C_Decrypt, session, data, 256, out, &mut 256), CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, PIN), Err(CKR_OPERATION_NOT_INITIALIZED));
@@ -166,7 +166,7 @@ fn key_wrap_accepts_keys_of_any_length() {
         let sealed = wrap_key(at, session, &mut kind, under, pair.private).expect("C_WrapKey");
         let output = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, key_type)];
         let back = unwrap_key(at, session, (&mut kind, under), &sealed, &output).expect("C_UnwrapKey");
-        let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("its public half");
+        let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
         assert_eq!(info(back), info(pair.private));
     }
 }
@@ -214,7 +214,7 @@ fn wrap_parameters_support_token_generated_nonce() {
         assert_eq!(check_value(back), check_value(key));
         aad[0] ^= 1;
         let other = unwrap_key(at, session, (&mut with, under), &sealed, &output);
-        assert_eq!(other, Err(CKR_WRAPPED_KEY_INVALID), "the additional data count");
+        assert_eq!(other, Err(CKR_WRAPPED_KEY_INVALID), "modified associated data should be rejected");
         // These parameters are for wrapping only.
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, key), CKR_MECHANISM_PARAM_INVALID);
     }
@@ -224,7 +224,7 @@ fn wrap_parameters_support_token_generated_nonce() {
 fn mismatched_public_key_info_is_rejected() {
     let (at, session) = start();
     let (module, one, other) = (&at.module, at.module.ec(session, P256), at.module.ec(session, P256));
-    let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("public half");
+    let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
     let import = |scalar: &[u8], info: &[u8]| {
         let template = [
             number(CKA_CLASS, CKO_PRIVATE_KEY),
@@ -294,7 +294,7 @@ fn ml_kem_produces_keys_of_requested_length() {
         assert_eq!(module.attribute(session, ours, CKA_VALUE_LEN), Ok(length.to_ne_bytes().to_vec()));
     }
     let long = [number(CKA_VALUE_LEN, 33)];
-    assert!(module.encapsulate(session, pair.public, &long).is_err(), "there are 32 bytes");
+    assert!(module.encapsulate(session, pair.public, &long).is_err(), "a key longer than the 32-byte shared secret should be rejected");
 }
 
 #[test]

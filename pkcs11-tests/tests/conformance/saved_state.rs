@@ -136,8 +136,8 @@ fn digest_state_can_be_cloned_as_java_does() {
             one.digest_update(&DATA[..cut]).expect("update");
             let state = one.save().expect("save");
             two.restore(&state).expect("restore");
-            one.digest_update(b"this way").expect("the first goes on");
-            two.digest_update(b"that way").expect("so does the second");
+            one.digest_update(b"this way").expect("the original operation should continue");
+            two.digest_update(b"that way").expect("the restored operation should continue");
             let (this, that) = (one.digest_final().expect("final"), two.digest_final().expect("final"));
             assert_eq!(this, one.digest(kind, &[&DATA[..cut], b"this way"].concat()), "{kind:#x} at {cut}");
             assert_eq!(that, one.digest(kind, &[&DATA[..cut], b"that way"].concat()), "{kind:#x} at {cut}");
@@ -155,7 +155,7 @@ fn saved_state_is_reusable_and_replaces_the_active_operation() {
     for _ in 0..3 {
         run.digest_init(CKM_SHA512);
         run.digest_update(b"to be forgotten").expect("update");
-        run.restore(&state).expect("over a running digest");
+        run.restore(&state).expect("restoring over an active digest");
         run.digest_update(b"fix").expect("update");
         let digest = run.digest_final().expect("final");
         assert_eq!(digest, run.digest(CKM_SHA256, b"prefix"));
@@ -173,20 +173,20 @@ fn new_init_replaces_a_restored_operation_that_was_not_continued() {
     run.sign_init(CKM_ECDSA_SHA256, one.private);
     run.sign_update(b"first");
     let state = run.save().expect("save");
-    assert_eq!(begin(run.session, two.private), CKR_OPERATION_ACTIVE, "it was saved, not restored");
+    assert_eq!(begin(run.session, two.private), CKR_OPERATION_ACTIVE, "saving should leave the operation active");
     for key in [two, one] {
         other.restore_with(&state, 0, one.private).expect("restore");
         assert_eq!(begin(other.session, key.private), CKR_OK);
-        assert_eq!(begin(other.session, key.private), CKR_OPERATION_ACTIVE, "the new one does not give way");
+        assert_eq!(begin(other.session, key.private), CKR_OPERATION_ACTIVE, "a newly started operation must not be replaced");
         other.sign_update(b"second");
         let signature = other.sign_final().expect("sign");
         other.verify_init(CKM_ECDSA_SHA256, key.public);
         other.verify_update(b"second");
-        other.verify_final(&signature).expect("nothing of the first is in it");
+        other.verify_final(&signature).expect("the signature should cover only the new data");
     }
     other.restore_with(&state, 0, one.private).expect("restore");
     other.sign_update(b"");
-    assert_eq!(begin(other.session, two.private), CKR_OPERATION_ACTIVE, "it was continued");
+    assert_eq!(begin(other.session, two.private), CKR_OPERATION_ACTIVE, "a continued operation must not be replaced");
     // Save a signing and a digest operation together. Replacing the restored signing operation leaves the digest
     // active.
     other.digest_init(CKM_SHA256);
@@ -229,7 +229,7 @@ fn get_operation_state_handles_length_query_and_small_buffer() {
     assert_eq!((answer, length, small), (CKR_BUFFER_TOO_SMALL, needed, [0xee; 20]));
     assert_eq!(run.save().expect("save").len() as CK_ULONG, needed);
     assert_eq!(call!(module, C_GetOperationState, run.session, null_mut(), null_mut()), CKR_ARGUMENTS_BAD);
-    assert_eq!(run.digest_final().expect("it went on"), run.digest(CKM_SHA384, DATA));
+    assert_eq!(run.digest_final().expect("the digest should still be active"), run.digest(CKM_SHA384, DATA));
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn altered_states_are_refused() {
             altered[place] ^= bit;
             assert_eq!(run.restore(&altered), Err(CKR_SAVED_STATE_INVALID), "byte {place}");
         }
-        assert_eq!(run.restore(&state[..place]), Err(CKR_SAVED_STATE_INVALID), "cut to {place}");
+        assert_eq!(run.restore(&state[..place]), Err(CKR_SAVED_STATE_INVALID), "truncated to {place} bytes");
         assert_eq!(run.restore(&state[place + 1..]), Err(CKR_SAVED_STATE_INVALID), "from {place}");
     }
     for longer in [1, 1000, 100_000] {
@@ -318,8 +318,8 @@ fn unsaveable_operations_return_state_unsaveable() {
         run.sign_init(kind, key);
         assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "{kind:#x}");
         let again = call!(module, C_SignInit, run.session, &mut mechanism(kind), key);
-        assert_eq!(again, CKR_OPERATION_ACTIVE, "it still runs");
-        check(call!(module, C_SignInit, run.session, null_mut(), 0)).expect("its end");
+        assert_eq!(again, CKR_OPERATION_ACTIVE, "the operation should still be active");
+        check(call!(module, C_SignInit, run.session, null_mut(), 0)).expect("cancelling the operation");
     }
     // An operation with a CKA_ALWAYS_AUTHENTICATE key cannot be saved, because one login authorises only one use. When
     // saving fails, OpenSSL's provider signs with the original operation instead of a copy.
@@ -327,18 +327,18 @@ fn unsaveable_operations_return_state_unsaveable() {
     let curve = [bytes(CKA_EC_PARAMS, P256)];
     let pair = module.generate_pair(run.session, CKM_EC_KEY_PAIR_GEN, &curve, &asking).expect("a pair");
     run.sign_init(CKM_ECDSA_SHA256, pair.private);
-    assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "before the password");
+    assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "before the context-specific login");
     module.login(run.session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
     run.sign_update(b"data");
-    assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "after it");
-    run.sign_final().expect("it still runs");
+    assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE), "after the context-specific login");
+    run.sign_final().expect("the operation should still be active");
     // A digest and an encryption are both active. The encryption cannot be saved, so the call fails rather than return
     // an incomplete state.
     let mut gcm = mechanism(CKM_AES_GCM);
     check(call!(module, C_EncryptInit, run.session, &mut gcm, aes)).expect("C_EncryptInit");
     run.digest_init(CKM_SHA256);
     assert_eq!(run.save(), Err(CKR_STATE_UNSAVEABLE));
-    check(call!(module, C_EncryptInit, run.session, null_mut(), 0)).expect("end it");
+    check(call!(module, C_EncryptInit, run.session, null_mut(), 0)).expect("cancelling the encryption");
     assert!(run.save().is_ok());
     // A signing and a verification operation are both active. They cannot be saved together, because
     // C_SetOperationState takes only one authentication key.

@@ -28,7 +28,7 @@ fn session_with_active_digest(module: &Module) -> CK_SESSION_HANDLE {
 
 #[test]
 fn saved_state_is_bound_to_its_slot_login_and_initialization() {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");
     let slot = |id| {
         format!("[[slot]]\nid = {id}\npath = \"token-{id}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n")
@@ -47,7 +47,7 @@ fn saved_state_is_bound_to_its_slot_login_and_initialization() {
 
     let session = session_with_active_digest(&module);
     let digest = save(&module, session);
-    restore(&module, session, &digest, 0).expect("where it came from");
+    restore(&module, session, &digest, 0).expect("restoring in the original session");
     let mut elsewhere = 0;
     check(call!(module, C_OpenSession, 1, RW, null_mut(), None, &mut elsewhere)).expect("C_OpenSession");
     assert_eq!(restore(&module, elsewhere, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "another slot");
@@ -66,5 +66,5 @@ fn saved_state_is_bound_to_its_slot_login_and_initialization() {
     let session = session_with_active_digest(&module);
     assert_eq!(restore(&module, session, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "after C_Finalize");
     let again = save(&module, session);
-    restore(&module, session, &again, 0).expect("a new one is good");
+    restore(&module, session, &again, 0).expect("a newly saved state should be accepted");
 }

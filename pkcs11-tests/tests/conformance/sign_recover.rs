@@ -110,7 +110,7 @@ fn mechanisms() -> Vec<(CK_MECHANISM_TYPE, bool)> {
         let mut info = CK_MECHANISM_INFO::default();
         check(call!(module, C_GetMechanismInfo, 0, kind, &mut info)).expect("info");
         let [sign, verify] = [CKF_SIGN_RECOVER, CKF_VERIFY_RECOVER].map(|flag| info.flags & flag != 0);
-        assert_eq!(sign, verify, "{kind:#x}: what is signed so is read back");
+        assert_eq!(sign, verify, "{kind:#x}: CKF_SIGN_RECOVER and CKF_VERIFY_RECOVER differ");
         sign
     };
     list.into_iter().map(|kind| (kind, flags(kind))).collect()
@@ -155,7 +155,7 @@ fn data_is_recovered_from_its_signature() {
         assert_eq!((code, &memory[..length as usize]), (CKR_OK, &data[..]), "{kind:#x} in place");
         walked += 1;
     }
-    assert!(walked >= 2, "only {walked} mechanisms");
+    assert!(walked >= 2, "only {walked} mechanisms were tested");
     for length in [0, 1, 245] {
         let data = vec![0xff; length];
         let signature = run.sign(CKM_RSA_PKCS, run.pair.private, &data).expect("sign");
@@ -177,13 +177,13 @@ fn invalid_signature_recovers_no_data() {
         assert_eq!(
             run.recover(kind, public, &above),
             Err(CKR_SIGNATURE_INVALID),
-            "{kind:#x}: no number below n"
+            "{kind:#x}: a signature above the modulus should be rejected"
         );
         let again = run.call_with_buffer(run.verify_function(), &signature, 256);
-        assert_eq!(again, Err((CKR_OPERATION_NOT_INITIALIZED, 256)), "a fault ends it");
+        assert_eq!(again, Err((CKR_OPERATION_NOT_INITIALIZED, 256)), "an error should terminate the operation");
         let long = vec![1; 257];
         assert_eq!(run.sign(kind, private, &long), Err(CKR_DATA_LEN_RANGE), "{kind:#x}");
-        assert_eq!(run.recover(kind, public, &signature), Ok(data(kind)), "the session goes on");
+        assert_eq!(run.recover(kind, public, &signature), Ok(data(kind)), "the session should still be usable");
     }
     let signature = run.sign(CKM_RSA_PKCS, run.pair.private, b"data").expect("sign");
     for place in [0, 100, 255] {
@@ -235,7 +235,7 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
         }
         run.sign_init(with_invalid_parameter(kind), pair.private)
             .expect("C_SignRecoverInit, which has no parameter");
-        run.verify_init(mechanism(kind), pair.public).expect("one of each kind runs");
+        run.verify_init(mechanism(kind), pair.public).expect("signing and verification may be active together");
         assert_eq!(run.sign_init(mechanism(kind), pair.private), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
         // These operations are single-part, and their state cannot be saved.
@@ -255,7 +255,7 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER | CKF_VERIFY), CKR_OK);
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(call!(module, C_SessionCancel, session, CKF_VERIFY_RECOVER), CKR_OK);
-        run.verify_init(mechanism(kind), pair.public).expect("it was ended");
+        run.verify_init(mechanism(kind), pair.public).expect("the previous operation should have been cancelled");
         assert_eq!(call!(module, C_VerifyRecoverInit, session, null_mut(), 0), CKR_OK);
         run.sign_init(mechanism(kind), pair.private).expect("C_SignRecoverInit");
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER), CKR_OK);
@@ -317,7 +317,7 @@ fn verify_recover_attribute_defaults_to_verify_attribute() {
         assert_eq!(answer, expected, "{} words", usage.len());
     }
     let ec = module.ec(session, P256);
-    assert_eq!(read(ec.public, CKA_VERIFY_RECOVER), [0], "no mechanism could");
+    assert_eq!(read(ec.public, CKA_VERIFY_RECOVER), [0], "EC keys should not have CKA_VERIFY_RECOVER");
 
     // `CKA_SIGN_RECOVER` is off unless the template sets it. It can be enabled later.
     let public = [number(CKA_MODULUS_BITS, 2048)];
@@ -328,7 +328,7 @@ fn verify_recover_attribute_defaults_to_verify_attribute() {
     let mut list = template(&change);
     let list = list.as_mut_ptr();
     assert_eq!(call!(module, C_SetAttributeValue, session, plain.private, list, 2), CKR_OK);
-    let signature = run.sign(CKM_RSA_PKCS, plain.private, b"data").expect("now it may");
+    let signature = run.sign(CKM_RSA_PKCS, plain.private, b"data").expect("signing should succeed with CKA_SIGN_RECOVER");
     assert_eq!(run.recover(CKM_RSA_PKCS, plain.public, &signature), Ok(b"data".to_vec()));
 }
 
@@ -381,11 +381,11 @@ fn signature_recovery_interoperates_with_openssl() {
         write("signature", &run.sign(kind, run.pair.private, &data).expect("sign"));
         let arguments =
             format!("pkeyutl -verifyrecover -pubin -keyform DER -inkey ours.der {padding} -in signature");
-        assert_eq!(openssl(&run, &arguments), data, "{padding}: OpenSSL reads it");
+        assert_eq!(openssl(&run, &arguments), data, "{padding}: OpenSSL should recover the data");
         write("data", &data);
         let signature = openssl(&run, &format!("pkeyutl {sign} -inkey theirs.pem {padding} -in data"));
-        assert_eq!(run.recover(kind, theirs, &signature), Ok(data), "{padding}: OpenSSL signed it");
+        assert_eq!(run.recover(kind, theirs, &signature), Ok(data), "{padding}: the token should recover OpenSSL's data");
         let other = run.recover(CKM_RSA_PKCS, run.pair.public, &signature);
-        assert_eq!(other, Err(CKR_SIGNATURE_INVALID), "{padding}: not by this key");
+        assert_eq!(other, Err(CKR_SIGNATURE_INVALID), "{padding}: another key's signature should be rejected");
     }
 }

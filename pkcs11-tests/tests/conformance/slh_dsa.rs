@@ -144,7 +144,7 @@ fn imported_keys_match_the_nist_vectors() {
         };
         let whole = field("sk");
         let seeds = ["skSeed", "skPrf", "pkSeed"].map(field).concat();
-        assert_eq!(whole[..seeds.len()], seeds, "as FIPS 205 writes a key");
+        assert_eq!(whole[..seeds.len()], seeds, "the private key should begin with the seeds (FIPS 205)");
         // On import, the token recomputes the public root from the seeds. The result must match the test vector's
         // public key.
         let key = create(&whole).expect("private key");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Whether this thread sleeps, according to the kernel.
 fn is_sleeping(thread: libc::pid_t) -> bool {
-    let state = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("a living thread");
+    let state = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("the thread's stat file");
     state.rsplit(") ").next().is_some_and(|rest| rest.starts_with('S'))
 }
 
@@ -32,7 +32,7 @@ fn blocking_wait_for_slot_event_freed_by_finalize() {
     let limit = Instant::now() + Duration::from_secs(60);
     for thread in threads.iter().take(WAITERS) {
         while !is_sleeping(thread) {
-            assert!(Instant::now() < limit, "a waiter never waits");
+            assert!(Instant::now() < limit, "timed out waiting for a thread to block");
             std::thread::yield_now();
         }
     }
@@ -40,7 +40,7 @@ fn blocking_wait_for_slot_event_freed_by_finalize() {
     module.initialize(&config).expect("C_Initialize");
     for freed in 0..WAITERS {
         let code = codes.recv_timeout(Duration::from_secs(60));
-        assert_eq!(code, Ok(CKR_CRYPTOKI_NOT_INITIALIZED), "only {freed} were freed");
+        assert_eq!(code, Ok(CKR_CRYPTOKI_NOT_INITIALIZED), "only {freed} threads were woken");
     }
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }

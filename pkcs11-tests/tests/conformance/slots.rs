@@ -109,7 +109,7 @@ fn check_token_isolation(module: &Module) {
     assert_eq!(module.attribute(second, key, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
     assert_eq!(module.destroy(read_only, key), Err(CKR_SESSION_READ_ONLY));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[0]), CKR_OK);
-    assert_eq!(session_state(module, second), CKS_RW_PUBLIC_SESSION, "the other slot's session lives");
+    assert_eq!(session_state(module, second), CKS_RW_PUBLIC_SESSION, "the other slot's session should stay open");
     assert_eq!((counts(SLOTS[0]), counts(SLOTS[1])), ((0, 0), (1, 1)));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[1]), CKR_OK);
 }
@@ -143,7 +143,7 @@ fn check_user_isolation(module: &Module, config: &Path) {
     module.login(session, CKU_USER, b"anna:annas-pass").expect("the name in the PIN");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"annas")]).expect("find").len(), 1);
     check(call!(module, C_Logout, session)).expect("logout");
-    login(PIN, b"").expect("no name is the default user");
+    login(PIN, b"").expect("an empty name should select the default user");
     assert_eq!(module.find(session, &mine).expect("find").len(), 1);
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"annas")]), Ok(vec![]));
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"open")]).expect("find").len(), 1, "public");
@@ -151,17 +151,17 @@ fn check_user_isolation(module: &Module, config: &Path) {
 
 fn check_log_has_no_secrets(directory: &Path) {
     let log = std::fs::read_to_string(directory.join("log")).expect("log");
-    assert!(log.contains("C_LoginUser: CKR_PIN_INCORRECT"), "calls and their codes:\n{log}");
+    assert!(log.contains("C_LoginUser: CKR_PIN_INCORRECT"), "the log should list calls and return codes:\n{log}");
     assert!(log.contains("C_OpenSession: CKR_SLOT_ID_INVALID"));
     for secret in [PIN, SO_PIN, b"annas-pass"] {
         let secret = std::str::from_utf8(secret).expect("text");
-        assert!(!log.contains(secret), "{secret} stands in the log");
+        assert!(!log.contains(secret), "{secret} appears in the log");
     }
 }
 
 #[test]
 fn tokens_and_users_are_isolated() {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let module = Module::load();
     // An unusable configuration is refused, and a good one is accepted after it.
     let broken = directory.path().join("broken.toml");

@@ -19,7 +19,7 @@ fn invalid_pointers_in_initialize_arguments_are_rejected() {
         let code = call!(at.module, C_Initialize, without_provenance_mut(address));
         assert_eq!(code, CKR_ARGUMENTS_BAD, "{address:#x} as the arguments themselves");
     }
-    at.module.initialize(&at.config).expect("and it starts");
+    at.module.initialize(&at.config).expect("valid arguments should still be accepted");
 }
 
 #[test]
@@ -66,19 +66,19 @@ fn public_certificates_profile_is_advertised_only_while_it_holds() {
     };
     assert_eq!(claimed(), 1);
     certificate(b"nobody's");
-    assert_eq!(claimed(), 1, "a certificate without a key promises none");
+    assert_eq!(claimed(), 1, "a certificate without a key should not affect the profile");
 
     let id = |token| [bytes(CKA_ID, b"java"), token];
     let public = [&[bytes(CKA_EC_PARAMS, P256)], &id(yes(CKA_TOKEN))[..]].concat();
     let pair =
         module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &id(yes(CKA_TOKEN))).expect("a pair");
     certificate(b"java");
-    assert_eq!(claimed(), 1, "the public half is there");
+    assert_eq!(claimed(), 1, "the public key object exists, so the profile should be advertised");
     module.destroy(session, pair.public).expect("C_DestroyObject");
-    assert_eq!(claimed(), 0, "the key is seen after a login only");
+    assert_eq!(claimed(), 0, "the profile should be withdrawn without a public key object");
     check(call!(module, C_Logout, session)).expect("C_Logout");
-    assert_eq!(claimed(), 0, "whoever asks");
+    assert_eq!(claimed(), 0, "the profile should also be absent after logout");
     let all = module.find(session, &[number(CKA_CLASS, CKO_PROFILE)]).expect("a search");
-    assert_eq!(all.len(), 3, "the other profiles are as true as before");
+    assert_eq!(all.len(), 3, "the other profiles should still be advertised");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }

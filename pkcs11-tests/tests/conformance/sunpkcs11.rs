@@ -88,12 +88,12 @@ fn jdk_short_ecdsa_signatures() {
 fn jdk_generic_secrets_derive_and_sign() {
     let (at, text) = (fixture(), include_str!("../../../examples/java/strongroom.cfg"));
     let (_, part) =
-        text.split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {").expect("the part");
-    let (part, _) = part.split_once('}').expect("its end");
+        text.split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {").expect("the generic secret section of the configuration");
+    let (part, _) = part.split_once('}').expect("the closing brace of the section");
     let output = part.lines().map(str::trim).filter(|line| !line.is_empty()).map(|line| match line {
         "CKA_DERIVE = true" => yes(CKA_DERIVE),
         "CKA_SIGN = true" => yes(CKA_SIGN),
-        other => panic!("what does {other} mean?"),
+        other => panic!("unexpected configuration line: {other}"),
     });
     let mut template = vec![
         number(CKA_CLASS, CKO_SECRET_KEY),

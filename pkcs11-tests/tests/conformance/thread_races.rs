@@ -46,7 +46,7 @@ fn no_login_outlives_the_last_session() {
             begins.wait();
             std::thread::sleep(Duration::from_millis(20));
             assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
-            assert!(login.join().expect("login").is_err(), "it was over before the session was closed");
+            assert!(login.join().expect("login").is_err(), "the login finished before the session was closed");
         });
         let next = module.session(RW).expect("session");
         assert_eq!(session_state(module, next), CKS_RW_PUBLIC_SESSION);
@@ -155,7 +155,7 @@ fn forked_child_does_not_block_on_the_parents_log() {
         }
         // The log line is written shortly after the failure is counted.
         std::thread::sleep(Duration::from_millis(100));
-        assert!(!wrong.is_finished(), "the log line was taken");
+        assert!(!wrong.is_finished(), "writing the log line should have blocked");
         let begins = can_initialize_in_child(&alone);
         // Drain the pipe, so that the parent can write its log line.
         let mut emptied = reader;
@@ -206,13 +206,13 @@ fn active_operation_continues_while_token_files_are_missing() {
     assert!(ForkedChild::start(|| true).wait_for_success());
     let names = ["token.db", "token.db-wal", "token.db-shm"];
     let away = alone.directory().join("away");
-    std::fs::create_dir(&away).expect("folder");
+    std::fs::create_dir(&away).expect("creating the directory");
     for name in names {
         std::fs::rename(alone.directory().join(name), away.join(name)).expect(name);
     }
     let until = Instant::now() + Duration::from_secs(20);
     while begin(other) == CKR_OK {
-        assert!(Instant::now() < until, "the files are not missed");
+        assert!(Instant::now() < until, "timed out waiting for the module to notice the missing files");
         assert_eq!(call!(module, C_SignInit, other, null_mut(), 0), CKR_OK);
     }
     for _ in 0..100 {

@@ -28,7 +28,7 @@ fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
     if let Some(trace) = trace {
         command.env("STRONGROOM_TRACE", trace);
     }
-    let ran = command.output().expect("the role");
+    let ran = command.output().expect("running the child process");
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     ran
 }
@@ -168,7 +168,7 @@ fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
             // SAFETY: this closes only the child's inherited descriptors, which the test code does not use again.
             unsafe { libc::close(descriptor) };
         }
-        let own: Vec<_> = (0..20).map(|_| tempfile::tempfile().expect("a file of its own")).collect();
+        let own: Vec<_> = (0..20).map(|_| tempfile::tempfile().expect("a temporary file")).collect();
         let code = call!(module, C_SessionCancel, session, CKF_DIGEST);
         // The module opens the token's file again, because this is another process.
         let found = module.find(session, &[bytes(CKA_LABEL, b"nobody"), yes(CKA_TOKEN)]);
@@ -279,7 +279,7 @@ fn configured_trace_is_appended_to_by_several_processes() {
     run_traced_client(&config, None);
     let once = lines();
     assert!(once > 30, "{once} lines");
-    std::fs::remove_file(directory.path().join("token.db")).expect("a new start");
+    std::fs::remove_file(directory.path().join("token.db")).expect("removing the token file");
     run_traced_client(&config, None);
     assert_eq!(lines(), 2 * once);
 }

@@ -117,11 +117,11 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
 
     at.log_in(CKU_USER, PIN);
     check_invalid_templates(&at);
-    let own = at.make(&trust_anchor_template()).expect("as NSS makes it");
+    let own = at.make(&trust_anchor_template()).expect("creating a trust object with NSS's template");
     assert_eq!(module.find(session, &search_template()), Ok(vec![own]));
     assert_eq!(at.trust(own, CKA_TRUST_SERVER_AUTH), CKT_TRUST_ANCHOR);
     assert_eq!(at.trust(own, CKA_TRUST_EMAIL_PROTECTION), CKT_NOT_TRUSTED);
-    assert_eq!(at.trust(own, CKA_TRUST_TIME_STAMPING), CKT_TRUST_UNKNOWN, "what nobody said");
+    assert_eq!(at.trust(own, CKA_TRUST_TIME_STAMPING), CKT_TRUST_UNKNOWN, "an omitted trust value should be CKT_TRUST_UNKNOWN");
     assert_eq!(module.attribute(session, own, CKA_PRIVATE), Ok(vec![CK_TRUE]));
     // The trust values may change, but not the attributes that identify the certificate.
     assert_eq!(set(module, session, own, CKA_TRUST_SERVER_AUTH, &CKT_NOT_TRUSTED.to_ne_bytes()), CKR_OK);
@@ -130,7 +130,7 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
         assert_eq!(set(module, session, own, kind, b"x"), CKR_ATTRIBUTE_READ_ONLY);
     }
     // A session trust object may be public, because only this application sees it. A copy on the token must be private.
-    let here = at.make(&without(trust_anchor_template(), CKA_TOKEN)).expect("for the session");
+    let here = at.make(&without(trust_anchor_template(), CKA_TOKEN)).expect("a session trust object");
     assert_eq!(module.attribute(session, here, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     let copied = |attributes: &[Attribute]| {
         let (mut list, mut copy) = (template(attributes), 0);
@@ -149,7 +149,7 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
     assert_eq!(at.count_trust_objects(), 0);
     at.log_in(CKU_SO, SO_PIN);
     assert_eq!(at.count_trust_objects(), 0);
-    let common = at.make(&trust_anchor_template()).expect("the officer's");
+    let common = at.make(&trust_anchor_template()).expect("the officer's trust object");
     assert_eq!(module.attribute(session, common, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     at.log_in(CKU_USER, b"bob:bobs-pin");
     let common = module.find(session, &search_template()).expect("search");

@@ -84,7 +84,7 @@ fn assert_no_memory_growth(module: &Module, config: &Path) {
         let session = module.session(RW).expect("session");
         check(call!(module, C_CloseSession, session)).expect("close");
     });
-    assert!(sessions < MAX_GROWTH_BYTES, "20,000 sessions leave {sessions} bytes");
+    assert!(sessions < MAX_GROWTH_BYTES, "20,000 sessions leaked {sessions} bytes");
     let pair = module.ec(keeper, P256);
     let operations = memory_growth(5_000, || {
         let (mut hash, mut out, mut length) = ([1u8; 32], [0u8; 64], 64);
@@ -92,24 +92,24 @@ fn assert_no_memory_growth(module: &Module, config: &Path) {
         let code = call!(module, C_Sign, keeper, hash.as_mut_ptr(), 32, out.as_mut_ptr(), &mut length);
         assert_eq!(code, CKR_OK);
     });
-    assert!(operations < MAX_GROWTH_BYTES, "5,000 signatures leave {operations} bytes");
+    assert!(operations < MAX_GROWTH_BYTES, "5,000 signatures leaked {operations} bytes");
     let objects = memory_growth(5_000, || {
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
-    assert!(objects < MAX_GROWTH_BYTES, "5,000 session keys leave {objects} bytes");
+    assert!(objects < MAX_GROWTH_BYTES, "5,000 session keys leaked {objects} bytes");
     let token_objects = memory_growth(300, || {
         let key = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)];
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &key).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
-    assert!(token_objects < MAX_GROWTH_BYTES, "300 token keys leave {token_objects} bytes");
+    assert!(token_objects < MAX_GROWTH_BYTES, "300 token keys leaked {token_objects} bytes");
     let libraries = memory_growth(300, || {
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
         module.initialize(config).expect("C_Initialize");
         module.session(RW).expect("session");
     });
-    assert!(libraries < MAX_GROWTH_BYTES, "300 initialisations leave {libraries} bytes");
+    assert!(libraries < MAX_GROWTH_BYTES, "300 initialisations leaked {libraries} bytes");
 }
 
 #[test]

@@ -77,13 +77,13 @@ fn work() {
         assert_eq!(call!(module, C_GetSessionInfo, another, &mut info), CKR_OK);
         assert_eq!(call!(module, C_CloseSession, another), CKR_OK);
         let made = module.create(session, &secret).expect("a secret");
-        module.destroy(session, made).expect("its end");
+        module.destroy(session, made).expect("C_DestroyObject");
         module.wrap(session, mechanism(CKM_AES_KEY_WRAP), wrapping, inner).expect("wrapped");
         let back = module.unwrap(session, mechanism(CKM_AES_KEY_WRAP), wrapping, &wrapped, &new_aes);
         let derived = module.derive(session, mechanism(CKM_HKDF_DERIVE), base, &new_aes_32);
         let (_, shared) = module.encapsulate(session, kem.public, &new_aes_32).expect("a shared key");
         for made in [back.expect("unwrapped"), derived.expect("derived"), shared] {
-            module.destroy(session, made).expect("its end");
+            module.destroy(session, made).expect("C_DestroyObject");
         }
     });
     // These come last, because a logout destroys the session keys.
@@ -114,7 +114,7 @@ fn instructions_per_call(list: &str, function: &str) -> u64 {
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
 fn measure() -> Vec<u64> {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let out = directory.path().join("counts");
     let run = |program: &str, arguments: &[&str]| {
         let output =

@@ -59,7 +59,7 @@ fn check_memory_per_key(module: &Module, config: &Path, before: usize) {
     for label in &labels {
         let key = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("a search")[0];
         check(call!(module, C_EncryptInit, session, &mut mechanism(CKM_AES_ECB), key)).expect("a use");
-        check(call!(module, C_EncryptInit, session, null_mut(), 0)).expect("its end");
+        check(call!(module, C_EncryptInit, session, null_mut(), 0)).expect("cancelling the encryption");
     }
     let each = (resident_bytes() - before) / KEYS;
     println!("a key of the token, once it was used: {each} bytes");
@@ -78,7 +78,7 @@ fn check_million_sessions(module: &Module) {
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
     let full = resident_bytes();
     assert_eq!(repeat_until_error(|| module.session(RW).map(drop)), (MILLION, CKR_OK), "again");
-    assert!(resident_bytes() < full + 16 * MIB, "sessions take the places of closed ones");
+    assert!(resident_bytes() < full + 16 * MIB, "new sessions should reuse the memory of closed ones");
     check(call!(module, C_CloseAllSessions, 0)).expect("C_CloseAllSessions");
 }
 
@@ -97,7 +97,7 @@ fn check_million_objects(module: &Module) {
     check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
     let left = resident_bytes().saturating_sub(before) / MIB;
     println!("left after their session's end: {left} MiB");
-    assert!(left < 100, "{left} MiB of what a million keys took are still there");
+    assert!(left < 100, "{left} MiB were not freed after a million keys were destroyed");
 }
 
 /// Limits the process's address space to its current size plus `more` bytes.
@@ -135,7 +135,7 @@ fn role_of_a_small_process() {
     }
     let session = module.user();
     let found = module.find(session, &[bytes(CKA_LABEL, b"kept")]).expect("a search");
-    assert_eq!(found.len(), 1, "what was stored is there");
+    assert_eq!(found.len(), 1, "the stored key should still exist");
     check_in_place_encryption(&module, session, found[0], &mut text);
 }
 

@@ -231,7 +231,7 @@ fn while_counting_search(work: &mut dyn FnMut()) {
 
 /// Returns the instruction count of each search in [`role_search`].
 fn count_instructions(config: &Path) -> [u64; 4] {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let out = directory.path().join("counts");
     let mut valgrind = Command::new("valgrind");
     valgrind.args([
@@ -276,7 +276,7 @@ fn listings_and_searches_scale_linearly() {
     check_instructions([instructions[0], instructions[1]]);
     let check = |name: &str, [tenth, all]: [Duration; 2], limit: u32| {
         println!("{name}: {tenth:?}, then {all:?}");
-        assert!(all < tenth * limit, "{name}: {tenth:?} for a tenth, {all:?} for all");
+        assert!(all < tenth * limit, "{name}: {tenth:?} at a tenth of the size, {all:?} at full size");
     };
     times.into_iter().for_each(|(name, times)| check(&name, times, MAX_SLOWDOWN));
     for (index, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {

@@ -47,8 +47,8 @@ fn assert_cloudhsm_defaults(
     let given: Vec<_> = rows.iter().map(|(kind, default)| bytes(*kind, &[u8::from(*default)])).collect();
     let (explicit, defaulted) = (make(own, &given), make(cloudhsm, &[]));
     for (kind, default) in rows {
-        assert_eq!(own.flag(explicit, *kind), Some(*default), "{what}: {kind:#x}, said");
-        assert_eq!(cloudhsm.flag(defaulted, *kind), Some(*default), "{what}: {kind:#x}, not said");
+        assert_eq!(own.flag(explicit, *kind), Some(*default), "{what}: {kind:#x}, set in the template");
+        assert_eq!(cloudhsm.flag(defaulted, *kind), Some(*default), "{what}: {kind:#x}, omitted from the template");
     }
 }
 

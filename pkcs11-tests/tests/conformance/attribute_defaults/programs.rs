@@ -57,7 +57,7 @@ fn keys_allow_the_requested_usage() {
             for more in [&[][..], &[yes(CKA_EXTRACTABLE)]] {
                 let back = at.unwrap(wrapping, &wrapped, &[&kind, more].concat()).expect("unwrapped");
                 let again = at.flag(back, CKA_EXTRACTABLE).expect("a flag");
-                assert_eq!(at.wrap(wrapping, back).is_ok(), again, "{defaults}: and out again");
+                assert_eq!(at.wrap(wrapping, back).is_ok(), again, "{defaults}: wrapping again should follow CKA_EXTRACTABLE");
             }
         }
         let length = [number(CKA_VALUE_LEN, 32)];
@@ -104,7 +104,7 @@ fn invalid_templates_are_rejected_under_all_defaults() {
             at.unwrap(wrapping, &wrapped, &unwrapping),
             CKR_TEMPLATE_INCONSISTENT,
         );
-        let both = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key of both uses");
+        let both = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key with CKA_WRAP and CKA_DECRYPT");
         assert_eq!(at.wrap(both, key), Err(CKR_KEY_FUNCTION_NOT_PERMITTED), "{defaults}");
     }
 }

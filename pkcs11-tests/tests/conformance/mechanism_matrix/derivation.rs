@@ -63,7 +63,7 @@ impl MatrixFixture {
             | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE
             | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => self.check_master_secret_derivation(kind),
             CKM_IKE2_PRF_PLUS_DERIVE..=CKM_IKE1_EXTENDED_DERIVE => self.check_ike_derivation(kind),
-            other => panic!("the matrix knows no derivation for mechanism {other:#x}"),
+            other => panic!("no derivation check exists for mechanism {other:#x}"),
         }
     }
 
@@ -161,7 +161,7 @@ impl MatrixFixture {
         let secret = module.derive(session, mechanism(kind), self.aes, &[]);
         assert_eq!(secret, Err(CKR_KEY_TYPE_INCONSISTENT));
         let ignored = module.derive(session, with_invalid_parameter(kind), self.ec.private, &[]);
-        assert!(ignored.is_ok(), "it has no parameter");
+        assert!(ignored.is_ok(), "the parameter should be ignored");
     }
 
     fn check_kdf(&self, kind: CK_MECHANISM_TYPE) {
@@ -285,7 +285,7 @@ impl MatrixFixture {
         };
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         let key = make(mechanism(kind), CKK_AES, 32).expect("an AES key");
-        let again = make(mechanism(kind), CKK_AES, 32).expect("the same");
+        let again = make(mechanism(kind), CKK_AES, 32).expect("a key from the same password");
         let other = make(kdf(kind, b"another password"), CKK_AES, 32).expect("another");
         assert_eq!(check_value(key), check_value(again));
         assert_ne!(check_value(key), check_value(other));

@@ -67,7 +67,7 @@ impl MatrixFixture {
                 assert_eq!(
                     value(ike1_extended(PRF, None, b""), 14),
                     Err(CKR_TEMPLATE_INCONSISTENT),
-                    "base is hidden"
+                    "a sensitive base key must not yield a readable prefix"
                 );
                 assert_eq!(value(ike1_extended(PRF, None, b"data"), most + 1), Err(CKR_KEY_SIZE_RANGE));
             }

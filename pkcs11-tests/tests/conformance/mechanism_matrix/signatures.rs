@@ -51,7 +51,7 @@ impl MatrixFixture {
     /// Mechanisms that only verify are tested with published signatures.
     pub fn check_verify_only(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
-        assert_eq!(kind, CKM_HSS, "the matrix knows no signatures for mechanism {kind:#x}");
+        assert_eq!(kind, CKM_HSS, "no test signatures exist for mechanism {kind:#x}");
         for [public, message, mut signature] in vectors::hss() {
             let class = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_HSS)];
             let key = module.create(session, &[&class[..], &[bytes(CKA_VALUE, &public)]].concat());

@@ -50,7 +50,7 @@ fn message_signatures_round_trip() {
             let signature = sign(session, message).expect("sign");
             assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}");
             assert_eq!(verify(session, b"other", &signature), Err(CKR_SIGNATURE_INVALID), "{kind:#x}");
-            assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}: the process goes on");
+            assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}: the operation should still be active");
             // Sign and verify the same message in several parts.
             let begin = |what: &str| {
                 check(match what {
@@ -89,7 +89,7 @@ fn message_signatures_round_trip() {
             check_part(rest, made.as_mut_ptr(), length).expect("the signature");
         }
         let strange = call!(module, C_SignMessage, session, null_mut(), 3, null_mut(), 0, null_mut(), &mut 0);
-        assert_eq!(strange, CKR_OK, "a length query, whatever stands in the place of a parameter");
+        assert_eq!(strange, CKR_OK, "a length query should ignore the unused parameter");
         check(call!(module, C_MessageSignFinal, session)).expect("final");
         check(call!(module, C_MessageVerifyFinal, session)).expect("final");
         assert_eq!(sign(session, b"late"), Err(CKR_OPERATION_NOT_INITIALIZED));
