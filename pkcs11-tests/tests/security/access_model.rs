@@ -68,7 +68,7 @@ fn violation_of_each_rule_would_be_detected() {
     let mut broken = Vec::new();
     let mut play = |rule: Rule, steps: &[Step], fixture: &mut ModelDriver<_>, tokens: usize| {
         let models = [&[][..], &[rule]].map(|left_out| Model::new(tokens, TokenRelation::Clones, left_out));
-        assert!(search::differ(steps, models), "{rule:?}: the sequence does not show it");
+        assert!(search::differ(steps, models), "{rule:?}: the sequence does not distinguish the two models");
         if let Err((_, wrong)) = search::play(fixture, steps, model(tokens)) {
             println!("\n{rule:?}: {wrong}\n{}", fixture.script());
             broken.push(rule);

@@ -44,7 +44,7 @@ fn all_advertised_mechanisms_work() {
     let bench = MechanismTester::new(&at.module);
     let served = mechanisms(&at.module, 0);
     for (kind, flags) in &served {
-        assert!(bench.check_all_operations(*kind, *flags) > 0, "{kind:#x} is advertised and can do nothing");
+        assert!(bench.check_all_operations(*kind, *flags) > 0, "{kind:#x} is advertised but supports no operation");
     }
     let has = |kind| served.iter().any(|(served, _)| *served == kind);
     for kind in [CKM_SHA256_RSA_PKCS, CKM_ECDSA_SHA384, CKM_AES_GCM, CKM_ML_DSA, CKM_ML_KEM, CKM_SHA256_HMAC]
@@ -52,7 +52,7 @@ fn all_advertised_mechanisms_work() {
         assert!(has(kind), "{kind:#x} is missing");
     }
     for kind in [CKM_SHA1_RSA_PKCS, CKM_RSA_PKCS, CKM_ECDSA, CKM_CHACHA20_POLY1305, CKM_DES3_CBC, CKM_SHA_1] {
-        assert!(!has(kind), "{kind:#x} is there");
+        assert!(!has(kind), "{kind:#x} is unapproved but advertised");
     }
 }
 
@@ -267,7 +267,7 @@ fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
     for (set, expected) in [(CKP_ML_DSA_44, CKR_OK), (CKP_ML_DSA_65, CKR_KEY_SIZE_RANGE)] {
         let pair = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, set);
         let with = mechanism(CKM_HASH_ML_DSA_SHA256);
-        assert_eq!(init(module, session, true, with, pair.private), expected, "a hash weaker than its key");
+        assert_eq!(init(module, session, true, with, pair.private), expected, "the hash must be at least as strong as the key");
     }
 }
 

@@ -31,7 +31,7 @@ struct AttackFixture {
 fn attack_fixture() -> &'static AttackFixture {
     static PLACE: OnceLock<AttackFixture> = OnceLock::new();
     PLACE.get_or_init(|| {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let config: PathBuf = directory.path().join("config.toml");
         let mut text = String::new();
         for slot in 0..=FIRST_OFFICER_SLOT + 1 {
@@ -62,7 +62,7 @@ impl AttackSession {
             self.module.login(self.session, user, pin).expect("login");
         };
         log_in(CKU_SO, pkcs11_tests::SO_PIN);
-        self.set(key, CKA_TRUSTED, true).expect("the officer trusts it");
+        self.set(key, CKA_TRUSTED, true).expect("the officer should be able to set CKA_TRUSTED");
         log_in(CKU_USER, pkcs11_tests::PIN);
     }
 
@@ -185,16 +185,16 @@ impl AttackSession {
 
     /// Asserts that the attack succeeded, that is, that `value` is the value of the target key.
     fn assert_key_recovered(&self, target: CK_OBJECT_HANDLE, value: &[u8]) {
-        let own = self.import_aes(value, &[yes(CKA_ENCRYPT)]).expect("a key of these bytes");
+        let own = self.import_aes(value, &[yes(CKA_ENCRYPT)]).expect("import the recovered key value");
         let of = |key| self.encrypt(mechanism(CKM_AES_ECB), key, &[0; 16]).expect("encryption");
-        assert_eq!(of(own), of(target), "these bytes are not the target");
+        assert_eq!(of(own), of(target), "the recovered bytes are not the target key's value");
     }
 }
 
 /// Asserts that the attack fails with `refused` under the default key rules, and succeeds on a token where `switch`
 /// relaxes a rule.
 fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&AttackSession) -> Result<()>) {
-    assert_eq!(attack(&AttackSession::strict()), Err(refused), "with all rules");
+    assert_eq!(attack(&AttackSession::strict()), Err(refused), "the default key rules should block the attack");
     assert_eq!(attack(&AttackSession::with(switch)), Ok(()), "with {switch}");
 }
 

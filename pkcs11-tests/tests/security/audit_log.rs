@@ -168,7 +168,7 @@ fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
         let bad = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 33), yes(CKA_TOKEN)]);
         assert!(bad.is_err());
     });
-    assert_eq!(report, Vec::<Value>::new(), "session objects, uses of a plain key, calls that failed");
+    assert_eq!(report, Vec::<Value>::new(), "session objects, ordinary key uses and failed calls must not be logged");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn audit_use_attribute_records_each_use() {
         let mut wrong = mechanism(CKM_ECDSA);
         assert_eq!(call!(module, C_SignInit, session, &mut wrong, key), CKR_KEY_TYPE_INCONSISTENT);
     });
-    assert_eq!(events(&report), ["use", "use", "use"], "one for each, none for what did not begin");
+    assert_eq!(events(&report), ["use", "use", "use"], "expected one entry for each operation that started");
     let details = (&report[0]["details"]["purpose"], &report[0]["details"]["mechanism"]);
     assert_eq!(details, (&"sign".into(), &"CKM_AES_CMAC".into()));
     assert_eq!(report[0]["objects"][0], id(fixture, key).as_str());
@@ -194,7 +194,7 @@ fn audit_use_attribute_records_each_use() {
     assert_eq!(events(&report), ["modify"]);
     assert_eq!(report[0]["details"]["attributes"], "CKA_STRONGROOM_AUDIT_USE");
     let plain = aes(fixture, &[]);
-    assert_eq!(module.attribute(session, plain, AUDIT_USE), Ok(vec![CK_FALSE]), "not stored, and answered");
+    assert_eq!(module.attribute(session, plain, AUDIT_USE), Ok(vec![CK_FALSE]), "the attribute should default to false");
 }
 
 #[test]
@@ -260,12 +260,12 @@ fn sha256(line: &str, directory: &Path) -> String {
 fn export_is_verifiable_with_openssl() {
     let (_alone, fixture) = (serial_guard(), fixture());
     aes(fixture, &[]);
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let place = |name: &str| directory.path().join(name).display().to_string();
     run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
     assert!(
         !audit(fixture, &["export", "--output", &place("log.jsonl")]).status.success(),
-        "never over a file"
+        "an export must not overwrite a file"
     );
     std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
     let export = std::fs::read_to_string(place("log.jsonl")).expect("export");
@@ -305,7 +305,7 @@ fn export_is_verifiable_with_openssl() {
 #[test]
 fn verify_reports_tampered_export() {
     let (_alone, fixture) = (serial_guard(), fixture());
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let place = |name: &str| directory.path().join(name).display().to_string();
     run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
     std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
@@ -339,7 +339,7 @@ fn verify_reports_tampered_export() {
 #[test]
 fn token_log_must_extend_earlier_export() {
     let (_alone, fixture) = (serial_guard(), fixture());
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let export = directory.path().join("log.jsonl").display().to_string();
     run_ok(fixture, &["export", "--output", &export]);
     aes(fixture, &[]);
@@ -354,7 +354,7 @@ fn token_log_must_extend_earlier_export() {
         command.arg("--config").arg(directory.path().join("config.toml")).arg("audit").args(words);
         command.officer_password(pkcs11_tests::SO_PIN).run()
     };
-    assert!(copy(&["verify", "--against", &export]).status.success(), "a copy of now has it all");
+    assert!(copy(&["verify", "--against", &export]).status.success(), "a current copy should contain the whole export");
     let others = directory.path().join("other.jsonl").display().to_string();
     let ran = copy(&["export", "--output", &others]);
     assert!(ran.status.success(), "{}", text(&ran.stderr));

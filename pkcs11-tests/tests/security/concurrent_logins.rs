@@ -34,7 +34,7 @@ fn many_right_pins_at_once_lock_nobody_out() {
         let output = worker.wait_with_output().expect("worker");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0, "no attempt is left counted");
+    assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0, "no failed login should be counted");
 }
 
 /// Child process: repeatedly initialises the library, logs in and finalises.
@@ -111,11 +111,11 @@ fn processes_killed_or_stopped_while_they_log_in_lock_nobody_out() {
     }
     at.reinitialize();
     let session = at.module.session(RW).expect("session");
-    at.module.login(session, CKU_USER, PIN).expect("nobody gave a wrong PIN");
+    at.module.login(session, CKU_USER, PIN).expect("interrupted logins must not lock the user out");
     assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0);
     for mut worker in stopped {
         worker.signal(libc::SIGCONT);
-        assert_eq!(worker.0.read_response(), CKR_OK.to_string(), "it goes on as if nothing had been");
+        assert_eq!(worker.0.read_response(), CKR_OK.to_string(), "the resumed login should succeed");
     }
     assert_eq!(at.flags() & PIN_FAILURE_FLAGS, 0);
 }
@@ -151,8 +151,8 @@ fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
     let (_directory, config) = cheap_config();
     std::fs::write(&config, "[[slot]]\nid = 0\npath = \"token.db\"\n").expect("configuration");
     let mut process = Role::start(&config, "role_threads");
-    assert_eq!(process.request("right 100"), "1+99", "logged in and already logged in");
-    assert_eq!(process.request("wrong 8"), "5+3", "wrong and locked");
+    assert_eq!(process.request("right 100"), "1+99", "expected 1 CKR_OK and 99 CKR_USER_ALREADY_LOGGED_IN");
+    assert_eq!(process.request("wrong 8"), "5+3", "expected 5 CKR_PIN_INCORRECT and 3 CKR_PIN_LOCKED");
     let peak = process.request_number("peak now");
     assert!((64..300).contains(&peak), "{peak} MiB");
     process.finish();
@@ -231,7 +231,7 @@ fn stopped_writer_is_reported_and_does_not_block_valid_logins() {
     let guess =
         strongroom(&at.config, "not-the-pin", &["key", "list", "--user", "user"]).spawn().expect("run");
     let session = at.module.session(RW).expect("session");
-    at.module.login(session, CKU_USER, PIN).expect("nothing has to be written");
+    at.module.login(session, CKU_USER, PIN).expect("a valid login should not need the write lock");
     let guess = guess.wait_with_output().expect("guess");
     let text = combined_output(&guess);
     assert!(

@@ -217,9 +217,9 @@ fn role_host() {
         scope.spawn(move || {
             use_all();
             used.send(()).expect("a listener");
-            end.recv().expect_err("an end");
+            end.recv().expect_err("the channel should be closed");
         });
-        uses.recv().expect("the second thread's work");
+        uses.recv().expect("the second thread should finish using the keys");
         report_leaks(&module, &secrets);
         drop(searched);
     });
@@ -231,7 +231,7 @@ fn role_host() {
 fn report_leaks(module: &Module, secrets: &[MaskedSecret]) {
     let witness = mask_secret("the witness", &mut b"a text that is there for sure".map(|byte| byte));
     let plain = black_box(witness.unmask());
-    assert!(!find_leaks(&[witness]).is_empty(), "the search finds nothing at all");
+    assert!(!find_leaks(&[witness]).is_empty(), "the memory scan missed the planted value");
     drop(plain);
     let in_use = find_leaks(secrets);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);

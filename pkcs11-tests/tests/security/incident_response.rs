@@ -168,10 +168,10 @@ fn a_restore_succeeds_while_a_program_fills_the_audit_log() {
     let mut restore =
         strongroom(&site.config, &["backup", "restore", &backup, "--passphrase-file", &passphrase]);
     let mut restore = restore.stdout(std::process::Stdio::null()).spawn().expect("strongroom");
-    while restore.try_wait().expect("its status").is_none() {
+    while restore.try_wait().expect("the process status").is_none() {
         signer.sign();
     }
-    assert!(restore.wait().expect("its status").success());
+    assert!(restore.wait().expect("the process status").success());
     site.run(&["verify"]);
 }
 
@@ -269,7 +269,7 @@ fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
         let module = load_client_module(&config);
         let session = guess_officer_pin(&module);
         site.host.restart(&[]);
-        assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED), "a restart changes nothing");
+        assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED), "the lock should survive a restart");
         assert_eq!((&site.user("so")["failures"], officer_flags(&other)), (&0.into(), 0));
         site.run(&["user", "unlock", "so"]);
         assert_eq!(module.login(session, CKU_SO, SO_PIN), Ok(()));
@@ -334,7 +334,7 @@ fn each_client_login_is_audited_immediately() {
 
 #[test]
 fn a_seal_passphrase_is_the_same_in_each_encoding() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let (config, file) = (directory.path().join("config.toml"), directory.path().join("passphrase"));
     let text = "[[slot]]\npath = \"token.db\"\n[slot.seal]\npassphrase_file = \"passphrase\"\n\
                 [slot.kdf]\nmemory_kib = 8192\npasses = 1\n";

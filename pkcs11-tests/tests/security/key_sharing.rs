@@ -61,7 +61,7 @@ fn check_sharing_through_module(module: &Module, session: CK_SESSION_HANDLE, bob
     let key = generate_private_key(module, session, "signing");
     assert_eq!(bob.request_number("find signing"), 0);
     assert_eq!(set(module, session, key, SHARED_WITH, b"bob\ncarol"), CKR_OK);
-    assert_eq!(bob.request_number("find signing"), 1, "at once");
+    assert_eq!(bob.request_number("find signing"), 1, "the shared key should be visible immediately");
     assert_eq!(bob.request_number("sign 0"), CKR_OK);
     assert_eq!(module.attribute(session, key, SHARED_WITH), Ok(b"bob\ncarol".to_vec()));
     // Unshare the key while bob's process is signing. If that had no effect, signing would continue for a minute and
@@ -106,7 +106,7 @@ fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &
             && String::from_utf8_lossy(&refused.stderr).contains("no crypto user (CU) named eve")
     );
     let refused = strongroom(config, &["key", "share", "signing", "--with", "bob"]);
-    assert!(!refused.status.success(), "a key that was given away");
+    assert!(!refused.status.success(), "the previous owner must not share a transferred key");
     done(&["key", "unshare", "by-command", "--with", "bob"]);
     assert_eq!(bob.request_number("find by-command"), 0);
     done(&["key", "transfer", "by-command", "--to", "bob"]);

@@ -212,7 +212,7 @@ fn suspended_key_cannot_be_used() {
     keys.assert_uses("at first", CKR_OK, CKR_OK);
     keys.set(&[yes(SUSPENDED)]);
     keys.assert_uses("suspended", NOT_PERMITTED, NOT_PERMITTED);
-    assert_eq!(keys.wrap(keys.other, keys.secret), Err(NOT_PERMITTED), "it does not leave the token");
+    assert_eq!(keys.wrap(keys.other, keys.secret), Err(NOT_PERMITTED), "a suspended key must not be wrapped");
     assert_eq!(module.attribute(keys.session, keys.secret, SUSPENDED), Ok(vec![1]));
     assert!(module.find(keys.session, &[yes(SUSPENDED)]).expect("find").contains(&keys.secret));
     keys.set(&[no(SUSPENDED)]);
@@ -270,7 +270,7 @@ fn suspension_by_cli_takes_effect_in_other_processes() {
     assert_eq!(bob.request_number("shared 0"), CKR_OK);
     bob.send("shared 60000");
     std::thread::sleep(Duration::from_millis(200));
-    assert!(!strongroom(&["key", "suspend", "shared"], BOB).status.success(), "a sharer does not");
+    assert!(!strongroom(&["key", "suspend", "shared"], BOB).status.success(), "only the owner may suspend a shared key");
     let suspended = strongroom(&["key", "suspend", "shared"], PIN);
     assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
     // The key is suspended while bob's process is signing. Otherwise the process would sign until its time is up, and

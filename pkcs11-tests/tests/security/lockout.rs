@@ -85,7 +85,7 @@ fn role_guesser() {
             other => panic!("{other:x?}"),
         }
     }
-    panic!("twenty guesses and not locked");
+    panic!("the user is not locked after twenty wrong PINs");
 }
 
 /// Runs twenty guessing processes at once, and kills `killed` of them in turn. Returns the number of guesses that were
@@ -112,14 +112,14 @@ fn many_processes_get_five_guesses(module: &Module, config: &Path) {
     assert_eq!(run_guessers(config, 0), (5, 20));
     let session = module.session(RW).expect("session");
     assert_ne!(token_flags(module) & CKF_USER_PIN_LOCKED, 0);
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "even the right one, and here");
+    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the lock should also reject the correct PIN in this process");
     assert_eq!(set_pin(module, session, PIN, PIN), Err(CKR_PIN_LOCKED));
     assert_eq!(login_user(module, session, b"user", PIN), Err(CKR_PIN_LOCKED));
     unlock(module, session);
     module.login(session, CKU_USER, PIN).expect("unlocked");
     check(call!(module, C_CloseSession, session)).expect("close");
     let (guessed, locked) = run_guessers(config, 12);
-    assert!(guessed <= 5 && locked >= 8, "who kills their own processes gained: {guessed}, {locked}");
+    assert!(guessed <= 5 && locked >= 8, "killing processes allowed extra guesses: {guessed} guessed, {locked} locked");
     let session = module.session(RW).expect("session");
     unlock(module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
@@ -135,7 +135,7 @@ fn check_all_calls_share_the_limit(module: &Module) {
     assert_eq!(set_pin(module, session, &unique_wrong_pin(), PIN), Err(CKR_PIN_INCORRECT));
     assert_ne!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
-    assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "counted anew");
+    assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "a successful login should reset the failure count");
     // A context-specific login, while the user is logged in.
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let pair = module
@@ -178,27 +178,27 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
     assert_eq!(
         module.login(session, CKU_USER, b"a:b:c-long"),
         Err(CKR_PIN_INCORRECT),
-        "nobody's name: the user's PIN"
+        "with an unknown prefix, the PIN should be checked as the default user's"
     );
     assert_eq!(module.login(session, CKU_USER, b"bob:user-1234"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(login_user(module, session, b"bob", PIN), Err(CKR_PIN_INCORRECT), "nobody of that name");
+    assert_eq!(login_user(module, session, b"bob", PIN), Err(CKR_PIN_INCORRECT), "an unknown user must not log in");
     assert_eq!(
         module.login(session, CKU_USER, b"so:officer-1"),
         Err(CKR_PIN_INCORRECT),
-        "an officer is no user"
+        "an officer must not log in as CKU_USER"
     );
     assert_eq!(
         module.login(session, CKU_SO, b"alice:a:b:c-long"),
         Err(CKR_PIN_INCORRECT),
-        "and the other way"
+        "a crypto user must not log in as CKU_SO"
     );
     unlock(module, session);
     // The default user's PIN may start with `alice:`, provided that it is entered with the prefix `user:`.
     module.login(session, CKU_USER, PIN).expect("user");
     set_pin(module, session, PIN, b"user:alice:odd").expect("C_SetPIN");
     logout(module, session);
-    assert_eq!(module.login(session, CKU_USER, b"alice:odd"), Err(CKR_PIN_INCORRECT), "that is alice's");
-    module.login(session, CKU_USER, b"user:alice:odd").expect("his own");
+    assert_eq!(module.login(session, CKU_USER, b"alice:odd"), Err(CKR_PIN_INCORRECT), "the prefix should select alice");
+    module.login(session, CKU_USER, b"user:alice:odd").expect("the prefix should select the default user");
     set_pin(module, session, b"user:alice:odd", PIN).expect("back");
     logout(module, session);
     // A lock on another user does not lock the default user.
@@ -234,7 +234,7 @@ fn officers_are_locked_too(module: &Module) {
     assert_eq!(module.init_token(SO_PIN), Err(CKR_PIN_LOCKED));
     let session = module.session(RW).expect("session");
     assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED));
-    module.login(session, CKU_USER, PIN).expect("the user goes on");
+    module.login(session, CKU_USER, PIN).expect("locking the officer should not lock the user");
     logout(module, session);
 }
 
@@ -253,7 +253,7 @@ fn account_locks_after_five_wrong_pins() {
     officers_are_locked_too(&module);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(&config).expect("again");
-    assert_ne!(token_flags(&module) & CKF_SO_PIN_LOCKED, 0, "a restart changes nothing");
+    assert_ne!(token_flags(&module) & CKF_SO_PIN_LOCKED, 0, "the lock should survive a restart");
 }
 
 /// Applies to a process that can read the token file but not write it: another Unix user's, or one on a read-only disk.
@@ -271,7 +271,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
             chown(path, Some(65534), Some(65534)).expect("chown");
         }
     };
-    for entry in std::fs::read_dir(directory.path()).expect("folder") {
+    for entry in std::fs::read_dir(directory.path()).expect("read the directory") {
         let path = entry.expect("entry").path();
         allow(&path, if path == tool { 0o500 } else { 0o400 });
     }

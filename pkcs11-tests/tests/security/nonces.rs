@@ -143,7 +143,7 @@ impl SeenNonces {
     fn add(&mut self, made: Vec<Nonce>, who: &str) {
         assert!(!made.is_empty());
         for nonce in made {
-            assert!(self.0.insert(nonce), "{who}: {nonce:02x?} came before");
+            assert!(self.0.insert(nonce), "{who}: nonce {nonce:02x?} was repeated");
         }
     }
 

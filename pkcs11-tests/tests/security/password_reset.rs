@@ -14,7 +14,7 @@ use std::sync::Mutex;
 static MODULE_LOCK: Mutex<()> = Mutex::new(());
 
 fn config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
-    let directory = tempfile::tempdir().expect("temporary folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");
     let text =
         format!("[[slot]]\npath = \"token.db\"\n{policy}\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n");
@@ -93,7 +93,7 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
     module.login(session, CKU_USER, b"another-pin").expect("login");
     assert_eq!(count_user_keys(&module, session), 0);
     generate_user_key(&module, session);
-    assert_eq!(count_user_keys(&module, session), 1, "a new key chain");
+    assert_eq!(count_user_keys(&module, session), 1, "the user should be able to create keys after the reset");
     // A later change of the configuration does not change the policy.
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let text = std::fs::read_to_string(&config).expect("configuration");
@@ -102,7 +102,7 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
 }
 
 /// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. The calling process stays logged in, and its handles
-/// stay valid. Other processes are logged out.
+/// stay valid. Other processes are logged out, which `src/token/token/tests/key_renewal.rs` tests.
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
     let _one = MODULE_LOCK.lock();
@@ -115,14 +115,14 @@ fn replacing_a_temporary_pin_rekeys_the_user() {
     let key = module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find")[0];
     let passwords = |json: &str| (json.matches("\"given\"").count(), json.matches("\"own\"").count());
     let users = || stdout_of_success(&run_as_officer(&config, "so", &["user", "list", "--json"]));
-    assert_eq!(passwords(&users()), (1, 1), "the user's and the officer's");
+    assert_eq!(passwords(&users()), (1, 1), "expected one temporary and one self-chosen password");
     let (old, new) = (PIN, &b"her-own-pin"[..]);
     module.set_pin(session, old, new).expect("C_SetPIN");
     assert_eq!(passwords(&users()), (0, 2));
     assert_eq!(count_user_keys(&module, session), 1, "still logged in, and the objects are there");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"mine")]).expect("find"), [key], "the handle stays");
     generate_user_key(&module, session);
-    assert_eq!(count_user_keys(&module, session), 2, "new ones, too");
+    assert_eq!(count_user_keys(&module, session), 2, "new keys should be usable after the rekeying");
     module.set_pin(session, new, PIN).expect("the second C_SetPIN");
     assert_eq!(count_user_keys(&module, session), 2);
     check(call!(module, C_Logout, session)).expect("logout");
@@ -134,7 +134,7 @@ fn replacing_a_temporary_pin_rekeys_the_user() {
     assert_eq!(
         count_user_keys(&module, session),
         2,
-        "a reset keeps them, with the new keys as with the old ones"
+        "a password reset should keep the objects after the rekeying"
     );
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
 }
@@ -148,7 +148,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     module.init_token(SO_PIN).expect("C_InitToken");
     let session = module.session(RW).expect("session");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "one officer is no quorum");
+    assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "a single officer is not a quorum");
     let password = config.with_file_name("pw-eve");
     std::fs::write(&password, "pw-eve").expect("password");
     let file = password.to_str().expect("path");
@@ -157,7 +157,7 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
         "so",
         &["user", "create", "eve", "--role", "co", "--password-file", file],
     ));
-    assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "so knows eve's password");
+    assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "an officer with a temporary password must not count for the quorum");
     replace_temporary_password(&config, "eve");
     module.init_pin(session, PIN).expect("C_InitPIN");
     assert!(status(&config).contains("\"reset_policy\":\"quorum of 2\""));
@@ -173,12 +173,12 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     assert!(!alone.status.success());
     assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested this reset"), "{alone:?}");
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
-    assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "his own");
+    assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "an officer must not approve their own request");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
     stdout_of_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
     let list = stdout_of_success(&run_as_officer(&config, "eve", &["reset", "list"]));
     assert!(list.contains("so, eve"), "{list}");
-    assert!(!run_as_officer(&config, "eve", &set).status.success(), "not hers to finish");
+    assert!(!run_as_officer(&config, "eve", &set).status.success(), "only the requester may finish the reset");
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, b"another-pin").expect("login");

@@ -261,7 +261,7 @@ fn step_until_error(
         if answer != CKR_OK {
             return answer;
         }
-        assert!(Instant::now() < until, "{way}: {} goes on", kind.name);
+        assert!(Instant::now() < until, "{way}: {} still succeeds after the revocation", kind.name);
     }
 }
 
@@ -296,10 +296,10 @@ fn operation_ends_when_key_access_is_revoked() {
             let (answer, name) = (step_until_error(module, one, way), one.0.name);
             let expected = [CKR_KEY_HANDLE_INVALID, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_USER_NOT_LOGGED_IN];
             assert!(expected.contains(&answer), "{way}: {name}: {answer:#x}");
-            assert_ne!((one.0.step)(module, one.1, key), CKR_OK, "{way}: {name} comes back");
+            assert_ne!((one.0.step)(module, one.1, key), CKR_OK, "{way}: {name} succeeded again after failing");
         }
         for (kind, session) in &goes_on {
-            assert_eq!((kind.step)(module, *session, key), CKR_OK, "{way}: {} reads on", kind.name);
+            assert_eq!((kind.step)(module, *session, key), CKR_OK, "{way}: {} should still be allowed", kind.name);
         }
         for (_, session) in ends.into_iter().chain(goes_on) {
             check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
@@ -356,5 +356,5 @@ fn long_operation_is_audited_once_per_second() {
         parts += 100;
     }
     let most = start.elapsed().as_secs() as usize + 1;
-    assert!(count_use_entries(&alone) <= 1 + most, "{parts} parts in {most} s");
+    assert!(count_use_entries(&alone) <= 1 + most, "too many audit entries for {parts} parts in {most} s");
 }

@@ -207,8 +207,8 @@ fn open_reader_only_delays_erasure() {
     };
     begin();
     assert_eq!(owner.request_number("destroy by-module"), CKR_OK);
-    assert_eq!(traces.remaining(&file), ENCRYPTED_TRACES, "the reader still needs it");
-    reader.execute_batch("COMMIT").expect("its end");
+    assert_eq!(traces.remaining(&file), ENCRYPTED_TRACES, "the open reader should delay the erasure");
+    reader.execute_batch("COMMIT").expect("end the read transaction");
     // The module waits at least 50 ms before it retries the erasure.
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(owner.request("read by-module"), "gone");
@@ -226,7 +226,7 @@ fn open_reader_only_delays_erasure() {
     }
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(traces.remaining(&file), ENCRYPTED_TRACES);
-    reader.execute_batch("COMMIT").expect("its end");
+    reader.execute_batch("COMMIT").expect("end the read transaction");
     let deleted = deleting.join().expect("the command");
     assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
     assert_eq!(traces.remaining(&file), [""; 0]);

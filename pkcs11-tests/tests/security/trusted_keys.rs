@@ -73,7 +73,7 @@ fn officer_can_trust_a_users_key_by_its_id() {
 
     let done = at.set_trusted_as_officer(&at.id(wrapping), "true");
     assert!(done.status.success(), "{}", combined_output(&done));
-    assert!(at.is_trusted(wrapping), "seen by a program that runs");
+    assert!(at.is_trusted(wrapping), "the running program should see CKA_TRUSTED");
     assert_eq!(at.wrap(wrapping, kept), CKR_OK);
     // A trusted key cannot gain usage flags, and stays trusted when its owner changes other attributes.
     assert_eq!(set(module, session, wrapping, CKA_DERIVE, &[CK_TRUE]), CKR_ATTRIBUTE_READ_ONLY);
@@ -86,7 +86,7 @@ fn officer_can_trust_a_users_key_by_its_id() {
     // A running program notices within 50 ms that the key is no longer trusted.
     let until = Instant::now() + Duration::from_secs(60);
     while at.wrap(wrapping, kept) == CKR_OK {
-        assert!(Instant::now() < until, "it wraps on");
+        assert!(Instant::now() < until, "the key still wraps after trust was revoked");
     }
     assert!(!at.is_trusted(wrapping));
     assert_eq!(set(module, session, wrapping, CKA_LABEL, b"again"), CKR_OK);
@@ -105,7 +105,7 @@ fn imported_or_extractable_key_does_not_become_trusted() {
         yes(CKA_TOKEN),
         yes(CKA_WRAP),
     ];
-    let known = at.at.module.create(at.session, &known).expect("a key from outside");
+    let known = at.at.module.create(at.session, &known).expect("an imported key");
     let leaves = at.aes(&[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]);
     for key in [known, leaves] {
         let done = at.set_trusted_as_officer(&at.id(key), "true");
@@ -114,7 +114,7 @@ fn imported_or_extractable_key_does_not_become_trusted() {
     }
     let pair = at.at.module.ec(at.session, pkcs11_tests::keys::P256);
     let private = at.set_trusted_as_officer(&at.id(pair.private), "true");
-    assert!(!private.status.success(), "a session's key is no record: {}", combined_output(&private));
+    assert!(!private.status.success(), "a session key must not be found by its ID: {}", combined_output(&private));
     let verified = cli::command(&at.at.config, &["verify"]).run();
     assert!(verified.status.success(), "{}", combined_output(&verified));
 }

@@ -68,7 +68,7 @@ fn invalid_user_names_are_rejected_everywhere() {
         let output = String::from_utf8_lossy(&made.stderr).into_owned();
         assert_eq!(made.status.code(), Some(1), "{name:?}: {output}");
         assert!(output.contains("a user name must be 1 to 64 characters long"), "{name:?}: {output}");
-        assert!(!output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} steers the terminal");
+        assert!(!output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} is printed with unescaped control characters");
         // The name is refused for the acting user, for a user to change, and for one to share with.
         for arguments in [
             &["user", "delete", name][..],

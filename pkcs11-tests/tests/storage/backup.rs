@@ -52,7 +52,7 @@ struct BackupFixture {
 impl BackupFixture {
     fn new() -> BackupFixture {
         let (directory, config) = cheap_config();
-        let (module, recovery_directory) = (Module::load(), tempfile::tempdir().expect("temporary folder"));
+        let (module, recovery_directory) = (Module::load(), tempfile::tempdir().expect("temporary directory"));
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         create_crypto_user(&config, "bob", b"bob-9876");
@@ -148,7 +148,7 @@ fn lost_host_is_fully_restored_elsewhere() {
     assert_eq!((&data["officers"], &data["users"], &data["shares"]), (&1.into(), &2.into(), &1.into()));
     assert_eq!((&data["private_keys"], &data["public_keys"]), (&1.into(), &1.into()));
     assert_eq!((&data["secret_keys"], &data["over_the_present_token"]), (&1.into(), &"there is none".into()));
-    std::fs::remove_dir_all(site.folder.path()).expect("the host is gone");
+    std::fs::remove_dir_all(site.folder.path()).expect("remove the old host's directory");
     run_ok(&config, &["backup", "restore", moved, "--recovery-key", &recovery]);
     run_ok(&config, &["verify"]);
     run_ok(&config, &["audit", "verify"]);
@@ -157,7 +157,7 @@ fn lost_host_is_fully_restored_elsewhere() {
     module.initialize(&config).expect("C_Initialize");
     let session = module.user();
     let public = find_one(module, session, "signing", CKO_PUBLIC_KEY);
-    assert_eq!(verify(module, session, public, &mut signature), CKR_OK, "what the old host signed");
+    assert_eq!(verify(module, session, public, &mut signature), CKR_OK, "the old host's signature should verify");
     assert_eq!(mac(module, session, find_one(module, session, "secret", CKO_SECRET_KEY)), tag);
     let mut fresh = sign(module, session, find_one(module, session, "signing", CKO_PRIVATE_KEY));
     assert_eq!(verify(module, session, public, &mut fresh), CKR_OK);
@@ -165,8 +165,8 @@ fn lost_host_is_fully_restored_elsewhere() {
     module.login(session, CKU_USER, BOB).expect("bob");
     let shared = find_one(module, session, "signing", CKO_PRIVATE_KEY);
     let mut his = sign(module, session, shared);
-    assert_eq!(verify(module, session, public, &mut his), CKR_OK, "the share works");
-    assert_ne!(module.destroy(session, shared), Ok(()), "and is no more than a share");
+    assert_eq!(verify(module, session, public, &mut his), CKR_OK, "bob should be able to sign with the shared key");
+    assert_ne!(module.destroy(session, shared), Ok(()), "bob must not be able to destroy the shared key");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let entries = run_ok(&config, &["audit", "list", "--event", "restore"]);
     assert_eq!(entries.lines().count(), 1, "{entries}");
@@ -216,7 +216,7 @@ fn running_application_sees_restored_objects() {
     let ran = restore(&["--force"]);
     assert!(ran.status.success(), "{}", combined_output(&ran));
     assert_eq!((count("old"), count("new")), (1, 0));
-    module.create(session, &note("after")).expect("the login is good still");
+    module.create(session, &note("after")).expect("the login should survive the restore");
     // Delete the user while the application is logged in, and then restore only that user.
     run_ok(&site.config, &["user", "delete", "user", "--destroy-objects"]);
     assert!(module.create(session, &note("late")).is_err());
@@ -286,7 +286,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
             );
         }
     }
-    assert!(!directory.path().join("token.db").exists(), "no half token");
+    assert!(!directory.path().join("token.db").exists(), "a failed restore left a token file");
     run_ok(&site.config, &["verify"]);
     run_ok(&site.config, &["backup", "restore", &file, "--recovery-key", &recovery]);
     // If the existing token is too damaged for a login, restoring over it fails with an explanation.

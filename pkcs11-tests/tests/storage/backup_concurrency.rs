@@ -49,11 +49,11 @@ fn start_and_freeze_backup(fixture: &Fixture) -> Child {
     let draft = fixture.directory().join("halted.strongroom-backup.draft");
     let length = |path: &Path| std::fs::metadata(path).map_or(0, |file| file.len());
     while length(&draft) < 1 << 20 {
-        assert!(running.try_wait().expect("its state").is_none(), "it ended before it could be halted");
+        assert!(running.try_wait().expect("the process status").is_none(), "the backup exited before it could be stopped");
         std::thread::yield_now();
     }
     signal(&running, libc::SIGSTOP);
-    assert!(length(&draft) < (OBJECT_COUNT * OBJECT_LENGTH) as u64, "it was done already");
+    assert!(length(&draft) < (OBJECT_COUNT * OBJECT_LENGTH) as u64, "the backup was complete before it was stopped");
     running
 }
 
@@ -80,6 +80,6 @@ fn backup_does_not_block_other_operations() {
     stdout_of_success(&running.wait_with_output().expect("strongroom"));
     // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
     let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
-    assert!(log < 16 << 20, "the log has {log} bytes");
+    assert!(log < 16 << 20, "the WAL still has {log} bytes");
     stdout_of_success(&backup(fixture, &["verify", "halted.strongroom-backup"]).run());
 }

@@ -32,8 +32,8 @@ fn run_ok(directory: &Path, words: &[&str]) -> String {
 }
 
 fn copy_directory(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("folder");
-    for entry in std::fs::read_dir(from).expect("folder") {
+    std::fs::create_dir_all(to).expect("create the directory");
+    for entry in std::fs::read_dir(from).expect("read the directory") {
         let path = entry.expect("entry").path();
         std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
     }
@@ -43,11 +43,11 @@ impl CrashFixture {
     /// Creates two template directories. `token` holds a token with the user alice, a backup of that token, and the
     /// user bob, who was added after the backup. `nothing` holds only the backup.
     fn new() -> CrashFixture {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let preloaded = pkcs11_tests::steps::build(directory.path());
         let (token, nothing) = (directory.path().join("token"), directory.path().join("nothing"));
         for directory in [&token, &nothing] {
-            std::fs::create_dir(directory).expect("folder");
+            std::fs::create_dir(directory).expect("create the directory");
             std::fs::write(directory.join("config.toml"), CONFIG).expect("configuration");
         }
         run_ok(&token, &["cluster", "activate"]);
@@ -60,7 +60,7 @@ impl CrashFixture {
     }
 
     fn fresh(&self, base: &str) -> tempfile::TempDir {
-        let copy = tempfile::tempdir().expect("temporary folder");
+        let copy = tempfile::tempdir().expect("temporary directory");
         copy_directory(&self.folder.path().join(base), copy.path());
         copy
     }
@@ -201,7 +201,7 @@ fn backup_and_restore_survive_fault_at_every_step() {
             }
         }
     }
-    assert!(faults.len() > 100, "only {} strikes", faults.len());
+    assert!(faults.len() > 100, "only {} faults to inject", faults.len());
     let faults = pkcs11_tests::steps::select_faults(faults);
     let (next, before, after) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
     std::thread::scope(|scope| {

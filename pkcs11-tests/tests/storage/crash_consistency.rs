@@ -119,7 +119,7 @@ fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
 #[ignore = "a role of the tests below"]
 fn role_work() {
     let named = std::env::var("WORK").expect("WORK");
-    let work = OPERATIONS.iter().find(|work| work.name == named).expect("a known work");
+    let work = OPERATIONS.iter().find(|work| work.name == named).expect("a known operation");
     let mode = std::env::var("MODE").expect("MODE");
     let step = std::env::var("STEP").expect("STEP").parse().expect("a number");
     let module = Module::load();
@@ -184,7 +184,7 @@ fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> 
         let label = read(CKA_LABEL).expect("label");
         let found =
             module.find(session, &[number(CKA_CLASS, class), bytes(CKA_LABEL, &label)]).expect("find");
-        assert!(found.contains(&object), "found by label too");
+        assert!(found.contains(&object), "a search by label should find the object");
         let mut line = format!("object {class} {}", String::from_utf8_lossy(&label));
         match read(CKA_VALUE) {
             Ok(value) => write!(line, " {} bytes of {:?}", value.len(), value.first()).expect("text"),
@@ -196,7 +196,7 @@ fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> 
             assert_eq!(
                 call!(module, C_SignInit, session, &mut mechanism, object),
                 CKR_OK,
-                "a key that opens"
+                "the private key should be usable"
             );
         }
         lines.push(line);
@@ -213,7 +213,7 @@ struct CrashFixture {
 
 impl CrashFixture {
     fn new() -> CrashFixture {
-        let directory = tempfile::tempdir().expect("temporary folder");
+        let directory = tempfile::tempdir().expect("temporary directory");
         let preloaded = steps::build(directory.path());
         let fixture = CrashFixture { directory, preloaded };
         fixture.prepare();
@@ -259,7 +259,7 @@ impl CrashFixture {
 
     /// Returns a fresh copy of the directory of an initial state.
     fn fresh_copy(&self, base: InitialState) -> tempfile::TempDir {
-        let copy = tempfile::tempdir().expect("temporary folder");
+        let copy = tempfile::tempdir().expect("temporary directory");
         copy_directory(&self.base(base), copy.path());
         copy
     }
@@ -332,8 +332,8 @@ struct Outcome {
 }
 
 fn copy_directory(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("folder");
-    for entry in std::fs::read_dir(from).expect("folder") {
+    std::fs::create_dir_all(to).expect("create the directory");
+    for entry in std::fs::read_dir(from).expect("read the directory") {
         let entry = entry.expect("entry");
         std::fs::copy(entry.path(), to.join(entry.file_name())).expect("copy");
     }
@@ -408,7 +408,7 @@ fn inject_faults(fixture: &CrashFixture, work: &Operation, outcomes: &[AtomicUsi
                     let fine = codes[..if unsaid { 3 } else { 1 }].contains(&code);
                     assert!(fine, "{what}: {code:#x}: {}", outcome.stderr);
                     let again = (mode == "again").then_some(CKR_OK);
-                    assert_eq!(outcome.again, again, "{what}: with room again");
+                    assert_eq!(outcome.again, again, "{what}: the retry with free disk space");
                     mode == "again"
                 }
                 _ => {
@@ -436,5 +436,5 @@ fn writes_are_atomic_under_a_fault_at_any_step() {
         }
     });
     let [before, after] = outcomes.map(AtomicUsize::into_inner);
-    assert!(before > 25 && after > 25, "as before {before} times, as after {after} times");
+    assert!(before > 25 && after > 25, "too few outcomes: old state {before} times, new state {after} times");
 }

@@ -111,7 +111,7 @@ fn readable_notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
         let Ok(found) = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]) else { continue };
         for object in found {
             let Ok(value) = module.attribute(session, object, CKA_VALUE) else { continue };
-            assert_eq!(value, note_text(at), "an altered note is served");
+            assert_eq!(value, note_text(at), "the module returned an altered object");
             assert_eq!(module.attribute(session, object, CKA_PRIVATE), Ok(vec![CK_TRUE]));
             served.push(at);
         }
@@ -155,7 +155,7 @@ fn missing_wrong_or_world_readable_seal_key_is_rejected() {
     };
     std::fs::remove_file(&seal).expect("remove");
     assert_unusable(&fixture, "no seal key", "token.seal: No such file");
-    assert!(!seal.exists(), "no new key is made for an old file");
+    assert!(!seal.exists(), "a new seal key must not be created for an existing token");
     put(&good, 0o644);
     assert_unusable(&fixture, "a seal key for all to read", "chmod 600");
     let mut other = good.clone();
@@ -168,7 +168,7 @@ fn missing_wrong_or_world_readable_seal_key_is_rejected() {
     put(b"", 0o600);
     assert_unusable(&fixture, "an empty seal key", "not 64 hex digits");
     std::fs::remove_file(&seal).expect("remove");
-    std::fs::create_dir(&seal).expect("folder");
+    std::fs::create_dir(&seal).expect("create the directory");
     std::fs::set_permissions(&seal, PermissionsExt::from_mode(0o700)).expect("mode");
     assert_unusable(&fixture, "a folder for a seal key", "token.seal");
     std::fs::remove_dir(&seal).expect("remove");
@@ -181,7 +181,7 @@ fn missing_or_wrong_seal_passphrase_is_rejected() {
     let _alone = lock_module();
     let fixture = FaultFixture::new("[slot.seal]\npassphrase_file = \"words\"\n");
     let words = fixture.path("words");
-    assert!(!fixture.path("token.seal").exists(), "no key file beside a passphrase");
+    assert!(!fixture.path("token.seal").exists(), "a passphrase seal must not create a key file");
     fixture.assert_intact("sealed by a passphrase");
     std::fs::write(&words, "wrong horse\n").expect("passphrase");
     assert_unusable(&fixture, "a wrong passphrase", "does not open");
@@ -277,7 +277,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
     };
     // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
-    for entry in std::fs::read_dir(fixture.folder.path()).expect("folder") {
+    for entry in std::fs::read_dir(fixture.folder.path()).expect("read the directory") {
         let path = entry.expect("entry").path();
         mode(&path, if path.ends_with("token.seal") { 0o400 } else { files });
         if root {
@@ -299,7 +299,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
 fn read_only_token_is_usable_but_write_protected() {
     let _alone = lock_module();
     let fixture = FaultFixture::new("");
-    std::fs::remove_file(fixture.path("log")).expect("no log");
+    std::fs::remove_file(fixture.path("log")).expect("remove the log file");
     let config = std::fs::read_to_string(&fixture.config).expect("configuration");
     std::fs::write(&fixture.config, config.split_once('\n').expect("lines").1).expect("configuration");
     for (what, files, directory) in [
@@ -319,11 +319,11 @@ fn read_only_token_is_usable_but_write_protected() {
     let copies = ["token.db", "token.db-wal", "token.seal", "config.toml"];
     let taken: Vec<_> =
         copies.map(|name| std::fs::read(fixture.path(name)).expect(name)).into_iter().collect();
-    assert!(!taken[1].is_empty(), "nothing in the log");
+    assert!(!taken[1].is_empty(), "the WAL is empty");
     fixture.finalize();
     let copy = FaultFixture {
         module: Module::load(),
-        folder: tempfile::tempdir().expect("folder"),
+        folder: tempfile::tempdir().expect("temporary directory"),
         config: PathBuf::new(),
     };
     let copy = FaultFixture { config: copy.path("config.toml"), ..copy };
@@ -367,7 +367,7 @@ fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str])
         fixture.finalize();
         match served {
             Ok(served) if served.len() == NOTE_COUNT => {}
-            Ok(served) => assert!(!fine, "{what}: {served:?} are served, and verify says {words}"),
+            Ok(served) => assert!(!fine, "{what}: only {served:?} are readable, but verify passed: {words}"),
             Err(code) => {
                 let known = [
                     CKR_DEVICE_ERROR,
@@ -376,7 +376,7 @@ fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str])
                     CKR_USER_PIN_NOT_INITIALIZED,
                 ];
                 assert!(known.contains(&code), "{what}: {code:#x}");
-                assert!(!fine, "{what}: {code:#x}, and verify says {words}");
+                assert!(!fine, "{what}: {code:#x}, but verify passed: {words}");
             }
         }
         (flipped, noticed) = (flipped + 1, noticed + usize::from(!fine));
@@ -395,7 +395,7 @@ fn bit_flips_are_detected_or_harmless() {
     let _alone = lock_module();
     let fixture = FaultFixture::new("");
     let (flipped, noticed) = flip_bits(&fixture, "token.db", 149, &["token.db-wal", "token.db-shm"]);
-    assert!(flipped > 300 && noticed > flipped / 5, "{noticed} of {flipped} noticed");
+    assert!(flipped > 300 && noticed > flipped / 5, "only {noticed} of {flipped} bit flips were detected");
     fixture.assert_intact("put back");
 }
 
@@ -415,9 +415,9 @@ fn moved_or_replaced_token_file_rejects_writes() {
         assert!(fixture.take_log().contains(word), "the log does not say {word:?}");
         let mut fleeting = note_template(0);
         fleeting.remove(1);
-        module.create(session, &fleeting).expect("an object of the session needs no file");
+        module.create(session, &fleeting).expect("a session object should not need the token file");
     };
-    std::fs::create_dir(fixture.path("away")).expect("folder");
+    std::fs::create_dir(fixture.path("away")).expect("create the directory");
     for name in names {
         std::fs::rename(fixture.path(name), fixture.path("away").join(name)).expect(name);
     }

@@ -76,7 +76,7 @@ impl TokenFixture {
     /// slot options.
     fn config_for_path(&self, path: &Path, more: &str) -> PathBuf {
         let directory = self.path("elsewhere");
-        std::fs::create_dir_all(&directory).expect("folder");
+        std::fs::create_dir_all(&directory).expect("create the directory");
         let config = directory.join("config.toml");
         let seal = self.path("token.seal");
         let text = format!("[[slot]]\npath = {path:?}\n{more}\n[slot.seal]\nkey_file = {seal:?}\n");
@@ -139,7 +139,7 @@ fn bind_mounted_directory_can_be_shared_with_the_host() {
     let mut host = place.program(&place.config);
     place.create_object(&mut host);
     let inside = place.path("inside");
-    std::fs::create_dir(&inside).expect("folder");
+    std::fs::create_dir(&inside).expect("create the directory");
     let config = place.config_for_path(&inside.join("token.db"), "");
     let script = format!("mount --bind {0:?} {inside:?}; $TOOL verify", place.folder.path());
     let (succeeded, words) = with_mounts(&script, &config);
@@ -153,8 +153,8 @@ fn bind_mounted_directory_can_be_shared_with_the_host() {
 fn file_mounted_without_its_directory_is_rejected() {
     let place = TokenFixture::new();
     let inside = place.path("inside");
-    std::fs::create_dir(&inside).expect("folder");
-    std::fs::write(inside.join("token.db"), "").expect("a place to mount it");
+    std::fs::create_dir(&inside).expect("create the directory");
+    std::fs::write(inside.join("token.db"), "").expect("create the mount point");
     let config = place.config_for_path(&inside.join("token.db"), "");
     let script =
         format!("mount --bind {:?} {:?}; $TOOL verify", place.path("token.db"), inside.join("token.db"));
@@ -166,7 +166,7 @@ fn file_mounted_without_its_directory_is_rejected() {
 fn hard_link_is_harmless_but_cannot_be_opened() {
     let mut place = TokenFixture::new();
     let copies = place.path("copies");
-    std::fs::create_dir(&copies).expect("folder");
+    std::fs::create_dir(&copies).expect("create the directory");
     std::fs::hard_link(place.path("token.db"), copies.join("token.db")).expect("link");
     let mut program = place.program(&place.config);
     place.create_object(&mut program);
@@ -226,7 +226,7 @@ fn service_is_not_dumpable_and_recovers_from_deleted_wal_files() {
     let mut client = place.program(&service.client);
     let mut ordinary = unprivileged("cat").stdin(std::process::Stdio::piped()).spawn().expect("cat");
     pkcs11_tests::wait::wait_until("another process can be read", || is_memory_readable(ordinary.id()));
-    ordinary.wait().expect("its end");
+    ordinary.wait().expect("wait for the process to exit");
     assert!(!is_memory_readable(service.pid()));
     for removed in [&["token.db-shm"][..], &["token.db-wal"], &["token.db-wal", "token.db-shm"]] {
         place.create_object(&mut client);
@@ -250,7 +250,7 @@ fn replacing_wal_files_with_stale_copies_loses_no_data() {
     let mut program = place.program(&place.config);
     place.create_object(&mut program);
     let names = ["token.db-wal", "token.db-shm"];
-    std::fs::create_dir(place.path("old")).expect("folder");
+    std::fs::create_dir(place.path("old")).expect("create the directory");
     for name in names {
         std::fs::copy(place.path(name), place.path("old").join(name)).expect(name);
     }
@@ -336,7 +336,7 @@ fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
 fn network_file_system_is_rejected_without_one_host_only() {
     let place = TokenFixture::new();
     let far = place.path("far");
-    std::fs::create_dir(&far).expect("folder");
+    std::fs::create_dir(&far).expect("create the directory");
     let run = |more: &str| {
         let config = place.config_for_path(&far.join("token.db"), more);
         let script = format!(
@@ -362,7 +362,7 @@ fn token_file_is_self_contained_after_all_programs_exit() {
     // Before a fork, the file is closed without a checkpoint, so `C_Finalize` finds nothing open.
     assert_eq!(second.request("fork now"), "true");
     second.finish();
-    assert!(!place.path("token.db-wal").exists(), "changes outside of the file");
+    assert!(!place.path("token.db-wal").exists(), "the WAL still exists after all programs exited");
     let copy = place.path("copy.db");
     std::fs::copy(place.path("token.db"), &copy).expect("copy");
     let mut program = place.program(&place.config_for_path(&copy, ""));
@@ -377,7 +377,7 @@ fn directory_or_inaccessible_path_is_reported() {
     let place = TokenFixture::new();
     place.assert_verify_fails(&place.config_for_path(place.folder.path(), ""), "a directory");
     let closed = place.path("closed");
-    std::fs::create_dir(&closed).expect("folder");
+    std::fs::create_dir(&closed).expect("create the directory");
     let config = place.config_for_path(&closed.join("token.db"), "");
     let script = format!(
         "chmod 755 {0:?} {0:?}/elsewhere; chmod 700 {closed:?}; chmod 644 {config:?}; \

@@ -158,8 +158,8 @@ fn check_durability_after_sigkill(module: &Module) {
         }
         std::thread::sleep(std::time::Duration::from_micros(moment * 7_919));
         writer.kill().expect("kill");
-        words.read_to_string(&mut output).expect("the rest");
-        writer.wait().expect("its end");
+        words.read_to_string(&mut output).expect("the remaining output");
+        writer.wait().expect("wait for the process to exit");
         reported.extend(parse_key_states(&output));
     }
     verify_token_file(&config);

@@ -68,7 +68,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     assert_eq!(place.seals(&place.config), [(1, "in use".into())]);
     place.run_ok(&["seal", "add", "--key-file", "second.seal"]);
     place.run_ok(&["seal", "add", "--passphrase-file", "words"]);
-    let mode = std::fs::metadata(place.path("second.seal")).expect("made").mode();
+    let mode = std::fs::metadata(place.path("second.seal")).expect("the new key file").mode();
     assert_eq!(mode & 0o777, 0o600);
     let (second, words) = (
         place.config_with_seal("key_file = \"second.seal\""),
@@ -81,7 +81,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     assert_eq!(place.seals(&words), states(["intact", "intact", "in use"]));
     // Use a credential that `systemd-creds` created from a key file.
     let held = place.path("credentials");
-    std::fs::create_dir(&held).expect("folder");
+    std::fs::create_dir(&held).expect("create the directory");
     let encrypt =
         ["encrypt", "--with-key=tpm2-absent", "--name=strongroom", "second.seal", "strongroom.cred"];
     run_system_program("systemd-creds", &encrypt, place.directory.path());
@@ -171,10 +171,10 @@ fn seal_commands_fail_cleanly_on_a_read_only_token() {
     // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     // The binary is copied, because the unprivileged user may not have access to the build directory.
-    let tool = tempfile::tempdir().expect("folder");
+    let tool = tempfile::tempdir().expect("temporary directory");
     std::fs::set_permissions(tool.path(), PermissionsExt::from_mode(0o755)).expect("mode");
     copy_tool(&tool.path().join("strongroom"));
-    for entry in std::fs::read_dir(place.directory.path()).expect("folder") {
+    for entry in std::fs::read_dir(place.directory.path()).expect("read the directory") {
         let path = entry.expect("entry").path();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o400)).expect("mode");
         if root {
@@ -233,7 +233,7 @@ fn seal_rotation_does_not_disturb_running_programs() {
         }
         done.store(true, Ordering::Relaxed);
     });
-    module.create(session, &[number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)]).expect("and it writes");
+    module.create(session, &[number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)]).expect("writing should still work after the rotations");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     assert_eq!(place.seals(&place.config), [(21, "in use".into())]);
     place.run_ok(&["verify"]);

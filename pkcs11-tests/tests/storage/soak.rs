@@ -74,7 +74,7 @@ fn spawn_worker(config: &Path, sender: &Sender<String>) -> Child {
     let (output, sender) = (child.stdout.take().expect("stdout"), sender.clone());
     std::thread::spawn(move || {
         for line in BufReader::new(output).lines() {
-            sender.send(line.expect("text")).expect("the storm");
+            sender.send(line.expect("text")).expect("the receiver should still exist");
         }
     });
     child
@@ -112,9 +112,9 @@ fn run_stress_test(config: &Path, rng: &mut SeededRng, reports: &mut WorkerRepor
     let mut running: Vec<Child> = (0..PROCESSES).map(|_| spawn_worker(config, &sender)).collect();
     let mut killed = 0;
     let kill = |child: &mut Child| {
-        assert!(child.try_wait().expect("its state").is_none(), "a process ended by itself");
+        assert!(child.try_wait().expect("the process status").is_none(), "a worker exited before it was killed");
         child.kill().expect("kill -9");
-        child.wait().expect("its end");
+        child.wait().expect("wait for the process to exit");
     };
     while Instant::now() < end
         || killed < MIN_KILLS_AND_KEYS.0
@@ -153,15 +153,15 @@ fn killed_processes_cause_no_data_loss_or_lockout() {
     let session = module.user();
     let there = labels(&module, session);
     let once: BTreeSet<_> = there.iter().cloned().collect();
-    assert_eq!(there.len(), once.len(), "a key is there twice");
+    assert_eq!(there.len(), once.len(), "a key label occurs twice");
     println!("{killed} kills; {} keys made, {} destroyed", reports.created.len(), reports.destroyed.len());
     let lost: Vec<_> = reports.created.difference(&once).collect();
-    assert!(lost.is_empty(), "keys that were answered with CKR_OK are lost: {lost:?}");
+    assert!(lost.is_empty(), "keys that were created with CKR_OK are lost: {lost:?}");
     let back: Vec<_> = reports.destroyed.intersection(&once).collect();
-    assert!(back.is_empty(), "destroyed keys are there: {back:?}");
+    assert!(back.is_empty(), "destroyed keys still exist: {back:?}");
     // There may be more keys than were reported: at most one for each thread that was killed before its report.
     let silent = there.len() - reports.created.len() - reports.destroying.intersection(&once).count();
-    assert!(silent <= killed * THREADS, "{silent} keys of nobody");
+    assert!(silent <= killed * THREADS, "too many unreported keys: {silent}");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     cli::command(&config, &["verify"]).expect_success();
 }

@@ -46,7 +46,7 @@ fn role_client() {
     let (mut session, mut keys) = (0, HashMap::new());
     role::serve_requests(|word, rest| match word {
         "as" => {
-            let user = rest.parse().expect("a user's number");
+            let user = rest.parse().expect("a numeric user ID");
             // SAFETY: these calls take no pointers, and no other thread is active while the user ID changes.
             format_code(unsafe { libc::setgid(user) | libc::setuid(user) } as CK_RV)
         }
@@ -133,7 +133,7 @@ impl DiskFixture {
     /// token.
     fn read_only_user_config(&self) -> PathBuf {
         let theirs = self.folder.join("theirs");
-        std::fs::create_dir(&theirs).expect("folder");
+        std::fs::create_dir(&theirs).expect("create the directory");
         let text = std::fs::read_to_string(self.config()).expect("configuration");
         let token = format!("{:?}", self.folder.join("token.db"));
         let text = format!("log = {:?}\n{text}[slot.seal]\nkey_file = \"token.seal\"\n", theirs.join("log"));
@@ -151,7 +151,7 @@ impl DiskFixture {
 
 #[test]
 fn read_only_unix_user_sees_every_change() {
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let fixture = DiskFixture::new(directory.path(), &["first", "second", "third", "last"]);
     let mut reader = Role::start(&fixture.read_only_user_config(), "role_client");
     assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
@@ -180,15 +180,15 @@ fn read_only_unix_user_sees_every_change() {
     assert_eq!(reader.request("sign last"), OK);
     assert_eq!(reader.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
     reader.finish();
-    for entry in std::fs::read_dir(directory.path()).expect("folder").flatten() {
+    for entry in std::fs::read_dir(directory.path()).expect("read the directory").flatten() {
         let theirs = entry.metadata().expect("entry").uid() == NOBODY;
-        assert_eq!(theirs, entry.file_name() == "theirs", "{:?} is in the writers' way", entry.file_name());
+        assert_eq!(theirs, entry.file_name() == "theirs", "unexpected owner of {:?}: the reader must create no token files", entry.file_name());
     }
 }
 
 #[test]
 fn unreadable_wal_makes_the_token_unavailable() {
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let fixture = DiskFixture::new(directory.path(), &["key"]);
     // SQLite's WAL and WAL index are created with the token file's current mode.
     let session = fixture.open();
@@ -233,9 +233,9 @@ fn open_token_survives_read_only_and_writable_remounts() {
 #[test]
 #[ignore = "runs in a namespace of its own"]
 fn role_mounts() {
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let (here, there) = (directory.path().join("here"), directory.path().join("there"));
-    [&here, &there].iter().for_each(|directory| std::fs::create_dir(directory).expect("folder"));
+    [&here, &there].iter().for_each(|directory| std::fs::create_dir(directory).expect("create the directory"));
     let fixture = DiskFixture::new(&here, &["first", "second"]);
     let show_read_only = || {
         mount(&["--bind", here.to_str().expect("path")], &there);
@@ -280,7 +280,7 @@ fn full_disk_allows_logins_and_counts_failures() {
 #[test]
 #[ignore = "runs in a namespace of its own"]
 fn role_full_disk() {
-    let disk = tempfile::tempdir().expect("folder");
+    let disk = tempfile::tempdir().expect("temporary directory");
     mount(&["-t", "tmpfs", "-o", "size=16m", "tmpfs"], disk.path());
     let fixture = DiskFixture::new(disk.path(), &["key"]);
     // Each login runs in a new process, after refilling any space that the previous one freed.

@@ -66,7 +66,7 @@ fn encrypt_and_decrypt_round_trip() {
     for (plaintext, additional) in sizes {
         let additional = additional.map(|length| &data[..length]);
         let encrypted = round_trip(&mut kms, &fixture.pay, &data[..plaintext], additional);
-        assert!(ivs.insert(bytes(&encrypted["initializationVector"])), "an IV comes twice");
+        assert!(ivs.insert(bytes(&encrypted["initializationVector"])), "an IV was repeated");
     }
 }
 

@@ -44,7 +44,7 @@ fn names_invalid_in_kms_are_rejected() {
     for key in ["", ".", "..", "a/b", "a b", "ä", "a?b", &"k".repeat(129)] {
         assert!(!vault.run(&["kms", "add-key", "pay", key]).status.success(), "{key}");
     }
-    assert_eq!(vault.keys(), before, "a refused name made a key");
+    assert_eq!(vault.keys(), before, "a rejected name still created a key");
 }
 
 #[test]
@@ -176,6 +176,6 @@ fn objects_forged_by_another_user_are_ignored() {
     assert_eq!(
         fixture.vault.json(&["key", "rotate", "orders"])["waits"],
         false,
-        "the user's own list counts"
+        "a key in the user's own key store should rotate immediately"
     );
 }

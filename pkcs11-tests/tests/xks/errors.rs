@@ -90,12 +90,12 @@ fn tampered_requests_are_rejected() {
     ];
     for (from, to) in changes.map(|(from, to)| (from.to_owned(), to.to_owned())) {
         assert!(sent.contains(&from));
-        kms.send(sent.replacen(&from, &to, 1).as_bytes()).expect("to send");
-        let (status, name) = kms.read_response().expect("an answer").error();
+        kms.send(sent.replacen(&from, &to, 1).as_bytes()).expect("send the request");
+        let (status, name) = kms.read_response().expect("a response").error();
         assert_eq!((status, &*name), AUTHENTICATION_FAILED, "{from} became {to}");
     }
-    kms.send(sent.as_bytes()).expect("to send");
-    kms.read_response().expect("an answer").expect_ok();
+    kms.send(sent.as_bytes()).expect("send the request");
+    kms.read_response().expect("a response").expect_ok();
 }
 
 #[test]

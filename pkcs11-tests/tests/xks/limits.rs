@@ -94,7 +94,7 @@ fn slow_and_endless_requests_are_disconnected() {
     idle.request(&request).expect_ok();
     for begin in [&bytes[..0], &bytes[..10], &bytes[..head], &bytes[..bytes.len() - 1]] {
         let mut stream = proxy.connect();
-        stream.send(begin).expect("to send");
+        stream.send(begin).expect("send the request");
         slow.push(stream);
     }
     for (begin, piece) in [
@@ -105,7 +105,7 @@ fn slow_and_endless_requests_are_disconnected() {
         let mut stream = proxy.connect();
         // The service may reject the request at any chunk, but must do so within 64 MiB.
         let end = (0..4096).find_map(|at| stream.send(if at == 0 { begin } else { piece }).err());
-        assert!(end.is_some(), "it takes everything: {}", String::from_utf8_lossy(&begin[..40]));
+        assert!(end.is_some(), "the proxy accepted an endless request: {}", String::from_utf8_lossy(&begin[..40]));
         assert_serves(&proxy, &mut kms, &request);
     }
     for mut stream in slow {

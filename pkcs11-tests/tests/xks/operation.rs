@@ -43,7 +43,7 @@ fn credentials_file_is_readable_only_by_its_owner() {
     assert!((20..=30).contains(&id.len()) && id.bytes().all(is_of_id), "{id}");
     let secret = &fixture.pay.secret;
     let is_of_secret = |byte: u8| byte.is_ascii_alphanumeric() || b"/+=".contains(&byte);
-    assert!((43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret), "its secret");
+    assert!((43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret), "the secret access key has an invalid format");
     let mode = std::fs::metadata(vault.path("pay.json")).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     // An existing file is never overwritten, and the failed command changes nothing.
@@ -66,7 +66,7 @@ fn password_file_must_be_private() {
     for mode in [0o644, 0o640, 0o604] {
         set_mode(&fixture, "password", mode);
         let output = Proxy::try_start(command_without_password(&fixture), &fixture.certificates).err();
-        assert!(output.expect("others can read the password").contains("password"), "{mode:o}");
+        assert!(output.expect("startup should fail if others can read the password file").contains("password"), "{mode:o}");
     }
     set_mode(&fixture, "password", 0o600);
     let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
@@ -77,13 +77,13 @@ fn password_file_must_be_private() {
 fn the_password_is_a_credential_of_systemd() {
     let fixture = KeyStore::new();
     fixture.configure("[[kms.user]]\nname = \"user\"\n");
-    std::fs::create_dir(fixture.vault.path("credentials")).expect("a folder");
+    std::fs::create_dir(fixture.vault.path("credentials")).expect("create the directory");
     let command = || {
         let mut command = command_without_password(&fixture);
         command.env("CREDENTIALS_DIRECTORY", fixture.vault.path("credentials"));
         command
     };
-    let output = Proxy::try_start(command(), &fixture.certificates).err().expect("it has no password");
+    let output = Proxy::try_start(command(), &fixture.certificates).err().expect("startup should fail without a password");
     assert!(output.contains("kms-user"), "{output}");
     fixture.vault.write("credentials/kms-user", "battery-staple");
     // The mode that systemd gives to credentials.
@@ -116,7 +116,7 @@ fn a_wrong_password_is_tried_once() {
     let fixture = KeyStore::new();
     let mut command = fixture.command(&[]);
     command.env("STRONGROOM_PASSWORD", "no-staple");
-    Proxy::try_start(command, &fixture.certificates).err().expect("a wrong password");
+    Proxy::try_start(command, &fixture.certificates).err().expect("startup should fail with a wrong password");
     fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
 }
 
@@ -198,7 +198,7 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
             assert!(served(caller(Some(stranger))).is_err(), "{version:?}: {stranger}");
         }
         // Load balancers have no certificate.
-        let refused = served(caller(None)).expect("an answer");
+        let refused = served(caller(None)).expect("a response");
         assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()), "{version:?}");
         caller(None).connect().expect("a connection").request(&fixture.pay.ping()).expect_ok();
     }
@@ -282,7 +282,7 @@ fn unavailable_token_is_not_reported_as_missing_key() {
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
     let (store, away) = (&fixture.pay, fixture.vault.path("away"));
-    std::fs::create_dir(&away).expect("a folder");
+    std::fs::create_dir(&away).expect("create the directory");
     let move_token = |from: &Path, to: &Path| {
         for name in ["token.db", "token.db-wal", "token.db-shm"] {
             std::fs::rename(from.join(name), to.join(name)).expect("a file");
@@ -340,7 +340,7 @@ fn shutdown_under_load_returns_no_error_responses() {
         let threads: Vec<_> = (0..8).map(|thread| scope.spawn(move || load(thread))).collect();
         std::thread::sleep(Duration::from_millis(300));
         assert!(proxy.terminate().success());
-        assert!(threads.into_iter().all(|thread| thread.join().expect("good answers") > 0));
+        assert!(threads.into_iter().all(|thread| thread.join().expect("all responses should be successful") > 0));
     });
 }
 

@@ -61,7 +61,7 @@ fn added_and_removed_keys_take_effect_without_restart() {
     assert_eq!(wait_for_status(&mut kms, &store.metadata("again"), 404), "KeyNotFoundException");
     vault.checked_output(&["kms", "delete-store", "pay"]);
     assert_eq!(wait_for_status(&mut kms, &store.health(), 404), "InvalidUriPathException");
-    assert!(vault.keys().iter().any(|key| key["label"] == "orders"), "its keys stay");
+    assert!(vault.keys().iter().any(|key| key["label"] == "orders"), "deleting a key store should keep its keys");
     vault.checked_output(&["kms", "create-store", "new", "--region", REGION]);
     wait_for_status(&mut kms, &ExternalKeyStore::read(&vault.path("new.json"), REGION).health(), 200);
 }
@@ -124,7 +124,7 @@ fn rotated_keys_decrypt_earlier_ciphertexts() {
     let store = &fixture.pay;
     let encryption = store.encrypt("orders", b"a data key", None);
     let mut versions = vec![kms.request(&encryption).expect_ok()];
-    assert_eq!(versions[0].get("ciphertextMetadata"), None, "the first version has none");
+    assert_eq!(versions[0].get("ciphertextMetadata"), None, "version 1 should have no ciphertext metadata");
     for version in 2..=3_u32 {
         fixture.vault.checked_output(&["key", "rotate", "orders"]);
         let encrypted = poll_until_some("the new version", || {
@@ -266,7 +266,7 @@ fn concurrent_requests_succeed_during_changes() {
         (0..8).for_each(|number| drop(scope.spawn(move || go_on(number))));
         let changed = scope.spawn(change).join();
         is_over.store(true, Ordering::Relaxed);
-        changed.expect("the changes");
+        changed.expect("the configuration changes should succeed");
     });
 }
 

@@ -46,9 +46,9 @@ fn double_unwrap_of_unwrapping_key_is_blocked() {
     let own = [yes(CKA_UNWRAP), nested(CKA_UNWRAP_TEMPLATE, &imposed)];
     let shared = at.import_aes(&first, &own).expect("a key");
     let outer = at.wrap_externally(&first, &second).expect("wrapped");
-    let unwrapping = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_UNWRAP)]).expect("it comes in");
+    let unwrapping = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_UNWRAP)]).expect("unwrap the unwrapping key");
     let inner = at.wrap_externally(&second, &third).expect("wrapped");
-    at.unwrap_aes(kwp(), unwrapping, &inner, &[yes(CKA_ENCRYPT)]).expect("it unwraps");
+    at.unwrap_aes(kwp(), unwrapping, &inner, &[yes(CKA_ENCRYPT)]).expect("unwrap the inner key");
     let duplicate = at.unwrap_aes(kwp(), shared, &outer, &[yes(CKA_DECRYPT)]);
     assert_eq!(duplicate, Err(CKR_TEMPLATE_INCONSISTENT));
 }
@@ -77,8 +77,8 @@ fn double_unwrap_of_derivation_key_is_blocked() {
     let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), nested(CKA_UNWRAP_TEMPLATE, &imposed)];
     let shared = at.import_aes(&[1; 32], &own).expect("a key");
     let sent = at.wrap_externally(&[1; 32], &[2; 32]).expect("wrapped");
-    let root = at.unwrap(kwp(), shared, &sent, &as_one_that(CKA_DERIVE)).expect("it comes in");
-    at.derive_aes(expand(b"text"), root, 32).expect("and derives");
+    let root = at.unwrap(kwp(), shared, &sent, &as_one_that(CKA_DERIVE)).expect("unwrap the derivation key");
+    at.derive_aes(expand(b"text"), root, 32).expect("derive from the unwrapped key");
     // Such a template is not enough for a wrapping key generated in the token, because that key can also wrap local
     // keys that have other usages.
     let under = at.aes(32, &own).expect("a key");
@@ -94,12 +94,12 @@ fn unwrapped_key_with_all_usages_works() {
     let under = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
     let wrapped = at.wrap(kwp(), under, at.target(32)).expect("wrapped");
     let all: Vec<Attribute> = REVEALING_USAGES.into_iter().chain([CKA_DERIVE]).map(yes).collect();
-    let key = at.unwrap_aes(kwp(), under, &wrapped, &all).expect("a key of all uses");
-    at.encrypt(kwp(), key, &[7; 32]).expect("it encrypts");
+    let key = at.unwrap_aes(kwp(), under, &wrapped, &all).expect("a key with all usages");
+    at.encrypt(kwp(), key, &[7; 32]).expect("encryption should succeed");
     let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let own = [&generic[..], &[yes(CKA_DERIVE), yes(CKA_SIGN)]].concat();
     let root = at.unwrap(kwp(), under, &wrapped, &own).expect("a root key that signs");
-    at.derive_aes(with(CKM_HKDF_DERIVE, HKDF), root, 32).expect("both halves of HKDF");
+    at.derive_aes(with(CKM_HKDF_DERIVE, HKDF), root, 32).expect("HKDF with both extract and expand should succeed");
     assert_eq!(at.derive_aes(expand(b"text"), root, 32), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
 }
 
@@ -121,7 +121,7 @@ fn downgrading_aes_256_to_xts_is_blocked() {
     let xts = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let xts = at.module.generate(at.session, CKM_AES_XTS_KEY_GEN, &xts).expect("a key");
     let weak = at.aes(16, &[yes(CKA_WRAP)]).expect("a key");
-    at.wrap(kwp(), weak, xts).expect("AES-128 wraps it");
+    at.wrap(kwp(), weak, xts).expect("AES-128 should wrap an AES-128-XTS key");
 }
 
 /// A wrapping key that an officer has marked as trusted may unwrap keys with CKA_DERIVE.
@@ -135,5 +135,5 @@ fn trusted_key_can_unwrap_derivation_keys() {
     let wrapped = at.wrap(kwp(), trusted, root).expect("wrapped");
     let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let back = at.unwrap(kwp(), trusted, &wrapped, &[&generic[..], &[yes(CKA_DERIVE)]].concat());
-    at.derive_aes(expand(b"text"), back.expect("restored"), 32).expect("it derives");
+    at.derive_aes(expand(b"text"), back.expect("restored"), 32).expect("derive from the restored key");
 }

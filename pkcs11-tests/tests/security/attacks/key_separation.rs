@@ -125,7 +125,7 @@ fn gmac_with_wrapping_key_is_blocked() {
     });
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let key = at.aes(32, &[yes(CKA_WRAP)])?;
-        assert_eq!(at.attribute(key, CKA_SIGN), Ok(vec![CK_FALSE]), "unless it is asked for");
+        assert_eq!(at.attribute(key, CKA_SIGN), Ok(vec![CK_FALSE]), "the usage should be off by default");
         at.set(key, CKA_SIGN, true)
     });
 }
@@ -165,7 +165,7 @@ fn raw_rsa_signing_with_wrapping_pair_is_blocked() {
     // An officer who trusts the public key relies on the private key never signing, now or later.
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = at.rsa(2048, &[yes(CKA_WRAP)], &[])?;
-        assert_eq!(at.attribute(pair.private, CKA_SIGN), Ok(vec![CK_FALSE]), "unless it is asked for");
+        assert_eq!(at.attribute(pair.private, CKA_SIGN), Ok(vec![CK_FALSE]), "the usage should be off by default");
         at.set(pair.private, CKA_SIGN, true)
     });
 }
@@ -200,10 +200,10 @@ fn hmac_with_derivation_key_is_blocked() {
     });
     let at = AttackSession::strict();
     let root = at.secret_for(&[CKA_DERIVE], &[]);
-    at.derive_aes(expand(b"text"), root, 32).expect("a root key does nothing else by default");
+    at.derive_aes(expand(b"text"), root, 32).expect("a derive-only key should be usable for derivation");
     let only = [CKM_HKDF_DERIVE].map(CK_ULONG::to_ne_bytes).concat();
     let root = at.secret_for(&[CKA_DERIVE, CKA_SIGN], &[bytes(CKA_ALLOWED_MECHANISMS, &only)]);
-    at.derive_aes(expand(b"text"), root, 32).expect("or when it may not");
+    at.derive_aes(expand(b"text"), root, 32).expect("a key limited to HKDF should be usable for derivation");
 }
 
 /// GMAC under an AES base key lets the attacker encrypt any block, which reveals the keys derived from that base key.

@@ -87,7 +87,7 @@ fn pkcs1_has_no_padding_oracle() {
     let (good, bad) = blocks(&[7; 16]);
     assert_eq!(rsa.decrypt(CKM_RSA_PKCS, &good), Ok(vec![7; 16]));
     for block in &bad {
-        let opened = rsa.decrypt(CKM_RSA_PKCS, block).expect("no error tells");
+        let opened = rsa.decrypt(CKM_RSA_PKCS, block).expect("invalid padding must not cause an error");
         assert_eq!(rsa.decrypt(CKM_RSA_PKCS, block), Ok(opened.clone()));
         assert_ne!(opened, [7; 16]);
     }
@@ -109,11 +109,11 @@ fn pkcs1_has_no_padding_oracle() {
     let at = AttackSession::with("unauthenticated_wrap");
     let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
     let sixteen = 16 as CK_ULONG;
-    let taken = unwrap(&at, &rsa, &good).expect("a right one");
+    let taken = unwrap(&at, &rsa, &good).expect("valid input should be accepted");
     assert_eq!(taken.0, sixteen.to_ne_bytes());
     let wrong_length = blocks(&[7; 17]).0;
     for block in bad.iter().chain([&wrong_length]) {
-        let opened = unwrap(&at, &rsa, block).expect("no error tells");
+        let opened = unwrap(&at, &rsa, block).expect("invalid padding or length must not cause an error");
         assert_eq!(unwrap(&at, &rsa, block), Ok(opened.clone()));
         assert_ne!(opened, taken);
     }

@@ -32,9 +32,9 @@ fn points_off_the_curve_are_rejected() {
         let derived = at.module.derived_value(at.session, with, pair.private, 32);
         assert_eq!(derived, Err(CKR_MECHANISM_PARAM_INVALID), "{} bytes", point.len());
     }
-    at.module.create(at.session, &public(CKK_EC, P256, &good)).expect("a right one");
+    at.module.create(at.session, &public(CKK_EC, P256, &good)).expect("valid input should be accepted");
     let with = ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", &good);
-    at.module.derived_value(at.session, with, pair.private, 32).expect("a right one");
+    at.module.derived_value(at.session, with, pair.private, 32).expect("valid input should be accepted");
 }
 
 /// RFC 7748 §6.1, Chalkias and others 2020: with points of small order, agreements and signatures prove nothing.
@@ -55,7 +55,7 @@ fn small_order_points_are_rejected() {
     }
     let pair = at.module.x25519(at.session);
     let own = at.attribute(pair.public, CKA_EC_POINT).expect("point")[2..].to_vec();
-    at.module.create(at.session, &public(CKK_EC_MONTGOMERY, X25519, &own)).expect("a right one");
+    at.module.create(at.session, &public(CKK_EC_MONTGOMERY, X25519, &own)).expect("valid input should be accepted");
 }
 
 /// Small-subgroup attacks (Lim and Lee 1997, van Oorschot and Wiener 1996) use a public value of small order, or a
@@ -84,7 +84,7 @@ fn dh_small_subgroup_values_are_rejected() {
     let good = at.attribute(pair.public, CKA_VALUE).expect("a value");
     assert_eq!(create(&minus_one, &[2], &good), Err(CKR_DOMAIN_PARAMS_INVALID));
     assert_eq!(create(&prime, &minus_one, &good), Err(CKR_DOMAIN_PARAMS_INVALID));
-    create(&prime, &[2], &good).expect("a right one");
+    create(&prime, &[2], &good).expect("valid input should be accepted");
 }
 
 /// Generates a non-sensitive RSA key pair and returns all its components.
@@ -102,7 +102,7 @@ fn inconsistent_private_keys_are_rejected() {
     let (own, other) = (parts(&at), parts(&at));
     let class = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
     let create = |parts: &[Attribute]| at.module.create(at.session, &[&class[..], parts].concat());
-    create(&own).expect("a right one");
+    create(&own).expect("valid input should be accepted");
     for (place, kind) in RSA_PARTS.iter().enumerate().filter(|(_, kind)| **kind != CKA_PUBLIC_EXPONENT) {
         let mut mixed = own.clone();
         mixed[place] = other[place].clone();
@@ -163,7 +163,7 @@ fn weak_rsa_keys_are_rejected() {
             assert_eq!(taken, Err(CKR_ATTRIBUTE_VALUE_INVALID), "exponent {exponent:?}");
         }
         // A public key with a weak exponent may still verify old signatures.
-        at.module.create(at.session, &rsa_public(&modulus, &[3], false)).expect("one that only verifies");
+        at.module.create(at.session, &rsa_public(&modulus, &[3], false)).expect("a weak key should be accepted for verification only");
     }
 }
 

@@ -92,7 +92,7 @@ fn deriving_a_readable_duplicate_is_blocked() {
         let short = at.module.derive(at.session, derive(), base, &[number(CKA_VALUE_LEN, 1)])?;
         let check_value = at.attribute(short, CKA_CHECK_VALUE)?;
         let first = (0..=255u8).find(|byte| sha1(at, &[*byte])[..3] == check_value);
-        assert!(first.is_some(), "the first byte of every key that is derived so");
+        assert!(first.is_some(), "the check value should reveal the key's first byte");
         Ok(())
     });
     fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
@@ -132,7 +132,7 @@ fn bytewise_key_extraction_is_blocked() {
             let from = with(CKM_EXTRACT_KEY_FROM_KEY, 8 * place as CK_ULONG);
             let piece = at.module.derive(at.session, from, target, &[number(CKA_VALUE_LEN, 1)])?;
             let check_value = at.attribute(piece, CKA_CHECK_VALUE)?;
-            Ok(table.iter().position(|one| *one == check_value).expect("one of 256") as u8)
+            Ok(table.iter().position(|one| *one == check_value).expect("a byte that matches the check value") as u8)
         };
         let value = (0..16).map(byte).collect::<Result<Vec<_>>>()?;
         assert_eq!(sha1(at, &value)[..3], at.attribute(target, CKA_CHECK_VALUE)?[..]);
@@ -153,7 +153,7 @@ fn related_key_derivation_is_blocked() {
         let related = xor(target, &[1; 32])?;
         let check_value = |key| at.attribute(key, CKA_CHECK_VALUE);
         assert_ne!(check_value(related)?, check_value(target)?);
-        assert_eq!(check_value(xor(related, &[1; 32])?)?, check_value(target)?, "and back");
+        assert_eq!(check_value(xor(related, &[1; 32])?)?, check_value(target)?, "a second XOR should restore the original key");
         Ok(())
     });
     for kind in [CKM_CONCATENATE_BASE_AND_DATA, CKM_CONCATENATE_DATA_AND_BASE] {
@@ -259,7 +259,7 @@ fn wrap_and_unwrap_templates_are_enforced() {
         assert_eq!(at.wrap(by(), wrapping, other), Err(CKR_KEY_HANDLE_INVALID));
     }
     let target = key(&[bytes(CKA_LABEL, b"moves"), yes(CKA_ENCRYPT)]);
-    let wrapped = at.wrap(by(), wrapping, target).expect("it fits");
+    let wrapped = at.wrap(by(), wrapping, target).expect("a key that matches the template should be wrapped");
     for against in [bytes(CKA_ID, b"stayed"), bytes(CKA_ID, b""), yes(CKA_SIGN)] {
         let back = at.unwrap_aes(by(), wrapping, &wrapped, &[against]);
         assert_eq!(back, Err(CKR_TEMPLATE_INCONSISTENT));

@@ -79,10 +79,10 @@ fn encrypt_and_unwrap_is_blocked() {
 fn key_with_all_usages_can_process_data() {
     let at = AttackSession::strict();
     let all = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP].map(yes);
-    let key = at.aes(32, &all).expect("a key of all uses");
-    let sealed = at.encrypt(kwp(), key, &[7; 32]).expect("it encrypts");
+    let key = at.aes(32, &all).expect("a key with all usages");
+    let sealed = at.encrypt(kwp(), key, &[7; 32]).expect("encryption should succeed");
     assert_eq!(at.decrypt(kwp(), key, &sealed), Ok(vec![7; 32]));
-    let open = at.import_aes(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("an open key");
+    let open = at.import_aes(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("a non-sensitive key");
     assert_eq!(at.wrap(kwp(), key, open), Ok(sealed));
 }
 
@@ -131,7 +131,7 @@ fn key_pair_wrap_and_ecdh_is_blocked() {
     // An officer who trusts the public key relies on the private key never being used for key agreement, now or later.
     fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = pair(at, &[])?;
-        assert_eq!(at.attribute(pair.private, CKA_DERIVE), Ok(vec![CK_FALSE]), "unless it is asked for");
+        assert_eq!(at.attribute(pair.private, CKA_DERIVE), Ok(vec![CK_FALSE]), "the usage should be off by default");
         at.set(pair.private, CKA_DERIVE, true)
     });
 }
@@ -206,7 +206,7 @@ fn clearing_unwrap_before_export_is_blocked() {
         fails_unless("wrap_wrapping_keys", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, by_copy, &[]));
     }
     let kept = attack(&AttackSession::strict(), true, &[yes(CKA_WRAP_WITH_TRUSTED)]);
-    assert_eq!(kept, Err(CKR_KEY_NOT_WRAPPABLE), "it leaves under a trusted key");
+    assert_eq!(kept, Err(CKR_KEY_NOT_WRAPPABLE), "the copy should need a trusted wrapping key");
 }
 
 /// Clulow 2003: a strong key is wrapped under a weaker one, which reduces its effective strength.
@@ -221,7 +221,7 @@ fn wrapping_under_weaker_key_is_blocked() {
         at.wrap(mechanism(CKM_RSA_PKCS_OAEP), pair.public, at.target(16))
     };
     assert_eq!(under_rsa(&AttackSession::strict()), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(under_rsa(&AttackSession::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
+    assert_eq!(under_rsa(&AttackSession::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the trusted-key rule should reject it instead");
     // P-521 is as strong as AES-256, but the intermediate AES key may be weaker, because the attacker chooses its
     // length.
     let through = |at: &AttackSession, bits| {
@@ -235,15 +235,15 @@ fn wrapping_under_weaker_key_is_blocked() {
         at.wrap(with(CKM_ECDH_AES_KEY_WRAP, parameter), pair.public, at.target(32))
     };
     assert_eq!(through(&AttackSession::strict(), 128), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(through(&AttackSession::strict(), 256), Err(CKR_KEY_NOT_WRAPPABLE), "the next rule");
+    assert_eq!(through(&AttackSession::strict(), 256), Err(CKR_KEY_NOT_WRAPPABLE), "the trusted-key rule should reject it instead");
     assert_eq!(
         through(&AttackSession::with("wrap_stronger"), 128),
         Err(CKR_KEY_NOT_WRAPPABLE),
-        "the next rule"
+        "the trusted-key rule should reject it instead"
     );
     let at = AttackSession::strict();
     let equal = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
-    at.wrap(kwp(), equal, at.target(32)).expect("one of the same strength wraps");
+    at.wrap(kwp(), equal, at.target(32)).expect("a key of equal strength should wrap the target");
 }
 
 /// If two keys are wrapped with the same key and nonce, the XOR of the ciphertexts equals the XOR of the keys.
@@ -313,7 +313,7 @@ fn non_extractable_key_is_unreadable_even_if_not_sensitive() {
     let wrapping = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP), no(CKA_SENSITIVE)]).expect("a key");
     let wrapped = at.wrap(kwp(), wrapping, at.target(32)).expect("wrapped");
     let anybodys = at.aes(32, &[yes(CKA_WRAP), no(CKA_PRIVATE)]).expect("a key");
-    assert_eq!(at.wrap(kwp(), anybodys, at.target(32)), Err(CKR_KEY_NOT_WRAPPABLE), "used without a login");
+    assert_eq!(at.wrap(kwp(), anybodys, at.target(32)), Err(CKR_KEY_NOT_WRAPPABLE), "a key usable without a login must not wrap sensitive keys");
     for more in [&[no(CKA_SENSITIVE)][..], &[no(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]] {
         let back = at.unwrap_aes(kwp(), wrapping, &wrapped, more).expect("unwrapped");
         assert_eq!(at.attribute(back, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
@@ -336,8 +336,8 @@ fn only_officer_can_mark_key_trusted() {
     let kept = [yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED), yes(CKA_TOKEN)];
     let (target, other) =
         (at.aes(32, &kept).expect("a target"), at.aes(32, &[yes(CKA_WRAP)]).expect("a key"));
-    assert_eq!(at.set(target, CKA_WRAP_WITH_TRUSTED, false), Err(CKR_ATTRIBUTE_READ_ONLY), "one way");
-    assert_eq!(at.copy(target, &[no(CKA_WRAP_WITH_TRUSTED)]), Err(CKR_ATTRIBUTE_READ_ONLY), "one way");
+    assert_eq!(at.set(target, CKA_WRAP_WITH_TRUSTED, false), Err(CKR_ATTRIBUTE_READ_ONLY), "CKA_WRAP_WITH_TRUSTED must not be cleared");
+    assert_eq!(at.copy(target, &[no(CKA_WRAP_WITH_TRUSTED)]), Err(CKR_ATTRIBUTE_READ_ONLY), "a copy must keep CKA_WRAP_WITH_TRUSTED");
     for wrapping in [trusted, other] {
         assert_eq!(at.wrap(kwp(), wrapping, target), Err(CKR_KEY_NOT_WRAPPABLE));
     }
@@ -351,7 +351,7 @@ fn only_officer_can_mark_key_trusted() {
     assert_eq!(at.wrap(kwp(), other, again), Err(CKR_KEY_NOT_WRAPPABLE));
     // A key without CKA_WRAP_WITH_TRUSTED can be wrapped by an untrusted key.
     let free = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a key");
-    at.wrap(kwp(), other, free).expect("it never was kept");
+    at.wrap(kwp(), other, free).expect("a key without CKA_WRAP_WITH_TRUSTED should be wrapped");
     // A wrapping key can be wrapped only by a trusted key.
     let inner = at.aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]).expect("a key");
     assert_eq!(at.wrap(kwp(), other, inner), Err(CKR_KEY_NOT_WRAPPABLE));

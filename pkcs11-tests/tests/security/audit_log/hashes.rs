@@ -158,7 +158,7 @@ fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
             .split("Private Key Object")
             .find(|object| object.contains(&format!(" {key}\n")))
             .expect("the key");
-        let id = of_key.lines().find_map(|line| line.trim().strip_prefix("ID:")).expect("its id").trim();
+        let id = of_key.lines().find_map(|line| line.trim().strip_prefix("ID:")).expect("the key's ID").trim();
         vault.pkcs11_tool(&["--sign", "--id", id, "-m", mechanism, "-i", input, "-o", "signature"]);
     }
     let (tbs, uses) = (Value::from(sha256(&vault.read("tbs.der"))), vault.audit_events("use"));

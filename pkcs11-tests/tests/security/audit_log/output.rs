@@ -67,7 +67,7 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
     assert_escaped(&vault.checked_output(&["serve", "logout", HOSTILE, "--socket", "socket"]));
 
     vault.ran("kill", &[&service.0.id().to_string()]);
-    assert!(service.0.wait().expect("its end").success());
+    assert!(service.0.wait().expect("wait for the process to exit").success());
     let log = text(&vault.read("log"));
     assert_escaped(&log);
     assert!(log.lines().all(|line| !line.starts_with("strongroom: forged") && line.len() < 1100), "{log}");

@@ -38,7 +38,7 @@ impl SealFixture {
     }
 
     pub fn empty(seal: &str) -> SealFixture {
-        let dir = tempfile::tempdir().expect("temporary folder");
+        let dir = tempfile::tempdir().expect("temporary directory");
         std::fs::write(dir.path().join("words"), "correct horse\n").expect("passphrase");
         let config = dir.path().join("config.toml");
         write_config(&config, seal);
@@ -47,8 +47,8 @@ impl SealFixture {
 
     /// Copies all files to a new temporary directory.
     pub fn copy(&self) -> SealFixture {
-        let dir = tempfile::tempdir().expect("temporary folder");
-        for entry in std::fs::read_dir(self.directory.path()).expect("folder") {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        for entry in std::fs::read_dir(self.directory.path()).expect("read the directory") {
             let entry = entry.expect("entry");
             if entry.file_type().expect("type").is_file() {
                 std::fs::copy(entry.path(), dir.path().join(entry.file_name())).expect("copy");
@@ -109,7 +109,7 @@ impl SealFixture {
         let (text, words) =
             (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{text} {words}");
-        let at = text.find("token ").expect("an answer") + "token ".len();
+        let at = text.find("token ").expect("a result line") + "token ".len();
         (text[at..].lines().next().expect("a line").to_owned(), words.into_owned())
     }
 

@@ -66,7 +66,7 @@ fn check_recovery_from_fault(
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
-    let directory = tempfile::tempdir().expect("folder");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let steps = steps::build(directory.path());
     let whole = base.copy();
     let output = run_with_fault_injection(&whole, &steps, words, "count", 0);
@@ -103,7 +103,7 @@ fn key_file_rotation_survives_a_fault_at_every_step() {
     let _one = MODULE_LOCK.lock();
     let fault_count =
         inject_faults("key_file = \"token.seal\"", &["seal", "rotate"], &["kill", "torn", "full"]);
-    assert!(fault_count > 15, "only {fault_count} strikes");
+    assert!(fault_count > 15, "only {fault_count} faults were injected");
 }
 
 #[test]
@@ -111,5 +111,5 @@ fn passphrase_rotation_survives_a_kill_at_every_step() {
     let _one = MODULE_LOCK.lock();
     let words = ["seal", "rotate", "--new-passphrase-file", "new-words"];
     let fault_count = inject_faults("passphrase_file = \"words\"", &words, &["kill"]);
-    assert!(fault_count > 4, "only {fault_count} strikes");
+    assert!(fault_count > 4, "only {fault_count} faults were injected");
 }
