@@ -61,7 +61,7 @@ pub const X25519: &[u8] = b"\x06\x03\x2b\x65\x6e";
 pub const ED448: &[u8] = b"\x06\x03\x2b\x65\x71";
 pub const X448: &[u8] = b"\x06\x03\x2b\x65\x6f";
 pub const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
-/// brainpoolP384r1, which every build has.
+/// The DER-encoded OID of brainpoolP384r1, a curve that every build supports.
 pub const BP384: &[u8] = b"\x06\x09\x2b\x24\x03\x03\x02\x08\x01\x01\x0b";
 
 /// A key pair, or the same secret key in both fields. `public` verifies and encrypts; `private` signs and decrypts.
@@ -209,7 +209,7 @@ impl Module {
         check(call!(self, C_DestroyObject, session, object))
     }
 
-    /// An AES key of 32 bytes that encrypts, decrypts, signs and verifies.
+    /// Generates a 32-byte AES key that can encrypt, decrypt, sign and verify.
     pub fn aes(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         self.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY])
     }
@@ -219,7 +219,7 @@ impl Module {
         self.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_SIGN, CKA_VERIFY])
     }
 
-    /// An AES key that wraps and unwraps, and cannot be extracted.
+    /// Generates a non-extractable AES key that can wrap and unwrap.
     pub fn aes_wrapping_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let attributes = [number(CKA_VALUE_LEN, 32), yes(CKA_WRAP), yes(CKA_UNWRAP)];
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
@@ -250,7 +250,7 @@ impl Module {
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a root key")
     }
 
-    /// An RSA pair that signs and decrypts.
+    /// Generates a 2048-bit RSA key pair for signing and decryption.
     pub fn rsa(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [number(CKA_MODULUS_BITS, 2048), yes(CKA_VERIFY), yes(CKA_ENCRYPT)];
         let private = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_DECRYPT, CKA_EXTRACTABLE].map(yes);
@@ -303,7 +303,7 @@ impl Module {
         Ok(key)
     }
 
-    /// An EC pair that wraps and unwraps by key agreement.
+    /// Generates an EC key pair that wraps and unwraps keys with ECDH.
     pub fn wrapping_pair(
         &self,
         session: CK_SESSION_HANDLE,
@@ -314,7 +314,7 @@ impl Module {
         self.generate_pair(session, kind, &public, &[yes(CKA_UNWRAP)]).expect("a wrapping key pair")
     }
 
-    /// A Diffie-Hellman pair in RFC 7919's group of 2048 bits.
+    /// Generates a Diffie-Hellman key pair in the 2048-bit group of RFC 7919.
     pub fn dh(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_PRIME, &vectors::ffdhe2048()), bytes(CKA_BASE, &[2])];
         let private = [yes(CKA_EXTRACTABLE)];

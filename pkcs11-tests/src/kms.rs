@@ -50,7 +50,7 @@ pub fn gcm_aad(additional: Option<&[u8]>, metadata: &[u8], digested: bool) -> Ve
 /// KMS's view of an external key store: its URI path and credentials.
 #[derive(Clone, Debug)]
 pub struct ExternalKeyStore {
-    /// Such as `/pay/kms/xks/v1`.
+    /// The key store's URI path, such as `/pay/kms/xks/v1`.
     pub path: String,
     pub region: String,
     pub access_key_id: String,

@@ -89,15 +89,15 @@ pub struct Module {
 
 // SAFETY: the module may be called from any thread.
 unsafe impl Send for Module {}
-// SAFETY: as above.
+// SAFETY: the module may be called from several threads at once.
 unsafe impl Sync for Module {}
 
 /// Calls a function in the module's PKCS#11 3.2 function table, and evaluates to its CK_RV.
 #[macro_export]
 macro_rules! call {
     ($module:expr, $name:ident $(, $argument:expr)* $(,)?) => {
-        // SAFETY: the table is the module's; arguments are valid for the call, or wrong on purpose
-        // in ways that the standard lets a module check.
+        // SAFETY: the function table belongs to the loaded module. The arguments are either valid, or deliberately
+        // invalid in ways that the standard lets a module detect.
         unsafe { ((*$module.list).$name.expect(stringify!($name)))($($argument),*) }
     };
 }
@@ -136,7 +136,7 @@ impl Module {
 
     /// Loads any PKCS#11 module.
     pub fn load_from(path: &std::path::Path) -> Module {
-        // SAFETY: loading a PKCS#11 module runs its initialisers; that is what tests do.
+        // SAFETY: loading a library runs its initialisers, and the tests trust the PKCS#11 modules that they load.
         let library = unsafe { libloading::Library::new(path) }
             .unwrap_or_else(|e| panic!("{}: {e}; build it first, or set STRONGROOM_MODULE", path.display()));
         let list = function_list_3_2(&library).or_else(|| function_list_2_40(&library));
@@ -150,7 +150,7 @@ impl Module {
         (version.major, version.minor) >= (3, 2)
     }
 
-    /// C_Initialize with a configuration file.
+    /// Calls C_Initialize with the path of a configuration file in `pReserved`.
     pub fn initialize(&self, config: &std::path::Path) -> Result<()> {
         let mut text = config.to_str().expect("path").as_bytes().to_vec();
         text.push(0);
@@ -191,7 +191,7 @@ impl Module {
         session
     }
 
-    /// C_LoginUser.
+    /// Logs a named user in with C_LoginUser.
     pub fn login_user(
         &self,
         session: CK_SESSION_HANDLE,
@@ -229,7 +229,7 @@ pub fn cheap_config() -> (tempfile::TempDir, PathBuf) {
     (directory, config)
 }
 
-/// Every switch of `[slot.allow]`.
+/// The names of all options in the `[slot.allow]` table, each of which relaxes a key protection rule.
 pub const ALLOW_SWITCHES: [&str; 12] = [
     "wrap_and_decrypt",
     "wrap_stronger",

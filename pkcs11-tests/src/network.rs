@@ -60,7 +60,7 @@ impl Host {
         )
     }
 
-    /// Its connections, as `serve status` shows them.
+    /// Returns the host's client connections, as listed by `serve status`.
     pub fn connections(&self) -> Vec<Value> {
         self.serve(&["status"])["clients"].as_array().expect("rows").clone()
     }

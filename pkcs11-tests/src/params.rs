@@ -170,7 +170,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
                 ulTagBits: 128,
             },
         ),
-        // As many bytes as the matrix encrypts. Wrapping ignores this length.
+        // The length is that of the data that the suite `mechanism_matrix` encrypts. Key wrapping ignores it.
         CKM_AES_CCM => ccm(1003),
         CKM_CHACHA20_POLY1305 => with(
             kind,

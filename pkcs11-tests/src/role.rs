@@ -102,7 +102,8 @@ impl Role {
 
 impl Drop for Role {
     fn drop(&mut self) {
-        // Kill it: during a normal exit it would report a broken pipe for its last lines of output.
+        // Kills the subprocess, because during a normal exit it would report a broken pipe for its last lines of
+        // output.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

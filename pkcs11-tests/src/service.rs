@@ -142,7 +142,7 @@ impl Service {
         assert_eq!(unsafe { libc::kill(self.child.id() as i32, number) }, 0);
     }
 
-    /// Waits until the service has ended by itself.
+    /// Waits until the service exits without being killed.
     pub fn wait(mut self) {
         self.child.wait().expect("wait for the service");
     }

@@ -24,12 +24,12 @@ pub fn select_faults<T>(faults: impl IntoIterator<Item = T>) -> Vec<T> {
     faults.into_iter().skip(first - 1).step_by(stride).collect()
 }
 
-/// Builds `c/steps.c` into a folder, as a library to preload.
+/// Compiles `c/steps.c` into a shared library in `directory`, for use with `LD_PRELOAD`.
 pub fn build(directory: &Path) -> PathBuf {
     build_preload_library(directory, "steps")
 }
 
-/// Builds the file `c/NAME.c` into a folder, as a library to preload.
+/// Compiles `c/NAME.c` into a shared library in `directory`, for use with `LD_PRELOAD`.
 pub fn build_preload_library(directory: &Path, name: &str) -> PathBuf {
     let preloaded = directory.join(name).with_extension("so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("c").join(name).with_extension("c");
@@ -56,7 +56,7 @@ pub fn environment(library: &Path, directory: &Path, mode: &str, step: usize) ->
     ]
 }
 
-/// A function of the preloaded library.
+/// Looks up a function of the preloaded library by name.
 fn entry<T: Copy>(name: &str) -> T {
     let name = CString::new(name).expect("name");
     // SAFETY: `name` is a valid C string.
@@ -70,13 +70,13 @@ fn entry<T: Copy>(name: &str) -> T {
 pub fn arm(mode: &str, step: i64) {
     let mode = CString::new(mode).expect("mode");
     let arm: unsafe extern "C" fn(*const libc::c_char, libc::c_long) = entry("steps_arm");
-    // SAFETY: as `c/steps.c` declares it.
+    // SAFETY: the function's type matches its declaration in `c/steps.c`.
     unsafe { arm(mode.as_ptr(), step) };
 }
 
 /// Stops counting. Returns how many steps there were.
 pub fn disarm() -> i64 {
     let disarm: unsafe extern "C" fn() -> libc::c_long = entry("steps_disarm");
-    // SAFETY: as `c/steps.c` declares it.
+    // SAFETY: the function's type matches its declaration in `c/steps.c`.
     unsafe { disarm() }
 }

@@ -14,7 +14,8 @@ fn randoms(client: &[u8; 32], server: &[u8; 32]) -> CK_SSL3_RANDOM_DATA {
     }
 }
 
-/// For a master secret. `version`: where the module writes the protocol version, if the mechanism has one.
+/// Builds a mechanism that derives a master secret. The module writes the protocol version to `version`, if the
+/// mechanism returns one.
 pub fn master(
     kind: CK_MECHANISM_TYPE,
     client: &[u8; 32],
@@ -42,8 +43,8 @@ pub fn master(
     }
 }
 
-/// For a key block. The sizes are those of a MAC key, a key and an IV, in bits. `out`: where their handles and bytes
-/// go.
+/// Builds a mechanism that derives a key block. The sizes are those of a MAC key, a cipher key and an IV, in bits. The
+/// module writes the key handles and the IVs to `out`.
 pub fn key_block(
     kind: CK_MECHANISM_TYPE,
     (client, server): (&[u8; 32], &[u8; 32]),
@@ -78,7 +79,7 @@ pub fn export(kind: CK_MECHANISM_TYPE, label: &[u8], context: Option<&[u8]>) -> 
     export_with(kind, label, (&[1; 32], &[2; 32]), context)
 }
 
-/// Like `export`, with these client and server random values.
+/// Like `exporter_mechanism`, with these client and server random values.
 pub fn export_with(
     kind: CK_MECHANISM_TYPE,
     label: &[u8],
@@ -99,7 +100,7 @@ pub fn export_with(
     )
 }
 
-/// A valid parameter for each mechanism.
+/// Builds any TLS 1.2 mechanism with a valid parameter.
 pub fn tls(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
         CKM_TLS_MAC | CKM_TLS12_MAC => with(

@@ -8,7 +8,7 @@ pub fn hex(text: &str) -> Vec<u8> {
     text.as_bytes().chunks(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
 }
 
-/// A JSON file of the folder `vectors`.
+/// Reads a JSON file from the directory `vectors`.
 pub fn file(name: &str) -> Value {
     let path = format!("{}/vectors/{name}", env!("CARGO_MANIFEST_DIR"));
     serde_json::from_str(&std::fs::read_to_string(path).expect("vectors")).expect("JSON")
@@ -19,7 +19,8 @@ pub fn ffdhe2048() -> Vec<u8> {
     hex(file("dh.json")["prime"].as_str().expect("a prime"))
 }
 
-/// Key agreements in that group: a private value, the peer's public value, and the shared secret.
+/// Returns key agreement vectors for the ffdhe2048 group: a private value, the peer's public value, and the shared
+/// secret.
 pub fn ffdhe2048_agreements() -> Vec<[Vec<u8>; 3]> {
     tests("dh.json", "tests", ["private", "peer", "secret"])
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 pub const REGION: &str = "eu-central-1";
 
-/// The key store `pay` of the user `user`, with the key `orders`.
+/// A token with an external key store named `pay`, which belongs to the default user and contains the key `orders`.
 pub struct KeyStore {
     pub vault: CliFixture,
     pub certificates: Certificates,
@@ -25,7 +25,7 @@ impl KeyStore {
         KeyStore::with_options(&[])
     }
 
-    /// `options` are extra arguments for `kms create-store`.
+    /// Creates the fixture, passing `options` as extra arguments to `kms create-store`.
     pub fn with_options(options: &[&str]) -> KeyStore {
         let vault = CliFixture::new();
         let certificates = Certificates::new(vault.folder());

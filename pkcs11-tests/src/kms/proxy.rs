@@ -16,7 +16,7 @@ pub struct Proxy {
     child: Child,
     pub address: SocketAddr,
     certificates: Certificates,
-    /// Its lines of standard output, except the first.
+    /// The lines that the proxy has written to standard output after its start-up line.
     lines: Arc<Mutex<Vec<String>>>,
 }
 

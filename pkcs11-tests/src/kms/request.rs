@@ -87,7 +87,7 @@ impl Request {
     }
 }
 
-/// Such as `20261231T235959Z`.
+/// Formats a time for the `x-amz-date` header, such as `20261231T235959Z`.
 fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
 }
@@ -105,7 +105,7 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// `post-vanilla` and `get-vanilla` of AWS's test suite for signatures.
+    /// Checks the cases `post-vanilla` and `get-vanilla` of AWS's Signature Version 4 test suite.
     #[test]
     fn signatures_match_aws_test_suite() {
         let store = ExternalKeyStore {

@@ -171,7 +171,7 @@ pub fn random_step(rng: &mut SeededRng, model: &Model) -> Step {
     (*slot, kind[rng.below(kind.len())])
 }
 
-/// Returns whether the command is used in cluster tests, where all hosts run on the real clock.
+/// Returns whether cluster tests may use the command. They run on the real clock and take no backups.
 fn in_cluster(command: &Command) -> bool {
     !matches!(command, Command::BackUp | Command::Restore(_) | Command::NextDay)
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// The manual guarantees that a change takes effect in all processes within 50 ms.
 pub const PROPAGATION_DELAY: Duration = Duration::from_millis(55);
 
-/// Where a token and the model do not agree.
+/// A difference between the behaviour of a real token and the model's prediction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModelMismatch {
     /// A user can do something that the model forbids.
@@ -70,7 +70,7 @@ struct ObservedKeys {
 }
 
 impl<S: TestEnvironment> ModelDriver<S> {
-    /// `role`: the ignored test that calls [`super::user::play`].
+    /// Starts one process for each user. `role` names the ignored test that runs a user's main loop.
     pub fn new(mut site: S, role: &str) -> ModelDriver<S> {
         let (config, environment) = (site.begin(), site.users_environment());
         let users = USERS.map(|_| Role::start_with(&config, role, &environment)).into();

@@ -46,7 +46,7 @@ pub trait TestEnvironment {
 pub struct TemplateTokens {
     directory: tempfile::TempDir,
     tokens: usize,
-    /// The arguments of the commands that made them.
+    /// The arguments of the `strongroom` commands that created the tokens.
     commands: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ pub struct TokenCopies<'a> {
     fresh: &'a TemplateTokens,
     directory: tempfile::TempDir,
     count: u32,
-    /// Users reach the token through this service, which a new sequence replaces.
+    /// The service through which users access the token, if any. Each sequence starts a new one.
     service: Option<Service>,
     is_at_service: bool,
 }
@@ -91,7 +91,7 @@ impl TemplateTokens {
         TemplateTokens::prepared(tokens, &[])
     }
 
-    /// `extra`: the arguments of commands that run before the clone is made, separated by spaces.
+    /// Creates the tokens, and runs the `extra` commands (space-separated arguments) before the first token is cloned.
     pub fn prepared(tokens: usize, extra: &[String]) -> TemplateTokens {
         let (directory, config) = cheap_config();
         let text: String =
@@ -117,7 +117,7 @@ impl TemplateTokens {
         self.directory.path()
     }
 
-    /// Copies the tokens and their configuration into an existing folder.
+    /// Copies the tokens and their configuration into an existing directory.
     pub fn copy_to(&self, directory: &Path) {
         for file in std::fs::read_dir(self.directory()).expect("fresh tokens").flatten() {
             std::fs::copy(file.path(), directory.join(file.file_name())).expect("a copy");

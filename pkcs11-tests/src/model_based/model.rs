@@ -19,7 +19,7 @@ pub const SECRET_KEY_NAME: Key = "orders";
 /// A signing key pair. A new version is pending at first, because the public key must be distributed.
 pub const SIGNING_KEY_NAME: Key = "web";
 
-/// A version of a key, by its number.
+/// Identifies a key version by the key's name and the version number.
 pub type VersionId = (Key, u32);
 
 /// A day, counted from the first one of the test.
@@ -52,7 +52,7 @@ pub struct Version {
     pub owner: User,
     /// The number of ownership transfers.
     transfers: u32,
-    /// Everybody with whom the owner ever shared it.
+    /// All users with whom the owner has ever shared this version.
     pub users: BTreeSet<User>,
     pub state: VersionState,
     pub deleted: bool,
@@ -63,7 +63,7 @@ type Versions = BTreeMap<VersionId, Version>;
 #[derive(Clone)]
 pub struct Token {
     pub versions: Versions,
-    /// The keys as each backup has them.
+    /// The key versions in each backup, oldest backup first.
     pub backups: Vec<Versions>,
     pub statements: Statements,
     /// Operations that were in progress before the last command.

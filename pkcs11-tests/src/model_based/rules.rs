@@ -17,7 +17,7 @@ pub enum Rule {
     AllAreDated,
     AllAreTransferred,
     AllAreDeleted,
-    /// That includes the pending version.
+    /// A command that names a key also applies to its pending version.
     WaitingVersionFollows,
     /// A new version inherits the old one's restrictions.
     RotationKeepsSuspension,

@@ -40,7 +40,7 @@ pub fn play<S: TestEnvironment>(
 
 /// Shrinks a sequence by removing steps for as long as it still fails in the same way.
 pub(super) fn shrink<T: Clone>(mut steps: Vec<T>, mut still_fails: impl FnMut(&[T]) -> bool) {
-    // Without one step, another one may become unnecessary too.
+    // Repeats until nothing more can be removed, because removing one step may make another unnecessary.
     let mut length = usize::MAX;
     while steps.len() < length {
         length = steps.len();

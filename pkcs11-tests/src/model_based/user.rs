@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::ptr::null_mut;
 
-/// What everybody encrypts. The mechanism needs no nonce, so a key has one ciphertext of it.
+/// The plaintext that every user encrypts. ECB needs no nonce, so each key produces exactly one ciphertext.
 const PLAINTEXT: [u8; 16] = *b"an order of 2030";
 
-/// An operation that lasts from one command to the next.
+/// A cryptographic operation that is started before a command and continued after it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Operation {
     /// Each probe continues the same multi-part operation.
@@ -121,7 +121,7 @@ struct ActiveOperation {
     is_active: bool,
 }
 
-/// A user at one slot.
+/// One user's session and keys on one slot.
 struct UserSession {
     slot: CK_SLOT_ID,
     session: CK_SESSION_HANDLE,
@@ -230,12 +230,12 @@ fn unhex(text: &str) -> [u8; 16] {
     u128::from_str_radix(text, 16).expect("16 bytes in hex").to_be_bytes()
 }
 
-/// The main loop of a user's process. It is called from the ignored test named in `House::new`.
+/// The main loop of a user's process. It is called from the ignored test named in `ModelDriver::new`.
 pub fn play() {
     let module = Module::load();
     let mut seats: Vec<UserSession> = Vec::new();
     role::serve_requests(|word, rest| match word {
-        // `CONFIGURATION|PIN|NUMBER OF SLOTS`
+        // The request's arguments are `CONFIGURATION|PIN|NUMBER OF SLOTS`.
         "begin" => {
             let [config, pin, slots] = rest.split('|').collect::<Vec<_>>()[..] else { panic!("{rest}") };
             call!(module, C_Finalize, null_mut());
@@ -244,7 +244,7 @@ pub fn play() {
             seats = (0..slots).map(|slot| UserSession::new(&module, slot, pin)).collect();
             "ready".to_owned()
         }
-        // `SLOT|DATA|DATA…`
+        // The request's arguments are `SLOT|CIPHERTEXT|CIPHERTEXT…`.
         "try" => {
             let mut parts = rest.split('|');
             let slot: usize = parts.next().and_then(|slot| slot.parse().ok()).expect("a slot");

@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 pub struct Call {
     pub name: &'static str,
     pub run: fn(CK_SESSION_HANDLE, &mut CK_MECHANISM, CK_OBJECT_HANDLE) -> CK_RV,
-    /// The codes that this function may return, besides those that all may.
+    /// The return codes permitted for this function, in addition to those permitted for every function.
     pub codes: &'static [CK_RV],
 }
 
@@ -18,12 +18,12 @@ pub fn module() -> &'static Module {
     &fixture().module
 }
 
-/// Mechanisms whose signatures take too long to make thousands of them.
+/// Returns whether the mechanism signs too slowly to be run thousands of times.
 fn slow(kind: CK_MECHANISM_TYPE) -> bool {
     matches!(kind, CKM_SLH_DSA | CKM_HASH_SLH_DSA | CKM_HASH_SLH_DSA_SHA224..=CKM_HASH_SLH_DSA_SHAKE256)
 }
 
-/// Starts the operation, does all of it on 48 bytes, and ends it if it is still running.
+/// Starts the operation, runs it in a single part on 48 bytes, and cancels it if it is still active.
 macro_rules! operation {
     ($init:ident $once:ident $codes:ident) => {
         Call {
@@ -95,7 +95,8 @@ fn verify_signature(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK
 /// Destroys the keys that a successful call created, and passes its return code on.
 pub fn destroy_created(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJECT_HANDLE]) -> CK_RV {
     if code == CKR_OK {
-        // A handle of 0 is left out: the keys of a TLS key block are in its parameter, and end with the session.
+        // Skips handles that are 0. A TLS key block returns its keys in the parameter instead, and they are destroyed
+        // with the session.
         let named = keys.iter().filter(|key| **key != 0);
         named.for_each(|key| assert_eq!(call!(module(), C_DestroyObject, session, *key), CKR_OK));
     }
@@ -105,7 +106,7 @@ pub fn destroy_created(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJEC
 fn generate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes = [number(CKA_VALUE_LEN, 32), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let (mut list, mut key) = (template(&attributes), 0);
-    // Only PBKDF2 needs a key type; all others have their own.
+    // Only PBKDF2 needs `CKA_KEY_TYPE` in the template; the other mechanisms imply the key type.
     let count = if with.mechanism == CKM_PKCS5_PBKD2 { 2 } else { 1 };
     let code = call!(module(), C_GenerateKey, session, with, list.as_mut_ptr(), count, &mut key);
     destroy_created(session, code, &[key])

@@ -5,7 +5,7 @@ use super::calls::Call;
 use cryptoki_sys::*;
 use pkcs11_tests::service;
 
-/// Permitted for every function.
+/// The return codes that every function may give for a malformed parameter.
 const PARAMETER_ERRORS: &[CK_RV] = &[CKR_MECHANISM_PARAM_INVALID, CKR_ARGUMENTS_BAD];
 
 /// Permitted if the function does not support the mechanism, or not with any of the keys, and for a mechanism that
@@ -32,7 +32,8 @@ pub const DERIVE: &[CK_RV] = &[
     CKR_KEY_TYPE_INCONSISTENT,
 ];
 
-/// Whether the code is permitted. `fits`: the function accepts the key with a good parameter.
+/// Returns whether the code is permitted. `is_key_accepted` says whether the function accepts the key with a valid
+/// parameter.
 pub fn is_permitted(call: &Call, fits: bool, code: CK_RV) -> bool {
     let others = if fits { call.codes } else { MISMATCH_ERRORS };
     // Two huge lengths in one parameter exceed the maximum size of a request to a service.

@@ -49,7 +49,7 @@ impl ParameterImage {
     }
 
     fn read(start: usize, length: usize, mapped: &[(usize, usize)]) -> ParameterImage {
-        // SAFETY: the caller found the bytes mapped.
+        // SAFETY: the caller has checked that these bytes are in mapped memory.
         let bytes = unsafe { std::slice::from_raw_parts(start as *const u8, length) }.to_vec();
         let target = |place: usize| {
             let address = usize::from_ne_bytes(bytes[place..place + WORD_SIZE].try_into().expect("a word"));
@@ -137,7 +137,7 @@ pub struct ParameterRegion {
 impl ParameterRegion {
     pub fn new() -> ParameterRegion {
         let (rights, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // SAFETY: a new mapping.
+        // SAFETY: this creates a new anonymous mapping, and touches no existing memory.
         let start = unsafe { libc::mmap(null_mut(), REGION_SIZE, rights, kind | libc::MAP_NORESERVE, -1, 0) };
         assert_ne!(start, libc::MAP_FAILED);
         ParameterRegion { start: start.cast(), used: 0 }

@@ -83,7 +83,7 @@ impl KeyPool {
         self.0.iter().find(|(key, _)| !of_key((call.run)(session, &mut { good }, *key))).map(|found| found.1)
     }
 
-    /// A random key of this kind, or of any.
+    /// Returns a random key of this kind, or of any kind if `kind` is `None`.
     pub fn random_key(&self, kind: Option<KeyKind>, chance: &mut SeededRng) -> CK_OBJECT_HANDLE {
         let fits = |key: &&(_, KeyKind)| kind.is_none_or(|kind| key.1 == kind);
         chance.choose(&self.0.iter().filter(fits).collect::<Vec<_>>()).0

@@ -20,7 +20,7 @@ thread_local! {
     static GOOD: [CK_MECHANISM; 3] = AEAD_MECHANISMS.map(good);
 }
 
-/// A good parameter for a message.
+/// Returns the mechanism with a valid per-message parameter.
 pub fn valid_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     GOOD.with(|good| *good.iter().find(|good| good.mechanism == kind).expect("a mechanism with messages"))
 }

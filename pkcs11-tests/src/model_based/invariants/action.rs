@@ -53,7 +53,7 @@ pub enum Backup {
     Latest,
 }
 
-/// An action that does not apply to the token's present state is skipped.
+/// One step of a test sequence. An action that does not apply to the token's current state is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     BeginRotation,
@@ -65,7 +65,7 @@ pub enum Action {
     RotateSurvivor,
     /// Imports a certificate for the pending version, or else renews that of the active one.
     ImportCertificate,
-    /// `key delete --only`.
+    /// Deletes only the active version, with `key delete --only`.
     DeleteActive,
     DeleteOldestRetired,
     DeleteKey,
@@ -86,7 +86,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// Ends each sequence, so that no lock, suspension or missing active version hides a violation.
+    /// The actions that end every sequence. They unlock the owner and make the key usable again, so that a lock, a
+    /// suspension or a missing active version cannot hide a violation.
     pub const RECOVERY: [Action; 4] =
         [Action::Unlock, Action::WakePrograms, Action::Resume, Action::RotateSurvivor];
 
@@ -102,7 +103,8 @@ impl Action {
             return vec![BeginRotation, BackUp, end, Restore(kind, Backup::Latest)];
         }
         let restore = Restore(kind, rng.choose(&[Backup::First, Backup::Latest, Backup::Latest]));
-        // Actions that seldom apply have high weights, so that they are likely when they do.
+        // Actions that are rarely applicable have high weights, so that they are likely to be chosen when they do
+        // apply.
         let weighted = [
             (BeginRotation, 8),
             (FinishRotation, 5),

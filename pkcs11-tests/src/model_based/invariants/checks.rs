@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
-    /// A key has exactly one active version, which signs or encrypts. Otherwise the owner deleted that version, or the
-    /// output of the command says what to do.
+    /// A key has exactly one active version, and it can sign or encrypt. The exceptions are that the owner deleted that
+    /// version, or that the command's output explains how to recover.
     OneActiveVersion,
     /// Every version that was not deleted exists, and a restore recovers all versions in its backup.
     NoVersionIsLost,
-    /// What was encrypted while a version was active decrypts as long as that version exists, by command and through KMS.
+    /// Data that was encrypted with a version can be decrypted for as long as that version exists, both with the CLI
+    /// and through KMS.
     DataDecrypts,
     /// The certificate and the public key with the key's label or CKA_ID belong to the active version, also in a clone.
     CertificateMatches,
-    /// `--finish` and the import of its certificate activate the pending version.
+    /// Both `key rotate --finish` and importing the pending version's certificate activate the pending version.
     RotationFinishes,
     /// A version that `--retire-now` retired never signs or encrypts again, unless its owner resumes it.
     RetiredStaysRetired,

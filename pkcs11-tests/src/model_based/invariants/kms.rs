@@ -4,7 +4,8 @@ use crate::kms::{Certificates, Connection, ExternalKeyStore, Proxy, Request, byt
 use serde_json::Value;
 use std::process::Command;
 
-/// A service with a connection to it. Each check starts its own: a running one caches a key's versions for a second.
+/// A running `kms serve` proxy and a connection to it. Each check starts a new proxy, because a running one caches a
+/// key's versions for a second.
 pub struct Kms<'a> {
     connection: Connection,
     store: &'a ExternalKeyStore,

@@ -20,7 +20,7 @@ const CKA_STRONGROOM_RETIRED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_00
 pub struct Program(Role);
 
 impl Program {
-    /// `role`: the ignored test that calls [`play`].
+    /// Starts the application process. `role` names the ignored test that runs its main loop.
     pub fn start(config: &Path, role: &str) -> Program {
         Program(Role::start(config, role))
     }
@@ -35,7 +35,8 @@ impl Program {
         KeyState::parse(label, &serde_json::from_str(&self.0.request("report now")).expect("JSON"))
     }
 
-    /// Returns whether a key from before still works, or the session is still in the logged-in state.
+    /// Returns whether the application is still logged in: either a key that it found earlier still works, or its
+    /// session reports the logged-in state.
     pub fn is_logged_in(&mut self) -> bool {
         self.0.request("probe now") == "true"
     }
@@ -52,7 +53,7 @@ struct Client {
     session: CK_SESSION_HANDLE,
     label: String,
     keys: Vec<(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)>,
-    /// A private session key, so that there is a key to use also when the one under test is deleted.
+    /// A private session key, which can be used to probe the login even after the key under test is deleted.
     session_key: CK_OBJECT_HANDLE,
 }
 
@@ -94,7 +95,8 @@ impl Client {
     }
 
     fn is_logged_in(&self) -> bool {
-        // The keys come first: the very first call after the idle time must fail.
+        // Tries the keys before querying the session, because the very first call after the idle period must already
+        // fail.
         if self.keys.iter().chain([&(CKO_SECRET_KEY, self.session_key)]).any(|key| self.works(*key)) {
             return true;
         }

@@ -5,7 +5,7 @@ use super::Backup::{First, Latest};
 use super::Restore::{Key, NewestForced, Token, User};
 use super::TestKey::{self, OwnedByKms, Pair, SharedWithKms};
 
-/// A name, the key, and actions that must all apply.
+/// A scenario's name, its key, and its actions, none of which may be skipped.
 pub type Scenario = (&'static str, TestKey, &'static [Action]);
 
 pub const SCENARIOS: &[Scenario] = &[

@@ -10,7 +10,7 @@ pub struct Version {
     pub number: u64,
     pub retired: bool,
     pub suspended: bool,
-    /// It signed or encrypted just now.
+    /// Whether signing or encrypting with this version succeeded when the state was read.
     pub works: bool,
     /// CKA_ID, in hex.
     pub key_id: String,
@@ -38,7 +38,7 @@ impl PublicObject {
 #[derive(Clone, Debug)]
 pub struct KeyState {
     pub label: &'static str,
-    /// Oldest first.
+    /// The key's versions, oldest first.
     pub versions: Vec<Version>,
     pub public: Vec<PublicObject>,
 }

@@ -55,7 +55,8 @@ fn mechanisms_with_nonces() -> Vec<CK_MECHANISM> {
     all
 }
 
-/// Derivations that return more than a key.
+/// Returns derivation mechanisms that write additional outputs through their parameter, such as a protocol version or
+/// more key handles.
 fn mechanisms_with_extra_outputs() -> Vec<CK_MECHANISM> {
     let version = || leak_copy(&[CK_VERSION { major: 7, minor: 7 }]);
     let made = |kind| master(kind, &[1; 32], &[2; 32], version());

@@ -10,7 +10,7 @@ impl Test {
         self.0[name].as_str().unwrap_or_else(|| panic!("no {name} in {}", self.0))
     }
 
-    /// Empty when the test does not have it.
+    /// Decodes a hex field. Returns no bytes if the test case lacks the field.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         self.0[name].as_str().map(hex).unwrap_or_default()
     }

@@ -88,7 +88,7 @@ pub fn rsa_pss(vector: &Vector) -> bool {
     rsa(vector, with(hash.pss, parameter))
 }
 
-/// The curve in the section's name: CKA_EC_PARAMS, and the bytes of a coordinate.
+/// Returns the `CKA_EC_PARAMS` and the coordinate length in bytes of the curve that the section header names.
 fn curve(sections: &str) -> (&'static [u8], usize) {
     let first = sections.lines().next().unwrap_or_default();
     if first.starts_with("P-224") || first.starts_with("EB ") {
@@ -143,7 +143,8 @@ pub fn ecdsa(vector: &Vector) -> bool {
 pub fn public_key(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
-    // A coordinate may be too large for its length. It is then passed with more bytes.
+    // A coordinate may be too large for the curve's coordinate length. It is then passed unpadded, with its extra
+    // bytes.
     let point = point(vector, "Qx", "Qy", length)
         .unwrap_or_else(|| [vec![4], vector.unsigned("Qx"), vector.unsigned("Qy")].concat());
     let made = module.create(session, &ec_public(params, &point)).map(drop);
@@ -164,7 +165,7 @@ pub fn ec_private(params: &[u8], d: &[u8]) -> [Attribute; 6] {
     ]
 }
 
-/// The vector's public key verifies what the private key signs, and is derived from it.
+/// Checks that the vector's public key can be derived from its private key, and verifies that key's signatures.
 pub fn key_pair(vector: &Vector) -> bool {
     let (params, length) = curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());

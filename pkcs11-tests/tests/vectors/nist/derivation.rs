@@ -51,7 +51,7 @@ pub fn counter_mode(vector: &Vector) -> bool {
     true
 }
 
-/// Derives with HMAC-SHA-256. In feedback mode, there is an initial value.
+/// Runs a NIST vector for feedback or double-pipeline mode with HMAC-SHA-256. Only feedback-mode vectors have an IV.
 pub fn chained(vector: &Vector) -> bool {
     let (kind, initial) = match vector.has("IV") {
         true => (CKM_SP800_108_FEEDBACK_KDF, vector.bytes("IV")),

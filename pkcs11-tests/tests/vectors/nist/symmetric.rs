@@ -106,7 +106,7 @@ pub fn cts(vector: &Vector) -> bool {
     true
 }
 
-/// Data units that are a whole number of bytes.
+/// Runs an XTS vector. Only data units that are a whole number of bytes are tested.
 pub fn xts(vector: &Vector) -> bool {
     let (value, plain, sealed) = (vector.bytes("Key"), vector.bytes("PT"), vector.bytes("CT"));
     let mut unit: [u8; 16] = vector.bytes("i").try_into().expect("a data unit's number");
@@ -185,7 +185,7 @@ pub fn key_wrap(vector: &Vector) -> bool {
     true
 }
 
-/// The key of a vector, which is in one field or in three.
+/// Returns a vector's key type and value. An AES key is in one field, and a triple DES key in three.
 pub fn key(vector: &Vector) -> (CK_KEY_TYPE, Vec<u8>) {
     if vector.has("KEY") {
         return (CKK_AES, vector.bytes("KEY"));
@@ -206,7 +206,7 @@ pub fn triple_des(vector: &Vector) -> bool {
     assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
     assert_eq!(run(false, &sealed), Ok(plain.clone()), "{}", vector.location);
     if vector.has("IV") {
-        // With padding, the result is the same with one more block.
+        // With padding, the ciphertext starts with the same blocks and has one extra block.
         let with = CK_MECHANISM { mechanism: CKM_DES3_CBC_PAD, ..with };
         let padded = calls::encrypt_or_decrypt(true, with, &secret_key_template(key_type, &value), &plain)
             .expect("encrypt");
@@ -217,7 +217,7 @@ pub fn triple_des(vector: &Vector) -> bool {
     true
 }
 
-/// A counter of 32 bits, as in RFC 3686.
+/// Runs a CTR vector with a 32-bit counter, as in RFC 3686.
 pub fn ctr(vector: &Vector) -> bool {
     let cb = vector.bytes("IV").try_into().expect("a block");
     let with = with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 32, cb });

@@ -51,7 +51,7 @@ pub fn keys(vector: &Vector) -> bool {
     }
     for kind in [CKM_TLS12_KEY_AND_MAC_DERIVE, CKM_TLS12_KEY_SAFE_DERIVE] {
         let made = derive_key_block(kind, &base, (&client, &server));
-        // Only one of the mechanisms returns the IVs at its end.
+        // CKM_TLS12_KEY_SAFE_DERIVE does not return the two IVs at the end of the key block, so they are not compared.
         let report = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
         assert_eq!(made[..report], block[..report], "{}", vector.location);
     }
@@ -65,7 +65,8 @@ fn derive_key_block(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8;
     let (list, count) = (list.as_mut_ptr(), aes.len() as CK_ULONG);
     let made = with_key(base, |module, session, base| {
         check(call!(module, C_DeriveKey, session, &mut with, base, list, count, null_mut()))?;
-        // SAFETY: the module wrote handles there, and vectors of 12 bytes or nothing.
+        // SAFETY: `out` points to a leaked structure that the module has filled in, and both IV buffers have at least
+        // 12 initialised bytes.
         let (keys, vectors) = unsafe {
             let made = read(out);
             let keys = [made.hClientMacSecret, made.hServerMacSecret, made.hClientKey, made.hServerKey];

@@ -184,7 +184,7 @@ pub fn run_mac_vectors(count: &mut VectorCounts) {
                     }
                 }
                 let outcome = verify(&key, parameterless_mechanism(whole), &test.msg, &test.tag);
-                // The mechanism without a length refuses a shorter MAC.
+                // The fixed-length mechanism rejects a truncated MAC, so that outcome is not compared.
                 if outcome != Err(CKR_SIGNATURE_LEN_RANGE) {
                     count.check_outcome(test.result, &outcome, &what);
                 }

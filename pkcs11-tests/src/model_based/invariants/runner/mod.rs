@@ -77,7 +77,7 @@ pub struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    /// `role`: the ignored test that calls [`super::program::play`].
+    /// Starts the helper processes. `role` names the ignored test that runs their main loop.
     pub fn new(template: &'a Template, role: &str) -> Runner<'a> {
         let directory = tempfile::tempdir().expect("temporary directory");
         let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
@@ -112,7 +112,7 @@ enum Owner {
 
 struct BackupFile {
     name: String,
-    /// The key's versions in it.
+    /// The ids of the key's versions that the backup contains.
     versions: BTreeSet<String>,
     /// The id by which `--only-key` names the key.
     key_id: Option<String>,
@@ -124,7 +124,7 @@ struct BackupFile {
 enum Programs {
     Stopped,
     Idle,
-    /// Their user was locked since they logged in.
+    /// The applications are idle, and their user has been locked since they logged in.
     IdleSinceLock,
 }
 

@@ -11,14 +11,16 @@ use cryptoki_sys::{CKR_PIN_INCORRECT, CKR_PIN_LOCKED, CKR_USER_PIN_NOT_INITIALIZ
 use serde_json::Value;
 
 pub struct Ciphertext {
-    /// The version that was active at the encryption. If the token used another one, deleting that one loses the data.
+    /// The id of the version that was active at encryption. If the token wrongly used another version, decryption fails
+    /// once that other version is deleted.
     version: String,
     plaintext: String,
     source: Source,
 }
 
 enum Source {
-    /// `crypto encrypt` wrote a file, whose name is the plaintext. Has the id of the version that was pending then.
+    /// A file written by `crypto encrypt`, named after its plaintext. `pending` is the id of the version that was
+    /// pending at the time.
     File { pending: Option<String> },
     /// The response of `kms serve`.
     Kms(Value),

@@ -52,7 +52,8 @@ impl Sequence<'_, '_> {
             (Action::ImportCertificate, Some(active), pending) if self.key == TestKey::Pair => {
                 self.import_certificate(state, pending.unwrap_or(active))?
             }
-            // A pending version whose predecessor was deleted keeps its label, and is active under it.
+            // If the active version is deleted during a rotation, the pending version becomes active but keeps its own
+            // label.
             (Action::DeleteActive, Some(active), _) => {
                 self.history.may_lack_active = true;
                 self.delete_version(state, active)
@@ -91,7 +92,7 @@ impl Sequence<'_, '_> {
         if !version.works {
             return None;
         }
-        // Each certificate ends later than those before it, as a renewal does.
+        // Each certificate expires later than the previous ones, as with a real renewal.
         let (name, days) = (state.name(version), 40 + self.played.len());
         let sign = format!("certificate self-sign {name} --subject CN=web --days {days} --out {days}.pem");
         let commands = [sign, format!("certificate import {days}.pem")];
@@ -124,7 +125,7 @@ impl Sequence<'_, '_> {
 
     pub(super) fn record_backup(&mut self, name: String) {
         let versions = self.history.live.clone();
-        // Ids are random, so the choice goes by the order in which the versions appeared.
+        // Ids are random, so versions are chosen by the order in which they appeared.
         let key_id = self.history.order.iter().find(|id| versions.contains(*id)).cloned();
         let newest_id = self.history.order.iter().rfind(|id| versions.contains(*id)).cloned();
         self.backups.push(BackupFile {
@@ -151,7 +152,7 @@ impl Sequence<'_, '_> {
             }
             Restore::Key | Restore::KeyForced | Restore::NewestForced => return None,
         };
-        // These two discard the versions that were made after the backup.
+        // Restoring a whole token or user discards the versions that were created after the backup.
         if matches!(kind, Restore::Token | Restore::User) {
             self.history.live.clear();
         }
