@@ -182,7 +182,7 @@ impl Hosts {
         assert!(agent.wait().expect("agent").success());
     }
 
-    /// Creates `records` records on A, half of them private keys, in the local file only.
+    /// Creates `record_count` records on host A, half of them private keys, in the local file only.
     pub fn create_records(&self, records: usize, name: &str) {
         let directory = self.folder.path().join(name);
         std::fs::create_dir(&directory).expect("create the directory");

@@ -38,7 +38,7 @@ fn signature(pair: KeyPairType, verify: bool) -> Operation<'static> {
     }
 }
 
-/// A new RSA key.
+/// Generates an RSA key of this size.
 fn rsa_key(bits: u64) -> *mut aws::RSA {
     // SAFETY: the handles are newly created and are never freed.
     unsafe {
@@ -273,7 +273,7 @@ pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
     }
 }
 
-/// Encryption that sets the IV again for each message.
+/// Returns an encryption operation that sets the IV again for each message.
 pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
     // XTS requires the two halves of the key to differ.
     let key: [u8; 64] = std::array::from_fn(|place| place as u8);
