@@ -15,7 +15,7 @@ pub struct CallRecorder {
     pub session: Cell<CK_SESSION_HANDLE>,
     return_codes: RefCell<BTreeMap<&'static str, CK_RV>>,
     config: PathBuf,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 /// Calls a PKCS#11 function and records its return code.
@@ -50,11 +50,15 @@ impl CallRecorder {
     /// Takes a configuration, and its temporary directory, which is removed on drop.
     pub fn new((directory, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
         let (session, return_codes) = (Cell::new(0), RefCell::default());
-        CallRecorder { module: Module::load(), session, return_codes, config, _folder: directory }
+        CallRecorder { module: Module::load(), session, return_codes, config, _directory: directory }
     }
 
     pub fn record(&self, function: &'static str, code: CK_RV) {
-        assert_eq!(self.return_codes.borrow_mut().insert(function, code), None, "{function} was recorded twice");
+        assert_eq!(
+            self.return_codes.borrow_mut().insert(function, code),
+            None,
+            "{function} was recorded twice"
+        );
     }
 
     /// The recorded return code of each function.
@@ -64,7 +68,7 @@ impl CallRecorder {
 
     /// Calls the functions from C_Initialize up to the user's login, and stores the session in
     /// [`CallRecorder::session`].
-    pub fn begin(&self) {
+    pub fn initialize_and_log_in(&self) {
         let mut text = self.config.to_str().expect("path").as_bytes().to_vec();
         text.push(0);
         let mut arguments = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
@@ -123,7 +127,7 @@ impl CallRecorder {
         shown!(self, C_AsyncJoin, session, function, 1, random.as_mut_ptr(), 32);
     }
 
-    pub fn end(&self) {
+    pub fn close_and_finalize(&self) {
         let session = self.session.get();
         shown!(self, C_SessionCancel, session, CKF_SIGN | CKF_FIND_OBJECTS);
         shown!(self, C_CloseSession, session);

@@ -70,13 +70,16 @@ pub fn kdf(kind: CK_MECHANISM_TYPE, text: &[u8]) -> CK_MECHANISM {
                 ulPasswordLen: length,
             },
         ),
-        CKM_SP800_108_COUNTER_KDF => {
-            sp800_108(kind, CKM_SHA256_HMAC, &[counter(CK_SP800_108_ITERATION_VARIABLE, 32), data(text)], b"")
-        }
+        CKM_SP800_108_COUNTER_KDF => sp800_108(
+            kind,
+            CKM_SHA256_HMAC,
+            &[counter(CK_SP800_108_ITERATION_VARIABLE, 32), byte_array_field(text)],
+            b"",
+        ),
         CLOUDHSM_KDF => {
             cloudhsm::kdf(CKM_SHA256_HMAC, &[(1, PrfDataField::Counter(32)), (3, PrfDataField::Bytes(text))])
         }
-        _ => sp800_108(kind, CKM_SHA256_HMAC, &[iteration_variable(), data(text)], b""),
+        _ => sp800_108(kind, CKM_SHA256_HMAC, &[iteration_variable(), byte_array_field(text)], b""),
     }
 }
 
@@ -85,7 +88,7 @@ pub fn iteration_variable() -> CK_PRF_DATA_PARAM {
     CK_PRF_DATA_PARAM { type_: CK_SP800_108_ITERATION_VARIABLE, pValue: null_mut(), ulValueLen: 0 }
 }
 
-pub fn data(bytes: &[u8]) -> CK_PRF_DATA_PARAM {
+pub fn byte_array_field(bytes: &[u8]) -> CK_PRF_DATA_PARAM {
     CK_PRF_DATA_PARAM {
         type_: CK_SP800_108_BYTE_ARRAY,
         pValue: leak_copy(bytes).cast(),
@@ -110,7 +113,7 @@ pub fn counter(kind: CK_PRF_DATA_TYPE, bits: CK_ULONG) -> CK_PRF_DATA_PARAM {
 
 /// Builds the field for the total length of the derived keys (DKM length), `bits` wide. `method` selects how PKCS#11
 /// computes that length.
-pub fn derived_length(method: CK_SP800_108_DKM_LENGTH_METHOD, bits: CK_ULONG) -> CK_PRF_DATA_PARAM {
+pub fn dkm_length_field(method: CK_SP800_108_DKM_LENGTH_METHOD, bits: CK_ULONG) -> CK_PRF_DATA_PARAM {
     let format = CK_SP800_108_DKM_LENGTH_FORMAT {
         dkmLengthMethod: method,
         bLittleEndian: CK_FALSE,
@@ -165,7 +168,7 @@ impl Module {
     }
 
     /// Derives a generic secret of `length` bytes, and returns its value.
-    pub fn derived_value(
+    pub fn derive_secret_value(
         &self,
         session: CK_SESSION_HANDLE,
         with: CK_MECHANISM,

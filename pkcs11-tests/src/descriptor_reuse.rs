@@ -5,7 +5,7 @@ use std::io::{Seek, Write};
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-const CONTENT: &[u8] = &[b'A'; 200_000];
+const FILE_CONTENT: &[u8] = &[b'A'; 200_000];
 
 /// The application's files, each with its inode. They stay open until the process exits.
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl ApplicationFiles {
         let numbers: Vec<RawFd> = listed.iter().filter_map(number_of).collect();
         for &number in &numbers {
             let mut new = tempfile::tempfile().expect("a file");
-            new.write_all(CONTENT).expect("write the file");
+            new.write_all(FILE_CONTENT).expect("write the file");
             // SAFETY: `dup2` takes only integers. Stealing the descriptor from its owner is the bug being simulated.
             let file = unsafe {
                 assert_eq!(libc::dup2(new.as_raw_fd(), number), number);
@@ -44,11 +44,11 @@ impl ApplicationFiles {
     /// Whether each file is still open, with its content, its offset and its lock.
     pub fn are_intact(&self) -> bool {
         self.0.iter().all(|&(mut file, inode)| {
-            let mut content = vec![0; CONTENT.len()];
-            let length = CONTENT.len() as u64;
+            let mut content = vec![0; FILE_CONTENT.len()];
+            let length = FILE_CONTENT.len() as u64;
             file.metadata().is_ok_and(|now| (now.ino(), now.len()) == (inode, length))
                 && file.read_exact_at(&mut content, 0).is_ok()
-                && content == CONTENT
+                && content == FILE_CONTENT
                 && file.stream_position().is_ok_and(|offset| offset == length)
                 && whole_file_lock(file, libc::F_OFD_GETLK) == (libc::F_WRLCK, 0, 0)
         })

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// The etcd user that hosts log in as. Its password is in the file `engine.pw` in the test's directory.
 pub const USER: &str = "strongroom";
 const PASSWORD: &str = "engine-pw-1";
-const ROOT: &str = "root:root-pw-1";
+const ROOT_CREDENTIALS: &str = "root:root-pw-1";
 
 pub struct Etcd {
     directory: PathBuf,
@@ -63,7 +63,7 @@ fn create_certificates(directory: &Path) {
     openssl(&format!("req -new {key} -keyout host.key -out host.csr -subj /CN={USER}"));
     openssl("req -new -key host.key -out nameless.csr -subj /O=test");
     let members: String =
-        (0..links::MEMBERS).map(|member| format!(",IP:{}", links::address(member))).collect();
+        (0..links::MEMBER_COUNT).map(|member| format!(",IP:{}", links::address(member))).collect();
     let usage = format!("subjectAltName=IP:127.0.0.1{members}\nextendedKeyUsage=serverAuth,clientAuth\n");
     std::fs::write(directory.join("usage"), usage).expect("file");
     for name in ["host", "nameless"] {
@@ -82,17 +82,17 @@ impl Etcd {
     pub fn start_with(directory: &Path, options: &[&str]) -> Etcd {
         create_certificates(directory);
         std::fs::write(directory.join("engine.pw"), PASSWORD).expect("password");
-        let ports = (0..links::MEMBERS).map(|_| free_port()).collect();
-        let peers: Vec<u16> = (0..links::MEMBERS).map(|_| free_port()).collect();
+        let ports = (0..links::MEMBER_COUNT).map(|_| free_port()).collect();
+        let peers: Vec<u16> = (0..links::MEMBER_COUNT).map(|_| free_port()).collect();
         let traffic = Arc::default();
         let links = PeerLinks::new(&peers, &traffic);
         let (members, options) = (vec![None, None, None], options.iter().map(|o| (*o).to_owned()).collect());
         let mut etcd =
             Etcd { directory: directory.to_owned(), ports, peers, links, traffic, members, options };
         (0..3).for_each(|member| etcd.start_member(member));
-        etcd.wait();
+        etcd.wait_until_all_healthy();
         for args in [
-            format!("user add {ROOT}"),
+            format!("user add {ROOT_CREDENTIALS}"),
             "user grant-role root root".into(),
             format!("user add {USER}:{PASSWORD}"),
             "role add strongroom".into(),
@@ -107,7 +107,7 @@ impl Etcd {
     }
 
     /// The list of all members, as etcd's option `--initial-cluster` takes it.
-    fn cluster(&self) -> String {
+    fn initial_cluster_option(&self) -> String {
         let one = |member: usize| format!("m{member}={}", links::url(member));
         (0..3).map(one).collect::<Vec<_>>().join(",")
     }
@@ -121,7 +121,7 @@ impl Etcd {
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &links::url(member)])
             .envs(self.links.environment(member))
-            .args(["--initial-cluster", &self.cluster(), "--initial-cluster-state", "new"])
+            .args(["--initial-cluster", &self.initial_cluster_option(), "--initial-cluster-state", "new"])
             .args(["--cert-file", "host.pem", "--key-file", "host.key", "--trusted-ca-file", "ca.pem"])
             .args(["--peer-cert-file", "host.pem", "--peer-key-file", "host.key"])
             .args(["--peer-trusted-ca-file", "ca.pem", "--client-cert-auth", "--peer-client-cert-auth"])
@@ -155,7 +155,7 @@ impl Etcd {
 
     /// Returns the index of the member that reports itself as leader, if any.
     pub fn leader(&self) -> Option<usize> {
-        (0..links::MEMBERS).find(|member| {
+        (0..links::MEMBER_COUNT).find(|member| {
             let args = ["endpoint", "status", "--write-out=fields"];
             let printed = self.command_to(&self.endpoints()[*member..=*member], &args, true).output();
             let printed = printed
@@ -178,7 +178,7 @@ impl Etcd {
     }
 
     /// Thaws a member, or starts it if it was killed.
-    pub fn revive(&mut self, member: usize) {
+    pub fn revive_member(&mut self, member: usize) {
         match self.members[member] {
             Some(_) => self.thaw_member(member),
             None => self.start_member(member),
@@ -199,11 +199,11 @@ impl Etcd {
             let mut restore = Command::new("etcdctl");
             restore.current_dir(&self.directory).env("ETCDCTL_API", "3");
             restore.args(["snapshot", "restore", name, "--name", &format!("m{member}")]);
-            restore.args(["--data-dir", &data, "--initial-cluster", &self.cluster()]);
+            restore.args(["--data-dir", &data, "--initial-cluster", &self.initial_cluster_option()]);
             run(restore.args(["--initial-advertise-peer-urls", &links::url(member)]));
         }
         (0..3).for_each(|member| self.start_member(member));
-        self.wait();
+        self.wait_until_all_healthy();
     }
 
     /// Returns etcd's current revision.
@@ -229,7 +229,7 @@ impl Etcd {
         command.args(["--endpoints", &endpoints.join(","), "--cacert", "ca.pem"]);
         command.args(["--cert", "host.pem", "--key", "host.key"]);
         if as_root {
-            command.args(["--user", ROOT]);
+            command.args(["--user", ROOT_CREDENTIALS]);
         }
         command.args(args);
         command
@@ -292,7 +292,7 @@ impl Etcd {
 
     /// Writes a key `times` times, as a host does with its status.
     pub fn put_repeatedly(&self, key: &str, times: u32) {
-        let ask = |call: &str, token: &str, data: serde_json::Value| {
+        let post = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
             curl.current_dir(&self.directory).args(["--silent", "--fail", "--noproxy", "*"]);
             curl.args(["--parallel", "--parallel-max", "300"]);
@@ -300,12 +300,12 @@ impl Etcd {
             curl.args(["--header", &format!("Authorization: {token}"), "--data", &data.to_string()]);
             run(curl.arg(format!("{}/v3/{call}", self.endpoints()[0]))).stdout
         };
-        let (name, password) = ROOT.split_once(':').expect("a name and a password");
-        let login = ask("auth/authenticate", "", serde_json::json!({ "name": name, "password": password }));
+        let (name, password) = ROOT_CREDENTIALS.split_once(':').expect("a name and a password");
+        let login = post("auth/authenticate", "", serde_json::json!({ "name": name, "password": password }));
         let login: serde_json::Value = serde_json::from_slice(&login).expect("JSON");
         let value = serde_json::json!({ "key": BASE64_STANDARD.encode(key), "value": "" });
         // curl sends one request for each number in the range, and does not send the URL fragment (after the `#`).
-        ask(&format!("kv/put#[1-{times}]"), login["token"].as_str().expect("a token"), value);
+        post(&format!("kv/put#[1-{times}]"), login["token"].as_str().expect("a token"), value);
     }
 
     /// True if etcd can still return the value that a key had at a revision. Compaction removes old revisions.
@@ -342,11 +342,11 @@ impl Etcd {
     }
 
     /// Waits until a member that was started is healthy.
-    pub fn wait_for(&self, member: usize) {
+    pub fn wait_for_member(&self, member: usize) {
         self.wait_until_healthy(&self.endpoints()[member..=member]);
     }
 
-    fn wait(&self) {
+    fn wait_until_all_healthy(&self) {
         self.wait_until_healthy(&self.endpoints());
     }
 
@@ -368,11 +368,11 @@ impl Etcd {
             std::fs::read_to_string(self.directory.join(format!("etcd-{member}.log"))).unwrap_or_default()
         };
         let end = |text: String| text.lines().rev().take(5).collect::<Vec<_>>().join("\n");
-        (0..links::MEMBERS).map(log).map(end).collect::<Vec<_>>().join("\n\n")
+        (0..links::MEMBER_COUNT).map(log).map(end).collect::<Vec<_>>().join("\n\n")
     }
 
     /// Creates fault-injecting TCP proxies from one host to all members.
-    pub fn wires(&self) -> FaultProxies {
+    pub fn start_fault_proxies(&self) -> FaultProxies {
         FaultProxies::new(&self.ports, &self.traffic)
     }
 }

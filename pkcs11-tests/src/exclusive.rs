@@ -19,18 +19,18 @@ impl ExclusiveFixture {
     /// Loads the module without initialising it or creating a token.
     pub fn new() -> ExclusiveFixture {
         static MODULE_LOCK: Mutex<()> = Mutex::new(());
-        let turn = MODULE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = MODULE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let (directory, config) = cheap_config();
-        ExclusiveFixture { module: Module::load(), config, directory, _lock: turn }
+        ExclusiveFixture { module: Module::load(), config, directory, _lock: guard }
     }
 
     /// Creates a token with an officer and a user. Nobody is logged in, and no session is open.
     pub fn with_token() -> ExclusiveFixture {
-        let alone = ExclusiveFixture::new();
-        let client_config = service::is_requested().then(|| service::start(&alone.config));
-        alone.module.initialize(client_config.as_deref().unwrap_or(&alone.config)).expect("C_Initialize");
-        alone.module.create_token();
-        alone
+        let fixture = ExclusiveFixture::new();
+        let client_config = service::is_requested().then(|| service::start(&fixture.config));
+        fixture.module.initialize(client_config.as_deref().unwrap_or(&fixture.config)).expect("C_Initialize");
+        fixture.module.create_token();
+        fixture
     }
 
     /// Calls C_Finalize and C_Initialize, which clears the module's cache of verified passwords.

@@ -21,7 +21,7 @@ pub enum Direction {
 /// The proxies for one host's connections to etcd.
 pub struct FaultProxies {
     pub ports: Vec<u16>,
-    wire: Arc<FaultyLink>,
+    link: Arc<FaultyLink>,
 }
 
 /// All connections between two endpoints, and the faults that apply to them.
@@ -59,7 +59,7 @@ impl KillTrigger {
         self.passed.load(Ordering::Acquire)
     }
 
-    fn step(&self) {
+    fn count_chunk(&self) {
         let chunk = self.passed.fetch_add(1, Ordering::AcqRel) + 1;
         if self.kill_at.load(Ordering::Acquire) == chunk {
             // SAFETY: the target is a child of the test, which is not reaped while the trigger is armed.
@@ -71,14 +71,14 @@ impl KillTrigger {
 impl FaultProxies {
     /// Starts a proxy for each of these local ports. `trigger` counts the chunks.
     pub fn new(to: &[u16], trigger: &Arc<KillTrigger>) -> FaultProxies {
-        let mut wires = FaultProxies { ports: Vec::new(), wire: Arc::new(FaultyLink::new(trigger)) };
+        let mut wires = FaultProxies { ports: Vec::new(), link: Arc::new(FaultyLink::new(trigger)) };
         for port in to.iter().copied() {
             let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
             wires.ports.push(listener.local_addr().expect("the listener's address").port());
-            let wire = Arc::clone(&wires.wire);
+            let link = Arc::clone(&wires.link);
             std::thread::spawn(move || {
                 for client in listener.incoming().flatten() {
-                    wire.join(client, port);
+                    link.forward_connection(client, port);
                 }
             });
         }
@@ -89,7 +89,7 @@ impl FaultProxies {
 impl std::ops::Deref for FaultProxies {
     type Target = FaultyLink;
     fn deref(&self) -> &FaultyLink {
-        &self.wire
+        &self.link
     }
 }
 
@@ -102,10 +102,10 @@ impl FaultyLink {
     /// Closes all connections and accepts no new ones. Both ends notice.
     pub fn cut(&self) {
         self.cut.store(true, Ordering::Release);
-        self.hang_up();
+        self.close_connections();
     }
 
-    fn hang_up(&self) {
+    fn close_connections(&self) {
         for end in self.open.lock().expect("list").drain(..) {
             let _ = end.shutdown(Shutdown::Both);
         }
@@ -135,7 +135,7 @@ impl FaultyLink {
     }
 
     /// Forwards a client's connection to a local port, unless the link is cut.
-    pub fn join(self: &Arc<Self>, client: TcpStream, port: u16) {
+    pub fn forward_connection(self: &Arc<Self>, client: TcpStream, port: u16) {
         if self.cut.load(Ordering::Acquire) {
             return;
         }
@@ -149,16 +149,16 @@ impl FaultyLink {
         self.open.lock().expect("list").extend(ends());
         if self.cut.load(Ordering::Acquire) {
             // The link was cut while the connection was being set up.
-            return self.hang_up();
+            return self.close_connections();
         }
         for direction in [Direction::Request, Direction::Response] {
             let [client, server] = ends();
             let (from, to) =
                 if matches!(direction, Direction::Request) { (client, server) } else { (server, client) };
             let (chunks, arriving) = channel();
-            let wire = Arc::clone(self);
+            let link = Arc::clone(self);
             std::thread::spawn(move || read_chunks(from, &chunks));
-            std::thread::spawn(move || write_chunks(to, &arriving, &wire, direction));
+            std::thread::spawn(move || write_chunks(to, &arriving, &link, direction));
         }
     }
 }
@@ -174,18 +174,18 @@ fn read_chunks(mut from: TcpStream, chunks: &Sender<Chunk>) {
     }
 }
 
-fn write_chunks(mut to: TcpStream, chunks: &Receiver<Chunk>, wire: &FaultyLink, direction: Direction) {
-    while let Ok((heard, chunk)) = chunks.recv() {
-        let at = heard + Duration::from_millis(wire.delay_ms.load(Ordering::Acquire));
+fn write_chunks(mut to: TcpStream, chunks: &Receiver<Chunk>, link: &FaultyLink, direction: Direction) {
+    while let Ok((received_at, chunk)) = chunks.recv() {
+        let at = received_at + Duration::from_millis(link.delay_ms.load(Ordering::Acquire));
         std::thread::sleep(at.saturating_duration_since(Instant::now()));
-        while wire.held[direction as usize].load(Ordering::Acquire) && !wire.cut.load(Ordering::Acquire) {
+        while link.held[direction as usize].load(Ordering::Acquire) && !link.cut.load(Ordering::Acquire) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let pace = wire.bytes_per_second.load(Ordering::Acquire);
+        let pace = link.bytes_per_second.load(Ordering::Acquire);
         if pace > 0 {
             std::thread::sleep(Duration::from_secs_f64(chunk.len() as f64 / pace as f64));
         }
-        wire.trigger.step();
+        link.trigger.count_chunk();
         if to.write_all(&chunk).is_err() {
             break;
         }

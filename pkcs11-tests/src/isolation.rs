@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
 
 /// If set, only the tests of this module run. `ci/black-box` uses it to run several modules in parallel.
-const SELECTED_MODULE: &str = "TEST_MODULE";
+const SELECTED_MODULE_VARIABLE: &str = "TEST_MODULE";
 /// Set by the supervisor for its children, to the name of their module.
-const RUNNING_MODULE: &str = "RUNNING_TEST_MODULE";
+const RUNNING_MODULE_VARIABLE: &str = "RUNNING_TEST_MODULE";
 /// The options of libtest whose value may be a separate argument.
 const OPTIONS_WITH_VALUE: [&str; 7] =
     ["--color", "--format", "--logfile", "--shuffle-seed", "--skip", "--test-threads", "-Z"];
@@ -37,7 +37,7 @@ macro_rules! isolate_modules {
 
 /// Returns the module whose tests this process or its parent runs, or `None` in a program without isolation.
 pub fn running_module() -> Option<String> {
-    std::env::var(RUNNING_MODULE).ok()
+    std::env::var(RUNNING_MODULE_VARIABLE).ok()
 }
 
 /// Runs the selected tests in child processes, and exits. Returns if libtest should handle the arguments itself.
@@ -53,14 +53,14 @@ pub extern "C" fn supervise() {
     if modules.is_empty() {
         return;
     }
-    if let Ok(selected) = std::env::var(SELECTED_MODULE) {
+    if let Ok(selected) = std::env::var(SELECTED_MODULE_VARIABLE) {
         modules.retain(|module, _| *module == selected);
     }
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
         // SAFETY: the handler calls only async-signal-safe functions.
         unsafe { libc::signal(signal, forward_signal as *const () as libc::sighandler_t) };
     }
-    let options = without_filters(&arguments);
+    let options = strip_name_filters(&arguments);
     modules.retain(|module, tests| !run_module(module, tests, &options));
     for module in modules.keys() {
         eprintln!("error: tests failed in the module `{module}`");
@@ -68,14 +68,18 @@ pub extern "C" fn supervise() {
     std::process::exit(if modules.is_empty() { 0 } else { 101 });
 }
 
-fn this_program() -> Command {
+fn current_exe_command() -> Command {
     Command::new(std::env::current_exe().expect("path of the current executable"))
 }
 
 /// Returns the names of the tests that the arguments select, by top-level module. Exits if libtest rejects them.
 fn list_tests(arguments: &[String]) -> BTreeMap<String, Vec<String>> {
-    let list =
-        this_program().arg("--list").args(arguments).stderr(Stdio::inherit()).output().expect("a list");
+    let list = current_exe_command()
+        .arg("--list")
+        .args(arguments)
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("a list");
     if !list.status.success() {
         std::process::exit(101);
     }
@@ -88,7 +92,7 @@ fn list_tests(arguments: &[String]) -> BTreeMap<String, Vec<String>> {
 }
 
 /// Returns libtest's arguments without the name filters and `--exact`.
-fn without_filters(arguments: &[String]) -> Vec<&str> {
+fn strip_name_filters(arguments: &[String]) -> Vec<&str> {
     let mut is_value = false;
     let is_option = |argument: &&str| {
         let keep = is_value || argument.starts_with('-') && !["--exact", "--"].contains(argument);
@@ -100,8 +104,8 @@ fn without_filters(arguments: &[String]) -> Vec<&str> {
 
 /// Runs these tests in a new process and session. Returns whether they passed.
 fn run_module(module: &str, tests: &[String], options: &[&str]) -> bool {
-    let mut command = this_program();
-    command.args(options).arg("--exact").args(tests).env(RUNNING_MODULE, module);
+    let mut command = current_exe_command();
+    command.args(options).arg("--exact").args(tests).env(RUNNING_MODULE_VARIABLE, module);
     // SAFETY: both calls are async-signal-safe, and affect only the child.
     unsafe {
         command.pre_exec(|| {

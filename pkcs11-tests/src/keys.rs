@@ -28,7 +28,7 @@ pub fn bytes(kind: CK_ATTRIBUTE_TYPE, value: &[u8]) -> Attribute {
 }
 
 /// Builds an attribute whose value is a template. It points into `inner`, which must outlive it.
-pub fn nested(kind: CK_ATTRIBUTE_TYPE, inner: &[CK_ATTRIBUTE]) -> Attribute {
+pub fn template_attribute(kind: CK_ATTRIBUTE_TYPE, inner: &[CK_ATTRIBUTE]) -> Attribute {
     // SAFETY: `inner` is plain data, and the slice covers exactly its size.
     bytes(kind, unsafe { std::slice::from_raw_parts(inner.as_ptr().cast(), size_of_val(inner)) })
 }
@@ -44,7 +44,7 @@ pub fn template(attributes: &[Attribute]) -> Vec<CK_ATTRIBUTE> {
 }
 
 /// The parts of an RSA private key. The first two are also the public key.
-pub const RSA_PARTS: [CK_ATTRIBUTE_TYPE; 8] = [
+pub const RSA_KEY_COMPONENTS: [CK_ATTRIBUTE_TYPE; 8] = [
     CKA_MODULUS,
     CKA_PUBLIC_EXPONENT,
     CKA_PRIVATE_EXPONENT,
@@ -210,7 +210,7 @@ impl Module {
     }
 
     /// Generates a 32-byte AES key that can encrypt, decrypt, sign and verify.
-    pub fn aes(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+    pub fn generate_aes_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         self.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY])
     }
 
@@ -238,20 +238,20 @@ impl Module {
 
     /// Generates a generic secret that can both sign and derive. Its MACs could reveal derived keys, so a strict token
     /// rejects this.
-    pub fn secret(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+    pub fn generate_generic_secret(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let uses = [CKA_DERIVE, CKA_SIGN, CKA_VERIFY, CKA_EXTRACTABLE].map(yes);
         let attributes = [&uses[..], &[number(CKA_VALUE_LEN, 48)]].concat();
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("secret")
     }
 
     /// Generates a generic secret that can only derive.
-    pub fn derivation_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+    pub fn generate_derivation_key(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let attributes = [yes(CKA_DERIVE), number(CKA_VALUE_LEN, 48)];
         self.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a root key")
     }
 
     /// Generates a 2048-bit RSA key pair for signing and decryption.
-    pub fn rsa(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
+    pub fn generate_rsa_pair(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [number(CKA_MODULUS_BITS, 2048), yes(CKA_VERIFY), yes(CKA_ENCRYPT)];
         let private = [CKA_SIGN, CKA_SIGN_RECOVER, CKA_DECRYPT, CKA_EXTRACTABLE].map(yes);
         self.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("RSA pair")
@@ -264,12 +264,12 @@ impl Module {
         self.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("RSA pair")
     }
 
-    pub fn ec(&self, session: CK_SESSION_HANDLE, params: &[u8]) -> KeyPairHandles {
+    pub fn generate_ec_pair(&self, session: CK_SESSION_HANDLE, params: &[u8]) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, params)];
         self.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_EXTRACTABLE)]).expect("EC pair")
     }
 
-    pub fn x25519(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
+    pub fn generate_x25519_pair(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, X25519)];
         let private = [yes(CKA_EXTRACTABLE)];
         self.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &public, &private).expect("X25519 pair")
@@ -304,7 +304,7 @@ impl Module {
     }
 
     /// Generates an EC key pair that wraps and unwraps keys with ECDH.
-    pub fn wrapping_pair(
+    pub fn generate_wrapping_pair(
         &self,
         session: CK_SESSION_HANDLE,
         kind: CK_MECHANISM_TYPE,
@@ -315,7 +315,7 @@ impl Module {
     }
 
     /// Generates a Diffie-Hellman key pair in the 2048-bit group of RFC 7919.
-    pub fn dh(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
+    pub fn generate_dh_pair(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_PRIME, &vectors::ffdhe2048()), bytes(CKA_BASE, &[2])];
         let private = [yes(CKA_EXTRACTABLE)];
         self.generate_pair(session, CKM_DH_PKCS_KEY_PAIR_GEN, &public, &private).expect("DH pair")
@@ -329,10 +329,11 @@ impl Module {
         set: CK_ULONG,
     ) -> KeyPairHandles {
         let public = [number(CKA_PARAMETER_SET, set)];
-        self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)]).expect("a key pair with this parameter set")
+        self.generate_pair(session, kind, &public, &[yes(CKA_EXTRACTABLE)])
+            .expect("a key pair with this parameter set")
     }
 
-    pub fn ed(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
+    pub fn generate_ed25519_pair(&self, session: CK_SESSION_HANDLE) -> KeyPairHandles {
         let public = [bytes(CKA_EC_PARAMS, ED25519)];
         self.generate_pair(session, CKM_EC_EDWARDS_KEY_PAIR_GEN, &public, &[]).expect("Ed25519 pair")
     }
@@ -351,8 +352,8 @@ pub fn set(
     kind: CK_ATTRIBUTE_TYPE,
     value: &[u8],
 ) -> CK_RV {
-    let given = [bytes(kind, value)];
-    let mut list = template(&given);
+    let attributes = [bytes(kind, value)];
+    let mut list = template(&attributes);
     call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 1)
 }
 

@@ -31,19 +31,25 @@ pub fn bytes(field: &Value) -> Vec<u8> {
 }
 
 /// The integrity value of a ciphertext: SHA-256 over additional data, metadata, IV, ciphertext and tag.
-pub fn integrity(additional: &[u8], metadata: &[u8], iv: &[u8], ciphertext: &[u8], tag: &[u8]) -> Vec<u8> {
+pub fn compute_integrity_value(
+    additional: &[u8],
+    metadata: &[u8],
+    iv: &[u8],
+    ciphertext: &[u8],
+    tag: &[u8],
+) -> Vec<u8> {
     Sha256::digest([additional, metadata, iv, ciphertext, tag].concat()).to_vec()
 }
 
 /// Builds the AAD for AES-GCM: the additional data and the ciphertext metadata, each prefixed by its length. With
 /// `digested`, the additional data is replaced by its SHA-256, as in AWS's sample proxy.
 pub fn gcm_aad(additional: Option<&[u8]>, metadata: &[u8], digested: bool) -> Vec<u8> {
-    let given = additional.unwrap_or_default();
+    let supplied_aad = additional.unwrap_or_default();
     let inner = match additional {
         Some(data) if digested => Sha256::digest(data).to_vec(),
-        _ => given.to_vec(),
+        _ => supplied_aad.to_vec(),
     };
-    let lengths = ((given.len() as u16).to_be_bytes(), [metadata.len() as u8]);
+    let lengths = ((supplied_aad.len() as u16).to_be_bytes(), [metadata.len() as u8]);
     [&lengths.0[..], &inner, &lengths.1, metadata].concat()
 }
 

@@ -54,7 +54,7 @@ pub fn check(code: CK_RV) -> Result<()> {
     if code == CKR_OK { Ok(()) } else { Err(code) }
 }
 
-fn target() -> PathBuf {
+fn cargo_target_directory() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from)
 }
@@ -64,13 +64,13 @@ pub fn module_path() -> PathBuf {
     if let Some(path) = std::env::var_os("STRONGROOM_MODULE") {
         return path.into();
     }
-    target().join("debug/libstrongroom.so")
+    cargo_target_directory().join("debug/libstrongroom.so")
 }
 
 /// The `strongroom` command beside the module, or the debug build's if there is none.
 pub fn tool_path() -> PathBuf {
     let beside = module_path().with_file_name("strongroom");
-    if beside.is_file() { beside } else { target().join("debug/strongroom") }
+    if beside.is_file() { beside } else { cargo_target_directory().join("debug/strongroom") }
 }
 
 /// Copies the `strongroom` binary to a path where other users can run it. The copy is made by a subprocess: if another
@@ -316,7 +316,7 @@ pub fn relaxed_fixture() -> &'static Fixture {
 
 /// Returns the path of SoftHSM2's library. Writes its configuration to `softhsm2.conf` in the directory, which also
 /// stores its tokens.
-pub fn softhsm2(directory: &std::path::Path) -> &'static std::path::Path {
+pub fn set_up_softhsm2(directory: &std::path::Path) -> &'static std::path::Path {
     let tokens = directory.join("softhsm");
     std::fs::create_dir(&tokens).expect("create the token directory");
     let text = format!("directories.tokendir = {}\nlog.level = ERROR\n", tokens.display());
@@ -327,7 +327,7 @@ pub fn softhsm2(directory: &std::path::Path) -> &'static std::path::Path {
 }
 
 /// Compiles a program from `pkcs11-tests/c` against `include/pkcs11.h`, into the given directory.
-pub fn c_program(name: &str, directory: &std::path::Path) -> PathBuf {
+pub fn compile_c_program(name: &str, directory: &std::path::Path) -> PathBuf {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let program = directory.join(name);
     let built = std::process::Command::new("cc")

@@ -10,8 +10,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
 /// The number of members.
-pub const MEMBERS: usize = 3;
-const PORT: u16 = 2380;
+pub const MEMBER_COUNT: usize = 3;
+const PEER_PORT: u16 = 2380;
 
 /// Returns the peer address that a member advertises.
 pub fn address(member: usize) -> String {
@@ -19,23 +19,23 @@ pub fn address(member: usize) -> String {
 }
 
 pub fn url(member: usize) -> String {
-    format!("https://{}:{PORT}", address(member))
+    format!("https://{}:{PEER_PORT}", address(member))
 }
 
 pub struct PeerLinks {
     /// The port of each member's proxy.
     proxies: Vec<u16>,
     /// Indexed by the connecting member, then by the accepting member.
-    wires: Vec<Vec<Arc<FaultyLink>>>,
+    links: Vec<Vec<Arc<FaultyLink>>>,
 }
 
 impl PeerLinks {
     /// `ports` are the members' real peer listening ports.
     pub fn new(ports: &[u16], traffic: &Arc<KillTrigger>) -> PeerLinks {
-        let wires = |_| ports.iter().map(|_| Arc::new(FaultyLink::new(traffic))).collect();
-        let wires: Vec<Vec<Arc<FaultyLink>>> = ports.iter().map(wires).collect();
-        let proxies = wires.iter().map(|own| proxy(own.clone(), ports.to_vec())).collect();
-        PeerLinks { proxies, wires }
+        let links = |_| ports.iter().map(|_| Arc::new(FaultyLink::new(traffic))).collect();
+        let links: Vec<Vec<Arc<FaultyLink>>> = ports.iter().map(links).collect();
+        let proxies = links.iter().map(|own| proxy(own.clone(), ports.to_vec())).collect();
+        PeerLinks { proxies, links }
     }
 
     /// The environment that makes a member use its proxy.
@@ -44,46 +44,46 @@ impl PeerLinks {
         [("HTTPS_PROXY", proxy.clone()), ("https_proxy", proxy), ("NO_PROXY", String::new())]
     }
 
-    fn between(&self, one: usize, other: usize) -> [&Arc<FaultyLink>; 2] {
-        [&self.wires[one][other], &self.wires[other][one]]
+    fn links_between(&self, one: usize, other: usize) -> [&Arc<FaultyLink>; 2] {
+        [&self.links[one][other], &self.links[other][one]]
     }
 
     /// Closes the connections between two members, so both see a disconnect.
     pub fn cut(&self, one: usize, other: usize) {
-        self.between(one, other).iter().for_each(|wire| wire.cut());
+        self.links_between(one, other).iter().for_each(|wire| wire.cut());
     }
 
     /// Silently blocks all traffic from `from` to `to`, whichever of them opened the connection.
-    pub fn mute(&self, from: usize, to: usize) {
-        let [read_connect_target, was_called] = self.between(from, to);
-        read_connect_target.hold(Direction::Request);
-        was_called.hold(Direction::Response);
+    pub fn block_direction(&self, from: usize, to: usize) {
+        let [outgoing, incoming] = self.links_between(from, to);
+        outgoing.hold(Direction::Request);
+        incoming.hold(Direction::Response);
     }
 
     /// Cuts the connections between a member and all others.
     pub fn isolate(&self, member: usize) {
-        (0..MEMBERS).filter(|other| *other != member).for_each(|other| self.cut(member, other));
+        (0..MEMBER_COUNT).filter(|other| *other != member).for_each(|other| self.cut(member, other));
     }
 
     pub fn heal(&self) {
-        self.wires.iter().flatten().for_each(|wire| wire.heal());
+        self.links.iter().flatten().for_each(|wire| wire.heal());
     }
 }
 
 /// Starts a member's proxy and returns its port.
-fn proxy(wires: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
+fn proxy(links: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("the listener's address").port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let (wires, ports) = (wires.clone(), ports.clone());
+            let (links, ports) = (links.clone(), ports.clone());
             std::thread::spawn(move || {
                 let Some(member) = read_connect_target(&mut client).filter(|member| *member < ports.len())
                 else {
                     return;
                 };
                 if client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").is_ok() {
-                    wires[member].join(client, ports[member]);
+                    links[member].forward_connection(client, ports[member]);
                 }
             });
         }
@@ -101,5 +101,5 @@ fn read_connect_target(client: &mut TcpStream) -> Option<usize> {
     }
     let request = String::from_utf8(request).ok()?;
     let (host, _) = request.strip_prefix("CONNECT ")?.split_once(':')?;
-    (0..MEMBERS).find(|member| address(*member) == host)
+    (0..MEMBER_COUNT).find(|member| address(*member) == host)
 }

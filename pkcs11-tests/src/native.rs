@@ -38,16 +38,16 @@ impl Reader<'_> {
         taken.to_vec()
     }
 
-    pub fn word(&mut self) -> u64 {
+    pub fn read_u64(&mut self) -> u64 {
         u64::from_le_bytes(self.take(8).try_into().expect("eight bytes"))
     }
 
-    fn count(&mut self) -> usize {
+    fn read_count(&mut self) -> usize {
         u32::from_le_bytes(self.take(4).try_into().expect("four bytes")) as usize
     }
 
     fn bytes(&mut self) -> Vec<u8> {
-        let length = self.count();
+        let length = self.read_count();
         self.take(length)
     }
 }
@@ -64,11 +64,11 @@ impl Call {
     pub fn read(message: &[u8]) -> Call {
         let mut reader = Reader(message);
         let name = String::from_utf8(reader.bytes()).expect("a name");
-        let words = (0..reader.count()).map(|_| reader.word()).collect();
-        let memory = (0..reader.count()).map(|_| {
-            let (address, is_read) = (reader.word(), reader.take(1) == [1]);
+        let words = (0..reader.read_count()).map(|_| reader.read_u64()).collect();
+        let memory = (0..reader.read_count()).map(|_| {
+            let (address, is_read) = (reader.read_u64(), reader.take(1) == [1]);
             let content = is_read.then(|| reader.bytes());
-            (address, content.as_ref().map_or_else(|| reader.count(), Vec::len), content)
+            (address, content.as_ref().map_or_else(|| reader.read_count(), Vec::len), content)
         });
         // Skip the idempotency key and the trailer request, which use pseudo-addresses and are not application memory.
         let memory = memory.filter(|(address, ..)| *address < u64::MAX - 47).collect();
@@ -79,8 +79,8 @@ impl Call {
 /// Decodes a response into its return value and its writes to client memory (address and bytes).
 pub fn decode_response(response: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
     let mut reader = Reader(response);
-    let code = reader.word();
-    (code, (0..reader.count()).map(|_| (reader.word(), reader.bytes())).collect())
+    let code = reader.read_u64();
+    (code, (0..reader.read_count()).map(|_| (reader.read_u64(), reader.bytes())).collect())
 }
 
 /// Encodes a response with this return value and these writes to client memory.

@@ -45,7 +45,8 @@ impl Host {
     /// Kills the service if it is running, and starts it with these environment variables.
     pub fn restart(&mut self, environment: &[(String, String)]) {
         self.kill();
-        self.service = Some(Service::listening(&self.config, (&self.socket(), &self.address), environment));
+        self.service =
+            Some(Service::start_listening(&self.config, (&self.socket(), &self.address), environment));
     }
 
     pub fn service(&self) -> &Service {
@@ -53,7 +54,7 @@ impl Host {
     }
 
     /// Runs a `serve` subcommand against this service's socket.
-    pub fn serve(&self, args: &[&str]) -> Value {
+    pub fn run_serve_command(&self, args: &[&str]) -> Value {
         run_for_json(
             &self.config,
             &[&["serve"], args, &["--socket", self.socket().to_str().expect("text")]].concat(),
@@ -62,7 +63,7 @@ impl Host {
 
     /// Returns the host's client connections, as listed by `serve status`.
     pub fn connections(&self) -> Vec<Value> {
-        self.serve(&["status"])["clients"].as_array().expect("rows").clone()
+        self.run_serve_command(&["status"])["clients"].as_array().expect("rows").clone()
     }
 
     /// Returns the number of calls served over its current connections.
@@ -91,9 +92,9 @@ struct ProxyState {
 
 impl RecordingProxy {
     pub fn in_front_of(host: &Host) -> RecordingProxy {
-        let tap = RecordingProxy { address: address(), state: Arc::default() };
-        let listener = TcpListener::bind(&tap.address).expect("a port");
-        let (host, state) = (host.address.clone(), Arc::clone(&tap.state));
+        let proxy = RecordingProxy { address: address(), state: Arc::default() };
+        let listener = TcpListener::bind(&proxy.address).expect("a port");
+        let (host, state) = (host.address.clone(), Arc::clone(&proxy.state));
         std::thread::spawn(move || {
             for (number, client) in listener.incoming().flatten().enumerate() {
                 state.lock().expect("lock the capture state").connections += 1;
@@ -103,7 +104,7 @@ impl RecordingProxy {
                 forward(upstream, client, number, Arc::clone(&state));
             }
         });
-        tap
+        proxy
     }
 
     /// All bytes that passed, in both directions.
@@ -132,19 +133,29 @@ fn forward(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mut
     });
 }
 
-/// Returns the enrolment string for a new client of the token in `config`. `more` holds extra arguments for `serve
+/// Returns the enrolment string for a new client of the token in `config`. `extra_arguments` holds extra arguments for `serve
 /// enroll`.
-pub fn invite(config: &Path, name: &str, addresses: &[&str], more: &[&str]) -> String {
-    let line =
-        run_for_json(config, &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], more].concat());
+pub fn create_enrolment_string(
+    config: &Path,
+    name: &str,
+    addresses: &[&str],
+    extra_arguments: &[&str],
+) -> String {
+    let line = run_for_json(
+        config,
+        &[&["serve", "enroll", name, "--hosts", &addresses.join(",")], extra_arguments].concat(),
+    );
     line["line"].as_str().expect("a line").to_owned()
 }
 
 /// Enrols a client of these hosts, invited by the first one. Returns the client's configuration path.
-pub fn enroll(hosts: &[&Host], name: &str, more: &[&str]) -> PathBuf {
+pub fn enroll(hosts: &[&Host], name: &str, extra_arguments: &[&str]) -> PathBuf {
     let addresses: Vec<&str> = hosts.iter().map(|host| &*host.address).collect();
     let config = hosts[0].config.with_file_name(name).join("config.toml");
-    run_for_json(&config, &["enroll", &invite(&hosts[0].config, name, &addresses, more)]);
+    run_for_json(
+        &config,
+        &["enroll", &create_enrolment_string(&hosts[0].config, name, &addresses, extra_arguments)],
+    );
     config
 }
 

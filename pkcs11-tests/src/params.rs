@@ -20,7 +20,7 @@ pub fn register_buffer(address: usize, size: usize) {
 }
 
 /// Returns the size of the parameter buffer at `address`.
-pub fn size_at(address: usize) -> Option<usize> {
+pub fn buffer_size_at(address: usize) -> Option<usize> {
     BUFFER_SIZES.lock().expect("never poisoned").get(&address).copied()
 }
 
@@ -35,7 +35,7 @@ pub fn with<T: 'static>(kind: CK_MECHANISM_TYPE, parameter: T) -> CK_MECHANISM {
     }
 }
 
-fn without(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn without_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
@@ -60,7 +60,7 @@ pub fn ccm(length: usize) -> CK_MECHANISM {
 /// A valid parameter for any mechanism, also for derivations that need a key or a peer.
 pub fn any_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
-        CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(kind, CKD_SHA256_KDF, b"info", GENERATOR),
+        CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(kind, CKD_SHA256_KDF, b"info", P256_GENERATOR),
         CKM_CONCATENATE_BASE_AND_DATA | CKM_CONCATENATE_DATA_AND_BASE | CKM_XOR_BASE_AND_DATA => {
             with_string_data(kind, b"some data")
         }
@@ -71,14 +71,14 @@ pub fn any_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
             value[254] = 1;
             with(kind, value)
         }
-        CKM_ML_KEM | CKM_AES_XTS_KEY_GEN | CKM_HKDF_KEY_GEN => without(kind),
-        kind if is_hmac_key_generation(kind) => without(kind),
+        CKM_ML_KEM | CKM_AES_XTS_KEY_GEN | CKM_HKDF_KEY_GEN => without_parameter(kind),
+        kind if is_hmac_key_generation(kind) => without_parameter(kind),
         _ => mechanism(kind),
     }
 }
 
 /// The base point of P-256, uncompressed.
-const GENERATOR: &[u8] = b"\x04\
+const P256_GENERATOR: &[u8] = b"\x04\
     \x6b\x17\xd1\xf2\xe1\x2c\x42\x47\xf8\xbc\xe6\xe5\x63\xa4\x40\xf2\
     \x77\x03\x7d\x81\x2d\xeb\x33\xa0\xf4\xa1\x39\x45\xd8\x98\xc2\x96\
     \x4f\xe3\x42\xe2\xfe\x1a\x7f\x9b\x8e\xe7\xeb\x4a\x7c\x0f\x9e\x16\
@@ -86,7 +86,7 @@ const GENERATOR: &[u8] = b"\x04\
 
 /// A mechanism with a valid parameter, which lives as long as the process.
 pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    let none = without(kind);
+    let none = without_parameter(kind);
     let pss = |hash, mgf, length| with(kind, CK_RSA_PKCS_PSS_PARAMS { hashAlg: hash, mgf, sLen: length });
     match kind {
         CKM_RSA_PKCS_PSS | CKM_SHA256_RSA_PKCS_PSS => pss(CKM_SHA256, CKG_MGF1_SHA256, 32),
@@ -98,10 +98,11 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
         CKM_SHA3_256_RSA_PKCS_PSS => pss(CKM_SHA3_256, CKG_MGF1_SHA3_256, 32),
         CKM_SHA3_384_RSA_PKCS_PSS => pss(CKM_SHA3_384, CKG_MGF1_SHA3_384, 48),
         CKM_SHA3_512_RSA_PKCS_PSS => pss(CKM_SHA3_512, CKG_MGF1_SHA3_512, 64),
-        CKM_RSA_PKCS_OAEP => with(kind, oaep()),
-        CKM_RSA_AES_KEY_WRAP => {
-            with(kind, CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: leak_copy(&[oaep()]) })
-        }
+        CKM_RSA_PKCS_OAEP => with(kind, oaep_parameters()),
+        CKM_RSA_AES_KEY_WRAP => with(
+            kind,
+            CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: leak_copy(&[oaep_parameters()]) },
+        ),
         CKM_AES_CBC | CKM_AES_CBC_PAD | CKM_AES_CFB128 | CKM_AES_CFB8 | CKM_AES_CFB1 | CKM_AES_OFB => {
             with(kind, [7u8; 16])
         }
@@ -225,7 +226,7 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     }
 }
 
-fn oaep() -> CK_RSA_PKCS_OAEP_PARAMS {
+fn oaep_parameters() -> CK_RSA_PKCS_OAEP_PARAMS {
     CK_RSA_PKCS_OAEP_PARAMS {
         hashAlg: CKM_SHA256,
         mgf: CKG_MGF1_SHA1,

@@ -61,9 +61,9 @@ impl Role {
     }
 
     /// Sends a request without waiting for the response.
-    pub fn send(&mut self, words: &str) {
+    pub fn send(&mut self, request_line: &str) {
         let input = self.child.stdin.as_mut().expect("stdin");
-        writeln!(input, "{words}").expect("ask");
+        writeln!(input, "{request_line}").expect("ask");
     }
 
     /// Reads the next response.
@@ -73,14 +73,14 @@ impl Role {
         line.trim().rsplit(' ').next().unwrap_or_default().to_owned()
     }
 
-    pub fn request(&mut self, words: &str) -> String {
-        self.send(words);
+    pub fn request(&mut self, request_line: &str) -> String {
+        self.send(request_line);
         self.read_response()
     }
 
     /// Sends a request and parses the response as a number.
-    pub fn request_number(&mut self, words: &str) -> u64 {
-        self.request(words).parse().expect("a number")
+    pub fn request_number(&mut self, request_line: &str) -> u64 {
+        self.request(request_line).parse().expect("a number")
     }
 
     pub fn pid(&self) -> u32 {

@@ -14,7 +14,7 @@ pub fn is_requested() -> bool {
 }
 
 /// Starts a program without capabilities, so that root is subject to the same checks as any other account.
-pub fn unprivileged(program: impl AsRef<std::ffi::OsStr>) -> Command {
+pub fn unprivileged_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     // SAFETY: only reads the user's id.
     let is_root = unsafe { libc::geteuid() } == 0;
     let mut command = Command::new("setpriv");
@@ -23,9 +23,9 @@ pub fn unprivileged(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Returns whether an [`unprivileged`] process of the same account can open the memory of the process with this id.
+/// Returns whether an [`unprivileged_command`] process of the same account can open the memory of the process with this id.
 pub fn is_memory_readable(process: u32) -> bool {
-    let mut shell = unprivileged("sh");
+    let mut shell = unprivileged_command("sh");
     shell.args(["-c", &format!("exec 3</proc/{process}/mem")]).stderr(Stdio::null());
     shell.status().expect("setpriv").success()
 }
@@ -55,11 +55,16 @@ pub fn start_hosts(config: &Path) -> PathBuf {
     network::enroll(&hosts.each_ref(), "tests", &[])
 }
 
-fn start_until_exit(config: &Path, socket: &Path, more: &[&str]) {
+fn start_until_exit(config: &Path, socket: &Path, extra_arguments: &[&str]) {
     // The shell's stdin closes when this process exits for any reason, and the shell then kills the service.
     let mut shell = Command::new("sh");
     shell.args(["-c", r#""$@" & read -r _; kill $!"#, "sh"]).arg(tool_path()).arg("--config").arg(config);
-    shell.args(["serve", "--socket"]).arg(socket).args(more).stdin(Stdio::piped()).stderr(Stdio::null());
+    shell
+        .args(["serve", "--socket"])
+        .arg(socket)
+        .args(extra_arguments)
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null());
     std::mem::forget(shell.spawn().expect("a service"));
 }
 
@@ -105,7 +110,7 @@ impl Service {
     }
 
     /// Starts the service on the given socket, and on a network address for remote clients.
-    pub fn listening(
+    pub fn start_listening(
         config: &Path,
         (socket, address): (&Path, &str),
         environment: &[(String, String)],
@@ -125,8 +130,13 @@ impl Service {
     }
 
     /// Starts the service with `command`, which is `strongroom` or a wrapper that runs it. Standard error is discarded.
-    pub fn start_with_command(mut command: Command, config: &Path, socket: &Path, more: &[&str]) -> Service {
-        command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(more);
+    pub fn start_with_command(
+        mut command: Command,
+        config: &Path,
+        socket: &Path,
+        extra_arguments: &[&str],
+    ) -> Service {
+        command.arg("--config").arg(config).args(["serve", "--socket"]).arg(socket).args(extra_arguments);
         let child = command.stderr(Stdio::null()).spawn().expect("a service");
         Service { child, client: client(config, socket) }
     }

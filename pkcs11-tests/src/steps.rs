@@ -57,7 +57,7 @@ pub fn environment(library: &Path, directory: &Path, mode: &str, step: usize) ->
 }
 
 /// Looks up a function of the preloaded library by name.
-fn entry<T: Copy>(name: &str) -> T {
+fn lookup_function<T: Copy>(name: &str) -> T {
     let name = CString::new(name).expect("name");
     // SAFETY: `name` is a valid C string.
     let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
@@ -69,14 +69,14 @@ fn entry<T: Copy>(name: &str) -> T {
 /// Starts counting this process's file operations, and injects the fault `mode` at `step`.
 pub fn arm(mode: &str, step: i64) {
     let mode = CString::new(mode).expect("mode");
-    let arm: unsafe extern "C" fn(*const libc::c_char, libc::c_long) = entry("steps_arm");
+    let arm: unsafe extern "C" fn(*const libc::c_char, libc::c_long) = lookup_function("steps_arm");
     // SAFETY: the function's type matches its declaration in `c/steps.c`.
     unsafe { arm(mode.as_ptr(), step) };
 }
 
 /// Stops counting. Returns how many steps there were.
 pub fn disarm() -> i64 {
-    let disarm: unsafe extern "C" fn() -> libc::c_long = entry("steps_disarm");
+    let disarm: unsafe extern "C" fn() -> libc::c_long = lookup_function("steps_disarm");
     // SAFETY: the function's type matches its declaration in `c/steps.c`.
     unsafe { disarm() }
 }

@@ -10,11 +10,11 @@ pub struct PerformanceTargets {
 }
 
 impl PerformanceTargets {
-    pub fn at_most(&mut self, what: &str, measured: f64, promised: f64) {
+    pub fn check_at_most(&mut self, what: &str, measured: f64, promised: f64) {
         self.report(what, measured, promised, measured <= promised);
     }
 
-    pub fn at_least(&mut self, what: &str, measured: f64, promised: f64) {
+    pub fn check_at_least(&mut self, what: &str, measured: f64, promised: f64) {
         self.report(what, measured, promised, measured >= promised);
     }
 

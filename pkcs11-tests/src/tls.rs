@@ -5,7 +5,7 @@ use crate::params::with;
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 
-fn randoms(client: &[u8; 32], server: &[u8; 32]) -> CK_SSL3_RANDOM_DATA {
+fn build_random_data(client: &[u8; 32], server: &[u8; 32]) -> CK_SSL3_RANDOM_DATA {
     CK_SSL3_RANDOM_DATA {
         pClientRandom: leak_copy(client),
         ulClientRandomLen: 32,
@@ -16,7 +16,7 @@ fn randoms(client: &[u8; 32], server: &[u8; 32]) -> CK_SSL3_RANDOM_DATA {
 
 /// Builds a mechanism that derives a master secret. The module writes the protocol version to `version`, if the
 /// mechanism returns one.
-pub fn master(
+pub fn master_secret_mechanism(
     kind: CK_MECHANISM_TYPE,
     client: &[u8; 32],
     server: &[u8; 32],
@@ -26,7 +26,7 @@ pub fn master(
         CKM_TLS12_MASTER_KEY_DERIVE | CKM_TLS12_MASTER_KEY_DERIVE_DH => with(
             kind,
             CK_TLS12_MASTER_KEY_DERIVE_PARAMS {
-                RandomInfo: randoms(client, server),
+                RandomInfo: build_random_data(client, server),
                 pVersion: version,
                 prfHashMechanism: CKM_SHA256,
             },
@@ -45,7 +45,7 @@ pub fn master(
 
 /// Builds a mechanism that derives a key block. The sizes are those of a MAC key, a cipher key and an IV, in bits. The
 /// module writes the key handles and the IVs to `out`.
-pub fn key_block(
+pub fn key_block_mechanism(
     kind: CK_MECHANISM_TYPE,
     (client, server): (&[u8; 32], &[u8; 32]),
     [mac, key, vector]: [CK_ULONG; 3],
@@ -58,7 +58,7 @@ pub fn key_block(
             ulKeySizeInBits: key,
             ulIVSizeInBits: vector,
             bIsExport: CK_FALSE,
-            RandomInfo: randoms(client, server),
+            RandomInfo: build_random_data(client, server),
             pReturnedKeyMaterial: out,
             prfHashMechanism: CKM_SHA256,
         },
@@ -75,12 +75,12 @@ pub fn key_block_output() -> *mut CK_SSL3_KEY_MAT_OUT {
 }
 
 /// Builds the mechanism that exports keying material from TLS. `context` is `None` for an export without context.
-pub fn export(kind: CK_MECHANISM_TYPE, label: &[u8], context: Option<&[u8]>) -> CK_MECHANISM {
-    export_with(kind, label, (&[1; 32], &[2; 32]), context)
+pub fn exporter_mechanism(kind: CK_MECHANISM_TYPE, label: &[u8], context: Option<&[u8]>) -> CK_MECHANISM {
+    exporter_mechanism_with_randoms(kind, label, (&[1; 32], &[2; 32]), context)
 }
 
 /// Like `exporter_mechanism`, with these client and server random values.
-pub fn export_with(
+pub fn exporter_mechanism_with_randoms(
     kind: CK_MECHANISM_TYPE,
     label: &[u8],
     (client, server): (&[u8; 32], &[u8; 32]),
@@ -92,7 +92,7 @@ pub fn export_with(
             prfMechanism: CKM_SHA256,
             pLabel: leak_copy(label),
             ulLabelLength: label.len() as CK_ULONG,
-            RandomInfo: randoms(client, server),
+            RandomInfo: build_random_data(client, server),
             // An empty context still needs a non-NULL pointer.
             pContextData: context.map_or(null_mut(), |context| leak_copy(&[context, &[0]].concat())),
             ulContextDataLength: context.map_or(0, |context| context.len() as CK_ULONG),
@@ -107,10 +107,10 @@ pub fn tls(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
             kind,
             CK_TLS_MAC_PARAMS { prfHashMechanism: CKM_SHA256, ulMacLength: 12, ulServerOrClient: 1 },
         ),
-        CKM_TLS_KDF | CKM_TLS12_KDF => export(kind, b"EXPORTER-test", None),
+        CKM_TLS_KDF | CKM_TLS12_KDF => exporter_mechanism(kind, b"EXPORTER-test", None),
         CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => {
-            key_block(kind, (&[1; 32], &[2; 32]), [160, 128, 128], key_block_output())
+            key_block_mechanism(kind, (&[1; 32], &[2; 32]), [160, 128, 128], key_block_output())
         }
-        _ => master(kind, &[1; 32], &[2; 32], null_mut()),
+        _ => master_secret_mechanism(kind, &[1; 32], &[2; 32], null_mut()),
     }
 }

@@ -22,22 +22,22 @@ pub fn ffdhe2048() -> Vec<u8> {
 /// Returns key agreement vectors for the ffdhe2048 group: a private value, the peer's public value, and the shared
 /// secret.
 pub fn ffdhe2048_agreements() -> Vec<[Vec<u8>; 3]> {
-    tests("dh.json", "tests", ["private", "peer", "secret"])
+    read_hex_vectors("dh.json", "tests", ["private", "peer", "secret"])
 }
 
 const SIGNATURE_FIELDS: [&str; 3] = ["public_key", "message", "signature"];
 
 /// RFC 8554's HSS signatures: public key, message, signature.
-pub fn hss() -> Vec<[Vec<u8>; 3]> {
-    tests("hss.json", "tests", SIGNATURE_FIELDS)
+pub fn valid_hss_vectors() -> Vec<[Vec<u8>; 3]> {
+    read_hex_vectors("hss.json", "tests", SIGNATURE_FIELDS)
 }
 
 /// HSS signatures that are not valid: public key, message, signature.
-pub fn hss_invalid() -> Vec<[Vec<u8>; 3]> {
-    tests("hss.json", "refused", SIGNATURE_FIELDS)
+pub fn invalid_hss_vectors() -> Vec<[Vec<u8>; 3]> {
+    read_hex_vectors("hss.json", "refused", SIGNATURE_FIELDS)
 }
 
-fn tests(name: &str, kind: &str, fields: [&str; 3]) -> Vec<[Vec<u8>; 3]> {
+fn read_hex_vectors(name: &str, kind: &str, fields: [&str; 3]) -> Vec<[Vec<u8>; 3]> {
     let file = file(name);
     let of = |test: &Value| fields.map(|field| hex(test[field].as_str().expect("hexadecimal digits")));
     file[kind].as_array().expect("tests").iter().map(of).collect()

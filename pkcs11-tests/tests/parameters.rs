@@ -47,68 +47,68 @@ fn malformed_parameters_return_a_permitted_code() {
 }
 
 /// Returns every mechanism with a valid parameter. `secret` is the second key for mechanisms that combine two.
-fn mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, ParameterImage)> {
+fn list_valid_mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, ParameterImage)> {
     let (module, mut count) = (&fixture().module, 0);
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
-    let good = |kind| match kind {
+    let valid = |kind| match kind {
         CKM_CONCATENATE_BASE_AND_KEY => params::with(kind, secret),
         CKM_IKE1_PRF_DERIVE => ike(kind, secret),
         _ => params::any_mechanism(kind),
     };
-    kinds.into_iter().map(|kind| (kind, ParameterImage::of(&good(kind)))).collect()
+    kinds.into_iter().map(|kind| (kind, ParameterImage::of(&valid(kind)))).collect()
 }
 
 /// Mutates a valid parameter at random, and writes it into the region.
 fn mutated_mechanism(
-    good: &ParameterImage,
+    valid: &ParameterImage,
     region: &mut ParameterRegion,
     kind: CK_MECHANISM_TYPE,
-    chance: &mut SeededRng,
+    rng: &mut SeededRng,
 ) -> CK_MECHANISM {
-    let mut image = good.clone();
-    for _ in 0..chance.below(4) {
-        image.mutate(chance);
+    let mut image = valid.clone();
+    for _ in 0..rng.next_below(4) {
+        image.mutate(rng);
     }
     image.cap_iterations(kind);
     let length = image.length() as CK_ULONG;
     // The mechanism may also accept a longer structure, with pointers where this one has integers. So a size that is a
     // multiple of the word size must not exceed this structure's.
     let harmless = |size: &CK_ULONG| *size <= length || !size.is_multiple_of(size_of::<usize>() as CK_ULONG);
-    let size = match chance.below(8) {
-        0 => Some(chance.below(200) as CK_ULONG).filter(harmless).unwrap_or(length),
-        1 => chance.choose(&[0, 1, 1 << 31, CK_ULONG::MAX]),
+    let size = match rng.next_below(8) {
+        0 => Some(rng.next_below(200) as CK_ULONG).filter(harmless).unwrap_or(length),
+        1 => rng.choose(&[0, 1, 1 << 31, CK_ULONG::MAX]),
         _ => length,
     };
-    let offset = chance.choose(&[0, 0, 0, 1, 4]);
-    let pointer = if chance.below(20) == 0 { null_mut() } else { region.write_image(&image, offset) };
+    let offset = rng.choose(&[0, 0, 0, 1, 4]);
+    let pointer = if rng.next_below(20) == 0 { null_mut() } else { region.write_image(&image, offset) };
     CK_MECHANISM { mechanism: kind, pParameter: pointer.cast(), ulParameterLen: size }
 }
 
 /// A fuzz target: a mechanism with a valid parameter, and a function to call with it.
 struct FuzzTarget {
     kind: CK_MECHANISM_TYPE,
-    good: ParameterImage,
+    valid: ParameterImage,
     call: &'static Call,
     /// The kind of key that the function accepts with the good parameter.
     key: Option<KeyKind>,
 }
 
 /// Combines each mechanism with each function.
-fn fuzz_targets(
-    good: Vec<(CK_MECHANISM_TYPE, ParameterImage)>,
+fn build_fuzz_targets(
+    valid: Vec<(CK_MECHANISM_TYPE, ParameterImage)>,
     calls: &'static [Call],
     (keys, session): (&KeyPool, CK_SESSION_HANDLE),
     region: &mut ParameterRegion,
 ) -> Vec<FuzzTarget> {
     let mut subjects = Vec::new();
-    for (kind, good) in good {
+    for (kind, valid) in valid {
         for call in calls {
-            let (place, size) = (region.write_image(&good, 0).cast(), good.length() as CK_ULONG);
-            let with = CK_MECHANISM { mechanism: kind, pParameter: place, ulParameterLen: size };
+            let (pointer, size) = (region.write_image(&valid, 0).cast(), valid.length() as CK_ULONG);
+            let with = CK_MECHANISM { mechanism: kind, pParameter: pointer, ulParameterLen: size };
             let key = keys.accepted_kind(session, call, with);
-            subjects.push(FuzzTarget { kind, good: good.clone(), call, key });
+            subjects.push(FuzzTarget { kind, valid: valid.clone(), call, key });
         }
     }
     subjects
@@ -118,34 +118,39 @@ fn fuzz_targets(
 #[ignore = "the child of the other"]
 fn storm() {
     let seed = env_setting("PARAMETERS_SEED", 1);
-    let patience = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 6));
+    let duration = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 6));
     let at = std::env::var("PARAMETERS_CASE").expect("PARAMETERS_CASE");
     let mut file = std::fs::File::create(Path::new(&at)).expect("case file");
-    let (mut chance, mut region) = (SeededRng(seed), ParameterRegion::new());
+    let (mut rng, mut region) = (SeededRng(seed), ParameterRegion::new());
     let (keys, session) = (KeyPool::new(), fixture().open());
     let of_messages = messages::AEAD_MECHANISMS
         .map(|kind| (kind, ParameterImage::of(&messages::valid_parameter(kind))))
         .to_vec();
     let subjects = [
-        fuzz_targets(mechanisms(calls::wrappable_key(session)), &CALLS, (&keys, session), &mut region),
-        fuzz_targets(of_messages, &messages::CALLS, (&keys, session), &mut region),
+        build_fuzz_targets(
+            list_valid_mechanisms(calls::wrappable_key(session)),
+            &CALLS,
+            (&keys, session),
+            &mut region,
+        ),
+        build_fuzz_targets(of_messages, &messages::CALLS, (&keys, session), &mut region),
     ];
     // Counts the functions and mechanisms that work with one of the keys.
     let usable = subjects.iter().flatten().filter(|subject| subject.key.is_some()).count();
     assert!(usable > 300, "only {usable} functions and mechanisms have a key that fits");
-    let (begun, mut cases, mut taken) = (Instant::now(), 0u64, 0u64);
-    while begun.elapsed() < patience {
-        let some = &subjects[usize::from(chance.below(5) == 0)];
-        let FuzzTarget { kind, good, call, key } = &some[chance.below(some.len())];
-        let mut with = mutated_mechanism(good, &mut region, *kind, &mut chance);
+    let (begun, mut cases, mut accepted) = (Instant::now(), 0u64, 0u64);
+    while begun.elapsed() < duration {
+        let some = &subjects[usize::from(rng.next_below(5) == 0)];
+        let FuzzTarget { kind, valid, call, key } = &some[rng.next_below(some.len())];
+        let mut with = mutated_mechanism(valid, &mut region, *kind, &mut rng);
         let what = format!("case {cases}: {} of {kind:#x}, {} bytes", call.name, with.ulParameterLen);
         write_case(&mut file, &what);
-        let code = (call.run)(session, &mut with, keys.random_key(*key, &mut chance));
+        let code = (call.run)(session, &mut with, keys.random_key(*key, &mut rng));
         assert!(is_permitted(call, key.is_some(), code), "seed {seed}, {what} gave {code:#x}");
-        (cases, taken) = (cases + 1, taken + u64::from(code == CKR_OK));
+        (cases, accepted) = (cases + 1, accepted + u64::from(code == CKR_OK));
     }
-    println!("{cases} cases, {taken} taken");
-    assert!(taken > 0 && taken < cases, "{taken} of {cases}");
+    println!("{cases} cases, {accepted} taken");
+    assert!(accepted > 0 && accepted < cases, "{accepted} of {cases}");
 }
 
 /// Records the current case in a file, so that it can be reported after a crash.

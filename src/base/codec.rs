@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
 
     /// Validates the item count of a list or a map, and subtracts it from the number of items that may still be
     /// decoded.
-    fn items(&self, count: Option<u64>) -> DecodeResult<usize> {
+    fn charge_item_count(&self, count: Option<u64>) -> DecodeResult<usize> {
         let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(DecodeError::Malformed)?;
         self.limits.items.set(self.limits.items.get().checked_sub(count).ok_or(DecodeError::Malformed)?);
         Ok(count)
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails if there are trailing bytes.
-    pub fn end(&self) -> DecodeResult<()> {
+    pub fn check_fully_consumed(&self) -> DecodeResult<()> {
         if self.decoder.position() == self.decoder.input().len() {
             Ok(())
         } else {
@@ -150,7 +150,7 @@ impl<'a> Fields<'a> {
     pub fn read(from: &mut Reader<'a>) -> DecodeResult<Fields<'a>> {
         let count = from.decoder.map()?;
         let mut fields = Vec::new();
-        for _ in 0..from.items(count)? {
+        for _ in 0..from.charge_item_count(count)? {
             let name = from.decoder.str()?;
             let start = from.decoder.position();
             from.decoder.skip()?;
@@ -167,12 +167,12 @@ impl<'a> Fields<'a> {
         };
         let mut reader = Reader::new(self.fields.swap_remove(index).1, self.limits);
         let value = T::read(&mut reader)?;
-        reader.end().map(|()| value)
+        reader.check_fully_consumed().map(|()| value)
     }
 
     /// Fails if the map has a field that was not read. Unknown fields are rejected because ignoring one could change
     /// the meaning of a request.
-    pub fn end(&self) -> DecodeResult<()> {
+    pub fn check_fully_consumed(&self) -> DecodeResult<()> {
         self.fields.first().map_or(Ok(()), |(name, _)| Err(DecodeError::Unknown((*name).to_owned())))
     }
 }
@@ -258,7 +258,7 @@ impl<T: Field> Field for Vec<T> {
     }
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let count = from.decoder.array()?;
-        let count = from.items(count)?;
+        let count = from.charge_item_count(count)?;
         (0..count).map(|_| T::read(from)).collect()
     }
 }

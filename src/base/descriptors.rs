@@ -17,16 +17,16 @@ pub struct Descriptor {
     pub inode: u64,
 }
 
-static REGISTRY: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
+static DESCRIPTOR_REGISTRY: Mutex<Vec<Descriptor>> = Mutex::new(Vec::new());
 
 pub fn lock() -> MutexGuard<'static, Vec<Descriptor>> {
-    locked(&REGISTRY)
+    locked(&DESCRIPTOR_REGISTRY)
 }
 
 /// Empties the registry and returns its contents. A forked child calls this to find the inherited descriptors that it
 /// must close.
 pub fn take_inherited() -> Vec<Descriptor> {
-    std::mem::take(&mut locked(&REGISTRY))
+    std::mem::take(&mut locked(&DESCRIPTOR_REGISTRY))
 }
 
 /// Keeps a descriptor in the registry until dropped. Must be dropped before the descriptor.
@@ -36,13 +36,13 @@ impl DescriptorRegistration {
     pub fn register(open: &(impl AsFd + AsRawFd)) -> io::Result<DescriptorRegistration> {
         let found = rustix::fs::fstat(open)?;
         let entry = Descriptor { number: open.as_raw_fd(), device: found.st_dev, inode: found.st_ino };
-        locked(&REGISTRY).push(entry);
+        locked(&DESCRIPTOR_REGISTRY).push(entry);
         Ok(DescriptorRegistration(entry))
     }
 
     /// Removes the descriptor from the registry, so that forked children keep it open.
     pub fn keep_open_in_children(&self) {
-        locked(&REGISTRY).retain(|open| *open != self.0);
+        locked(&DESCRIPTOR_REGISTRY).retain(|open| *open != self.0);
     }
 
     /// Returns whether the descriptor still refers to the same file. An application that closes all its descriptors may
@@ -55,7 +55,7 @@ impl DescriptorRegistration {
 
 impl Drop for DescriptorRegistration {
     fn drop(&mut self) {
-        locked(&REGISTRY).retain(|open| *open != self.0);
+        locked(&DESCRIPTOR_REGISTRY).retain(|open| *open != self.0);
     }
 }
 
@@ -69,8 +69,8 @@ mod tests {
         let entry = DescriptorRegistration::register(&socket).unwrap();
         let descriptor = entry.0;
         assert_eq!(descriptor.number, socket.as_raw_fd());
-        assert!(locked(&REGISTRY).contains(&descriptor));
+        assert!(locked(&DESCRIPTOR_REGISTRY).contains(&descriptor));
         drop(entry);
-        assert!(!locked(&REGISTRY).contains(&descriptor));
+        assert!(!locked(&DESCRIPTOR_REGISTRY).contains(&descriptor));
     }
 }

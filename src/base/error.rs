@@ -418,12 +418,12 @@ impl Drop for QuietGuard {
 
 /// Runs `f` and returns whether it succeeded. Use this where failure is expected: the cause is neither logged nor
 /// traced.
-pub fn succeeds<T>(f: impl FnOnce() -> Result<T>) -> bool {
-    quietly(f).is_ok()
+pub fn succeeds_without_logging<T>(f: impl FnOnce() -> Result<T>) -> bool {
+    without_error_logging(f).is_ok()
 }
 
 /// Runs `f` without logging the causes of its errors.
-pub fn quietly<T>(f: impl FnOnce() -> T) -> T {
+pub fn without_error_logging<T>(f: impl FnOnce() -> T) -> T {
     let _before = QuietGuard(QUIET.replace(true));
     f()
 }

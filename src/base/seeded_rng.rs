@@ -11,12 +11,12 @@ impl SeededRng {
     }
 
     /// A number from 0 up to, but not including, `limit`; 0 if `limit` is 0.
-    pub fn below(&mut self, limit: usize) -> usize {
+    pub fn next_below(&mut self, limit: usize) -> usize {
         (self.next_u64() % limit.max(1) as u64) as usize
     }
 
     /// Picks one of the items.
     pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len())]
+        items[self.next_below(items.len())]
     }
 }

@@ -8,8 +8,9 @@ use crate::members::etcd_config;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
 use crate::systemd::{
-    AFTER_NETWORK, HARDENING, TypedOptions, UnitCommand, common_unit_lines, exec_start, has_privileged_port,
-    hidden_directories, mark_as_config_error, no_restart_lines, seal_credentials, user_line,
+    AFTER_NETWORK_LINES, HARDENING_LINES, RawOptions, UnitCommand, common_unit_lines,
+    format_directory_protection_lines, format_exec_start, format_seal_credential_lines, format_user_line,
+    has_privileged_port, mark_as_config_error, no_restart_lines,
 };
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
@@ -22,7 +23,7 @@ use strongroom_server::supervision::EXIT_NO_RESTART;
 #[derive(clap::Args)]
 pub struct Agent {
     #[command(flatten)]
-    typed: TypedOptions,
+    typed: RawOptions,
     /// Print a systemd unit file instead of running the agent. The other options are copied into the unit.
     #[arg(long)]
     print_unit: bool,
@@ -39,7 +40,7 @@ impl Run for Agent {
             return Ok(Output::text(self.render_unit(context)?));
         }
         let engine = etcd_config(context).map_err(mark_as_config_error)?;
-        let token = context.ready_token()?;
+        let token = context.require_ready_token()?;
         let service = SystemdNotifier::default();
         self.metrics.serve(
             engine.metrics,
@@ -47,7 +48,7 @@ impl Run for Agent {
         )?;
         output::start_service_log();
         sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
-            Error::ActionProhibited if token.was_removed().unwrap_or(false) => {
+            Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
                 Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
                     "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
                      cluster join` with a slot that has no token.",
@@ -128,22 +129,22 @@ impl Agent {
     /// service would not find them by default.
     fn render_unit(&self, context: &mut Context) -> Result<String, Failure> {
         let slot = context.slot()?;
-        let command = UnitCommand::repeat(context, &["agent"], &self.typed)?;
+        let command = UnitCommand::from_current_command(context, &["agent"], &self.typed)?;
         let metrics = self.metrics.address(slot.cluster.as_ref().and_then(|cluster| cluster.metrics))?;
         let capabilities =
             if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
         Ok(format!(
             "[Unit]\nDescription=Strongroom: keeps this host's token in step with the other members\n\
-             {AFTER_NETWORK}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
+             {AFTER_NETWORK_LINES}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
              # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
              {capabilities}ProtectSystem=full\n{}\
-             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING}\n[Install]\nWantedBy=multi-user.target\n",
+             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING_LINES}\n[Install]\nWantedBy=multi-user.target\n",
             common_unit_lines(context)?,
-            user_line(&slot.path)?,
-            exec_start(command.words()),
-            seal_credentials(std::slice::from_ref(&slot)),
+            format_user_line(&slot.path)?,
+            format_exec_start(command.words()),
+            format_seal_credential_lines(std::slice::from_ref(&slot)),
             no_restart_lines(),
-            hidden_directories(context, &command)?,
+            format_directory_protection_lines(context, &command)?,
         ))
     }
 }

@@ -2,9 +2,9 @@
 //! the token's file can verify the log, and anyone can verify an export.
 
 use crate::Run;
-use crate::context::{self, Context, unusable};
-use crate::output::{CommandResult, Failure, Output, check_written, notice, print, print_stderr};
-use crate::output_file::{Contents, create_new};
+use crate::context::{self, Context, build_unusable_token_error};
+use crate::output::{CommandResult, Failure, Output, check_written, print, print_stderr, queue_notice};
+use crate::output_file::{FileSensitivity, create_new};
 use clap::builder::PossibleValue;
 use serde::Serialize;
 use serde_json::json;
@@ -17,13 +17,13 @@ use strongroom_base::error::Error;
 use strongroom_base::text::escape_json;
 use strongroom_keyfile::pem;
 use strongroom_token::audit::chain::{AuditChainReport, check_export};
-use strongroom_token::audit::{AuditEntry, AuditPrincipal, Event, time};
+use strongroom_token::audit::{AuditEntry, AuditPrincipal, Event, format_audit_timestamp};
 use strongroom_token::{Access, AuditFilter, AuditUserFilter, Token};
 
-/// How often `follow` polls for new entries.
+/// How often `follow_log` polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn event_values() -> Vec<PossibleValue> {
+fn list_event_values() -> Vec<PossibleValue> {
     Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.description())).collect()
 }
 
@@ -34,7 +34,7 @@ pub struct FilterOptions {
     #[arg(long)]
     since: Option<String>,
     /// Only this event. The names with CN_ are those of AWS CloudHSM.
-    #[arg(long, value_parser = event_values())]
+    #[arg(long, value_parser = list_event_values())]
     event: Option<String>,
     /// Only entries about this user, under all former names: what the user did, and what was done to the user.
     #[arg(long, value_name = "NAME")]
@@ -55,7 +55,7 @@ pub enum Command {
         #[arg(long)]
         last: Option<usize>,
     },
-    /// Show new entries as they are recorded, until interrupted. With --json, the format is that of `list`. Needs an
+    /// Show new entries as they are recorded, until interrupted. With --json, the format is that of `list_entries`. Needs an
     /// officer.
     Follow {
         #[command(flatten)]
@@ -122,32 +122,32 @@ impl From<AuditChainReport> for VerifyReport {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::List { wanted, last } => list(context, wanted, *last),
-            Command::Follow { wanted } => follow(context, wanted),
+            Command::List { wanted, last } => list_entries(context, wanted, *last),
+            Command::Follow { wanted } => follow_log(context, wanted),
             Command::Export { output, from } => {
-                let officer = context.officer(false)?;
-                export(context.ready_token()?, officer.access(), *from, output.as_deref())
+                let officer = context.log_in_officer(false)?;
+                export_log(context.require_ready_token()?, officer.access(), *from, output.as_deref())
             }
             Command::Verify { export: Some(path), key, .. } => {
                 let key = match key {
                     Some(path) => pem::read_ed25519_public_key(path)?,
-                    None => public_key(context.present_token()?)?,
+                    None => read_audit_public_key(context.require_existing_token()?)?,
                 };
                 report_verification(verify_export(path, key)?.into())
             }
             Command::Verify { against, .. } => {
-                report_verification(verify(context.present_token()?, against.as_deref())?)
+                report_verification(verify(context.require_existing_token()?, against.as_deref())?)
             }
-            Command::Prune { before, exported } => prune(context, before, exported),
-            Command::Key => {
-                Ok(Output::text(pem::encode_ed25519_public_key(&public_key(context.present_token()?)?)))
-            }
+            Command::Prune { before, exported } => prune_log(context, before, exported),
+            Command::Key => Ok(Output::text(pem::encode_ed25519_public_key(&read_audit_public_key(
+                context.require_existing_token()?,
+            )?))),
         }
     }
 }
 
-fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
-    let key = token.audit_key().map_err(|error| unusable(token, error))?;
+fn read_audit_public_key(token: &Token) -> Result<[u8; 32], Failure> {
+    let key = token.audit_key().map_err(|error| build_unusable_token_error(token, error))?;
     key.ok_or_else(|| {
         Failure::new("This host joined a cluster, but has not received the token's audit key yet.")
             .next("start this host's agent; `strongroom cluster status` shows when the host is in sync.")
@@ -158,7 +158,8 @@ fn public_key(token: &Token) -> Result<[u8; 32], Failure> {
 fn parse_time(text: &str) -> Result<SystemTime, Failure> {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let (now, trimmed) = (SystemTime::now(), text.trim());
-    let today = || humantime::parse_rfc3339(&format!("{}T00:00:00Z", time(now).get(..10)?)).ok();
+    let today =
+        || humantime::parse_rfc3339(&format!("{}T00:00:00Z", format_audit_timestamp(now).get(..10)?)).ok();
     let ago = |text: &str| now.checked_sub(humantime::parse_duration(text).ok()?);
     // The time of day, or its seconds, may be left out.
     let absolute = || {
@@ -180,11 +181,12 @@ fn parse_time(text: &str) -> Result<SystemTime, Failure> {
     })
 }
 
-fn prune(context: &mut Context, before: &str, exported: &Path) -> CommandResult {
-    let before = time(parse_time(before)?);
+fn prune_log(context: &mut Context, before: &str, exported: &Path) -> CommandResult {
+    let before = format_audit_timestamp(parse_time(before)?);
     let file = File::open(exported).map_err(|e| Failure::new(format!("{}: {e}.", exported.display())))?;
-    let officer = context.officer(false)?;
-    let pruned = context.ready_token()?.audit_prune(officer.access(), &before, BufReader::new(file));
+    let officer = context.log_in_officer(false)?;
+    let pruned =
+        context.require_ready_token()?.prune_audit_log(officer.access(), &before, BufReader::new(file));
     let pruned = pruned.map_err(|error| match error {
         Error::ActionProhibited => Failure::new("The audit log was not pruned.").next(
             "export the entries first with `strongroom audit export --out FILE`; they can then be removed.",
@@ -197,38 +199,39 @@ fn prune(context: &mut Context, before: &str, exported: &Path) -> CommandResult 
 }
 
 /// Logs in an officer and builds the entry filter from the options.
-fn filter(
+fn log_in_and_build_filter(
     context: &mut Context,
     wanted: &FilterOptions,
 ) -> Result<(AuditFilter, context::LocalLogin), Failure> {
-    let since = wanted.since.as_deref().map(parse_time).transpose()?.map(time);
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
-    let resolve_user = |name: &String| token.resolve_audit_user(officer.access(), name).map_err(read_failure);
+    let since = wanted.since.as_deref().map(parse_time).transpose()?.map(format_audit_timestamp);
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
+    let resolve_user =
+        |name: &String| token.resolve_audit_user(officer.access(), name).map_err(build_log_read_error);
     let user = wanted.about.as_ref().map(resolve_user).transpose()?;
     Ok((AuditFilter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
 /// Returns the ID of a user in this entry who has the same name as the requested user but is a different account.
-fn other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
+fn find_other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
     let same = |person: &&AuditPrincipal| person.name == named.name && !named.matches(person);
     entry.principals().find(same).map(|person| person.id.clone())
 }
 
-fn read_failure(error: Error) -> Failure {
+fn build_log_read_error(error: Error) -> Failure {
     Failure::new(format!("The rest of the audit log cannot be read ({error})."))
         .next("run `strongroom audit verify` to find out what is wrong with the audit log.")
 }
 
-fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> CommandResult {
-    let (filter, officer) = filter(context, wanted)?;
-    let (json, token) = (context.options.json, context.ready_token()?);
+fn list_entries(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> CommandResult {
+    let (filter, officer) = log_in_and_build_filter(context, wanted)?;
+    let (json, token) = (context.options.json, context.require_ready_token()?);
     let (mut kept, mut same_name_ids) = (VecDeque::new(), BTreeSet::new());
     // Output is buffered. If the pipe is closed (`| head`), the next write fails and ends the listing.
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut is_output_open = true;
-    let read = token.audit_lines(officer.access(), 1, |entry, line| {
-        same_name_ids.extend(filter.user.as_ref().and_then(|named| other_user_with_name(named, &entry)));
+    let read = token.read_audit_log(officer.access(), 1, |entry, line| {
+        same_name_ids.extend(filter.user.as_ref().and_then(|named| find_other_user_with_name(named, &entry)));
         if filter.matches(&entry) {
             let text = format_entry(&entry, line, json);
             match last {
@@ -245,10 +248,10 @@ fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> C
     });
     check_written(kept.iter().try_for_each(|text| writeln!(out, "{text}")).and_then(|()| out.flush()));
     drop(out);
-    read.map_err(read_failure)?;
+    read.map_err(build_log_read_error)?;
     if let Some(named) = &filter.user {
         for id in same_name_ids {
-            notice(format!(
+            queue_notice(format!(
                 "Another user was previously named {}: `strongroom audit list --about {id}` shows that user's \
                  entries.",
                 named.name
@@ -258,22 +261,22 @@ fn list(context: &mut Context, wanted: &FilterOptions, last: Option<usize>) -> C
     Ok(Output::silent())
 }
 
-fn follow(context: &mut Context, wanted: &FilterOptions) -> CommandResult {
-    let (filter, officer) = filter(context, wanted)?;
-    let (json, token) = (context.options.json, context.ready_token()?);
+fn follow_log(context: &mut Context, wanted: &FilterOptions) -> CommandResult {
+    let (filter, officer) = log_in_and_build_filter(context, wanted)?;
+    let (json, token) = (context.options.json, context.require_ready_token()?);
     let mut next = 1;
     // Entries recorded before this command started are skipped, unless `--since` is specified.
     let mut is_past_backlog = wanted.since.is_some();
     loop {
         let mut is_output_open = true;
         next = token
-            .audit_lines(officer.access(), next, |entry, line| {
+            .read_audit_log(officer.access(), next, |entry, line| {
                 if is_past_backlog && filter.matches(&entry) {
                     is_output_open = print(format!("{}\n", format_entry(&entry, line, json)).as_bytes());
                 }
                 is_output_open
             })
-            .map_err(read_failure)?;
+            .map_err(build_log_read_error)?;
         if !is_output_open {
             return Ok(Output::silent());
         }
@@ -282,9 +285,9 @@ fn follow(context: &mut Context, wanted: &FilterOptions) -> CommandResult {
     }
 }
 
-fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -> CommandResult {
+fn export_log(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -> CommandResult {
     let name = |path: &Path| path.display().to_string();
-    match token.audit_checkpoint(access) {
+    match token.create_audit_checkpoint(access) {
         Ok(()) => {}
         Err(Error::TokenWriteProtected) => {
             print_stderr(format_args!(
@@ -301,18 +304,18 @@ fn export(token: &Token, access: Access<'_>, from: u64, output: Option<&Path>) -
     let (destination, mut out): (String, Box<dyn Write>) = match output {
         Some(path) => {
             // Create the file with restricted permissions, because only officers may read the audit log.
-            let file = create_new(path, Contents::Secret)?;
+            let file = create_new(path, FileSensitivity::Secret)?;
             (name(path), Box::new(BufWriter::new(file)))
         }
         None => ("standard output".into(), Box::new(BufWriter::new(std::io::stdout()))),
     };
     let mut failed = None;
-    let read = token.audit_lines(access, from, |_, line| {
+    let read = token.read_audit_log(access, from, |_, line| {
         let written = out.write_all(line).and_then(|()| out.write_all(b"\n"));
         failed = written.err();
         failed.is_none()
     });
-    read.map_err(read_failure)?;
+    read.map_err(build_log_read_error)?;
     match failed.map_or_else(|| out.flush(), Err) {
         Ok(()) => Ok(Output::silent()),
         Err(error) => Err(Failure::new(format!("{destination}: {error}; the export is not complete."))),
@@ -339,9 +342,11 @@ fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure
 }
 
 fn verify(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure> {
-    let earlier_export = against.map(|path| verify_export(path, public_key(token)?)).transpose()?;
+    let earlier_export =
+        against.map(|path| verify_export(path, read_audit_public_key(token)?)).transpose()?;
     let tip = earlier_export.as_ref().map(|found| found.tip);
-    let verification = token.audit_verify(tip).map_err(|error| unusable(token, error))?;
+    let verification =
+        token.verify_audit_log(tip).map_err(|error| build_unusable_token_error(token, error))?;
     let mut verified = VerifyReport::from(verification.chain_report);
     if let Some(earlier_export) = earlier_export {
         let faults = earlier_export.faults.into_iter().map(|fault| format!("the earlier export: {fault}"));

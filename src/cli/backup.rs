@@ -24,7 +24,7 @@ use strongroom_token::backup::{
 use strongroom_token::{Access, Token};
 
 /// Access for operations that need no login.
-const NO_LOGIN: Access<'static> = Access { login: None, write: true, session: 0 };
+const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 0 };
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -72,12 +72,12 @@ pub enum Command {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Create { scheduled: true, .. } => create_scheduled(context),
+            Command::Create { scheduled: true, .. } => create_scheduled_backup(context),
             Command::Create { recipients, out, folder, .. } => {
-                create(context, recipients, out.as_deref(), folder.as_deref())
+                create_backup(context, recipients, out.as_deref(), folder.as_deref())
             }
-            Command::List { folder, place } => list(context, folder.as_deref().or(place.as_deref())),
-            Command::Verify { file, secret } => verify(context, file, secret),
+            Command::List { folder, place } => list_backups(context, folder.as_deref().or(place.as_deref())),
+            Command::Verify { file, secret } => verify_backup_file(context, file, secret),
             Command::Restore(restore) => restore.run(context),
             Command::Schedule(scheduling) => scheduling.run(context),
             Command::Prune(prune) => prune.run(context),
@@ -91,7 +91,7 @@ pub fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
     let beside = || token.path().with_file_name("backups");
     match folder {
         Some(folder) => folder.to_owned(),
-        None => token.schedule().ok().flatten().map_or_else(beside, |schedule| schedule.folder),
+        None => token.backup_schedule().ok().flatten().map_or_else(beside, |schedule| schedule.folder),
     }
 }
 
@@ -103,14 +103,14 @@ pub fn resolve_backup_path(token: &Token, file: &Path) -> PathBuf {
 }
 
 /// Returns the backup line of `strongroom status`, which shows the schedule and the time of the last backup.
-pub fn status_line(token: &Token) -> Result<String, Error> {
-    let schedule = match token.schedule()? {
+pub fn format_status_line(token: &Token) -> Result<String, Error> {
+    let schedule = match token.backup_schedule()? {
         Some(schedule) => format!("every {} hours", schedule.every_hours),
         None => "not scheduled".to_owned(),
     };
     let folder = backup_directory(token, None);
     // `status` must also work for users who cannot read the backup directory.
-    let last = match token.newest_backup(&folder, SystemTime::now()) {
+    let last = match token.find_newest_backups(&folder, SystemTime::now()) {
         Ok(NewestBackups { file: Some(file), .. }) => format!("last backup {}", file.header.made),
         Ok(NewestBackups { future_dated: Some(_), .. }) => {
             format!("the backups in {} are dated in the future", folder.display())
@@ -121,7 +121,7 @@ pub fn status_line(token: &Token) -> Result<String, Error> {
     Ok(format!("{schedule}; {last}"))
 }
 
-fn create_failure(error: Error) -> Failure {
+fn build_backup_creation_error(error: Error) -> Failure {
     let next = match error {
         Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
         Error::DeviceError => {
@@ -135,15 +135,15 @@ fn create_failure(error: Error) -> Failure {
     Failure::new("No backup was created.").next(next)
 }
 
-fn create(
+fn create_backup(
     context: &mut Context,
     recipients: &RecipientOptions,
     out: Option<&Path>,
     folder: Option<&Path>,
 ) -> CommandResult {
     let recipients = recipients.read()?;
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     let destination = match out {
         Some(file) => BackupDestination::File(file.to_owned()),
         None => BackupDestination::Directory(backup_directory(token, folder)),
@@ -151,35 +151,35 @@ fn create(
     let mut progress = Progress::new("rows");
     let on_progress = &mut |done, all| progress.update(done, all);
     let created = token.back_up(officer.access(), &destination, &recipients, SystemTime::now(), on_progress);
-    progress.end();
-    Ok(backup_output(&created.map_err(create_failure)?, &[]))
+    progress.finish();
+    Ok(build_backup_output(&created.map_err(build_backup_creation_error)?, &[]))
 }
 
-fn create_scheduled(context: &mut Context) -> CommandResult {
-    let token = context.ready_token()?;
+fn create_scheduled_backup(context: &mut Context) -> CommandResult {
+    let token = context.require_ready_token()?;
     let mut progress = Progress::new("rows");
     let on_progress = &mut |done, all| progress.update(done, all);
-    let created = token.back_up_as_scheduled(NO_LOGIN, SystemTime::now(), on_progress);
-    progress.end();
+    let created = token.back_up_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now(), on_progress);
+    progress.finish();
     let created = created.map_err(|error| match error {
         Error::ArgumentsBad => Failure::new("No backup was created.")
             .next("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
-        other => create_failure(other),
+        other => build_backup_creation_error(other),
     })?;
-    let pruned = token.prune_as_scheduled(NO_LOGIN, SystemTime::now()).map_err(|_| {
+    let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|_| {
         Failure::new(format!("{} was created; old backups were not removed.", created.path.display()))
             .next("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
-    Ok(backup_output(&created, &pruned))
+    Ok(build_backup_output(&created, &pruned))
 }
 
 /// Formats the message that lists pruned backups.
-fn pruned_message(backups: &[PathBuf]) -> String {
+fn format_pruned_message(backups: &[PathBuf]) -> String {
     let names: Vec<_> = backups.iter().map(|path| path.display().to_string()).collect();
     format!("Removed {} backups:\n{}", names.len(), names.join("\n"))
 }
 
-fn backup_output(created: &CreatedBackup, pruned: &[PathBuf]) -> Output {
+fn build_backup_output(created: &CreatedBackup, pruned: &[PathBuf]) -> Output {
     let recipients: Vec<_> = created.header.recipients.iter().map(|slot| slot.display_name()).collect();
     let sentence = format!(
         "{}\n{} records and {} audit entries, encrypted for: {}.\n{}Next: run `strongroom backup verify` with the \
@@ -188,7 +188,7 @@ fn backup_output(created: &CreatedBackup, pruned: &[PathBuf]) -> Output {
         created.records,
         created.header.sequence,
         recipients.join(", "),
-        if pruned.is_empty() { String::new() } else { pruned_message(pruned) + "\n" }
+        if pruned.is_empty() { String::new() } else { format_pruned_message(pruned) + "\n" }
     );
     let data = json!({
         "file": created.path, "bytes": created.bytes, "records": created.records, "entries": created.header.sequence,
@@ -208,7 +208,7 @@ struct BackupRow {
     state: &'static str,
 }
 
-fn backup_row(listed: ListedBackup) -> BackupRow {
+fn build_backup_row(listed: ListedBackup) -> BackupRow {
     let is_ahead = listed.is_future_dated(SystemTime::now());
     let state = match (&listed.header, listed.intact, listed.origin) {
         (None, ..) => "no backup",
@@ -234,11 +234,11 @@ fn backup_row(listed: ListedBackup) -> BackupRow {
     }
 }
 
-fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
+fn list_backups(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     let token = context.token()?;
     let (named, folder) = (folder.is_some(), backup_directory(token, folder));
     if !folder.is_dir() {
-        return match named || token.schedule().is_ok_and(|schedule| schedule.is_some()) {
+        return match named || token.backup_schedule().is_ok_and(|schedule| schedule.is_some()) {
             true => Err(Failure::new(format!("There is no directory {}.", folder.display()))
                 .next("specify the directory with the backups: --folder FOLDER.")),
             false => Ok(Output::message(
@@ -249,17 +249,17 @@ fn list(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     }
     let mut progress = Progress::new("backups");
     let listed = token.list_backups(&folder, &mut |done, all| progress.update(done, all));
-    progress.end();
+    progress.finish();
     let listed = listed.map_err(|_| {
         Failure::new(format!("The backup directory {} cannot be read.", folder.display()))
             .next("check the directory's permissions.")
     })?;
-    Ok(Output::rows("backups", listed.into_iter().map(backup_row).collect()))
+    Ok(Output::rows("backups", listed.into_iter().map(build_backup_row).collect()))
 }
 
 /// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
 /// the command.
-pub fn unusable_backup_failure(file: &Path, error: Error, consequence: &str) -> Failure {
+pub fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
             .next("`strongroom backup list` shows the backups of this token.");
@@ -289,16 +289,16 @@ pub fn unusable_backup_failure(file: &Path, error: Error, consequence: &str) -> 
     Failure::new(format!("{}: {consequence}", file.display())).next(next)
 }
 
-fn verify(context: &mut Context, file: &Path, secret: &BackupSecretOptions) -> CommandResult {
+fn verify_backup_file(context: &mut Context, file: &Path, secret: &BackupSecretOptions) -> CommandResult {
     let token = context.token()?;
     let file = &resolve_backup_path(token, file);
     // Reject a file that is not a backup before prompting for a secret.
-    let failed = |error| unusable_backup_failure(file, error, "the backup failed verification.");
+    let failed = |error| build_unusable_backup_error(file, error, "the backup failed verification.");
     BackupFile::open(file).map_err(failed)?;
     let secret = secret.read()?;
     let mut progress = Progress::new("bytes");
     let verified = token.verify_backup(file, &secret, &mut |done, all| progress.update(done, all));
-    progress.end();
+    progress.finish();
     let verified = verified.map_err(failed)?;
     let (header, counts) = (&verified.contents.header, &verified.contents.counts);
     let over = match &verified.restorable_over_current {

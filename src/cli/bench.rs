@@ -31,7 +31,7 @@ pub struct Bench {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct BenchmarkRow {
     work: &'static str,
     per_second: u64,
     by_all_threads: Option<u64>,
@@ -47,7 +47,7 @@ struct Benchmark {
     size: usize,
 }
 
-fn benchmarks() -> Vec<Benchmark> {
+fn list_benchmarks() -> Vec<Benchmark> {
     let sign = |work, key_generation, kind, mechanism| Benchmark {
         work,
         key_generation: Some((key_generation, vec![kind])),
@@ -88,7 +88,11 @@ fn benchmarks() -> Vec<Benchmark> {
 
 impl Benchmark {
     /// Generates the session key that this benchmark signs or encrypts with.
-    fn key(&self, library: &Library, session: u64) -> std::result::Result<Option<Handle>, Failure> {
+    fn generate_session_key(
+        &self,
+        library: &Library,
+        session: u64,
+    ) -> std::result::Result<Option<Handle>, Failure> {
         let Some((key_generation, kind)) = &self.key_generation else { return Ok(None) };
         let with = |more: &[(u64, Value)]| [&kind[..], more].concat();
         let (key_generation, used) = (
@@ -130,7 +134,7 @@ impl Benchmark {
             };
             library.start(session, self.purpose, mechanism, &mut params, key)?;
             let mut output = OperationOutput { buffer: Some(&mut out), length: 0 };
-            library.one_shot(session, self.purpose, &data, &mut output)?;
+            library.run_single_part(session, self.purpose, &data, &mut output)?;
             count += 1;
         }
         Ok(count)
@@ -162,7 +166,7 @@ impl Benchmark {
 
 /// Measures how many AES token keys are created per second, each durable when its call returns. Destroys them
 /// afterwards.
-fn measure_key_storage(library: &Library, session: u64) -> std::result::Result<Row, Failure> {
+fn measure_key_storage(library: &Library, session: u64) -> std::result::Result<BenchmarkRow, Failure> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(true)),
@@ -177,7 +181,7 @@ fn measure_key_storage(library: &Library, session: u64) -> std::result::Result<R
         library.destroy_object(session, key)?;
     }
     let per_second = (STORED_KEY_COUNT as f64 / spent.as_secs_f64()) as u64;
-    Ok(Row { work: "new AES key on the token", per_second, by_all_threads: None })
+    Ok(BenchmarkRow { work: "new AES key on the token", per_second, by_all_threads: None })
 }
 
 impl Run for Bench {
@@ -185,19 +189,19 @@ impl Run for Bench {
         let length = Duration::try_from_secs_f32(self.seconds)
             .map_err(|_| Failure::usage("--seconds must be a number of seconds."))?;
         let threads = self.threads.or(std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
-        let own = context.crypto_user()?.session;
+        let own = context.log_in_crypto_user()?.session;
         let (slot, library) = (context.slot_id(), context.library()?);
         let mut sessions = vec![own];
         for _ in 1..threads {
             sessions.push(library.open_session(slot, true)?);
         }
         let mut rows = Vec::new();
-        for task in benchmarks() {
-            let key = task.key(library, own)?;
+        for task in list_benchmarks() {
+            let key = task.generate_session_key(library, own)?;
             let per_second = task.measure_rate(library, &sessions[..1], key, length)?;
             let all =
                 (threads > 1).then(|| task.measure_rate(library, &sessions, key, length)).transpose()?;
-            rows.push(Row { work: task.work, per_second, by_all_threads: all });
+            rows.push(BenchmarkRow { work: task.work, per_second, by_all_threads: all });
             key.map_or(Ok(()), |key| library.destroy_object(own, key))?;
         }
         rows.push(measure_key_storage(library, own)?);

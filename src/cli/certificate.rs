@@ -20,7 +20,7 @@ use crate::key::import;
 use crate::key::import::options::KeyPassword;
 use crate::key::import::plan::ImportOptions;
 use crate::output::{CommandResult, Failure, Output};
-use crate::{Run, ask};
+use crate::{Run, prompt};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -133,18 +133,19 @@ fn build_certificate_rows(
     let now = SystemTime::now();
     let row = CertificateRow {
         label: text(CKA_LABEL)?,
-        subject: parsed.as_ref().map(|parsed| names::rfc4514(&parsed.subject)).unwrap_or_default(),
-        issuer: parsed.as_ref().map(|parsed| names::rfc4514(&parsed.issuer)).unwrap_or_default(),
+        subject: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.subject)).unwrap_or_default(),
+        issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.issuer)).unwrap_or_default(),
         not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
         state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
     };
-    let state = match expiry::Lifetime::of_certificate(&value).filter(|lifetime| lifetime.expires_soon(now)) {
+    let state = match expiry::Lifetime::from_certificate(&value).filter(|lifetime| lifetime.expires_soon(now))
+    {
         Some(lifetime) if row.state == validity::EXPIRES_SOON => {
-            format!("{}, {}", row.state, lifetime.relative_end(now))
+            format!("{}, {}", row.state, lifetime.format_relative_expiry(now))
         }
-        Some(lifetime) => format!("{}, expires {}", row.state, lifetime.relative_end(now)),
+        Some(lifetime) => format!("{}, expires {}", row.state, lifetime.format_relative_expiry(now)),
         None => row.state.clone(),
     };
     Ok((row.clone(), CertificateRow { state, ..row }))
@@ -153,7 +154,7 @@ fn build_certificate_rows(
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         if let Command::Import { files, password, options } = self {
-            let mut passwords = password.reader();
+            let mut passwords = password.password_source();
             return import::files(context, files, &["pem", "crt", "cer", "der"], options, |path| {
                 let items = read::keys(path, &mut passwords)?;
                 match items.iter().all(|item| matches!(item.kind, KeyFileContent::Certificate(_))) {
@@ -190,7 +191,7 @@ impl Run for Command {
             }
             Command::Export { certificate, chain, out } => {
                 let (session, found) =
-                    context.find(|session| lookup::by_name_or_key(session, certificate))?;
+                    context.find(|session| lookup::find_by_name_or_key(session, certificate))?;
                 let value = bytes(&session, found, CKA_VALUE)?;
                 let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
@@ -198,9 +199,10 @@ impl Run for Command {
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = lookup::by_name_or_unambiguous_key(&session, certificate)?;
-                if ask::is_interactive()
-                    && ask::prompt_line(format!("Delete the certificate {certificate}? [yes/no] ")) != "yes"
+                let found = lookup::find_by_name_or_unambiguous_key(&session, certificate)?;
+                if prompt::is_interactive()
+                    && prompt::prompt_line(format!("Delete the certificate {certificate}? [yes/no] "))
+                        != "yes"
                 {
                     return Err(Failure::new("Nothing was deleted."));
                 }

@@ -1,11 +1,12 @@
 //! `strongroom cluster clone`: creates an independent cluster with the same keys, but separate members and etcd.
 
 use crate::Run;
+use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
-use crate::backup::unusable_backup_failure;
 use crate::context::Context;
 use crate::members::{
-    await_approval, etcd_config, invalid_name_error, name_or_host, replication_failure, require_unused_prefix,
+    await_approval, build_replication_error, etcd_config, map_invalid_name_error, name_or_hostname,
+    require_unused_prefix,
 };
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
@@ -56,12 +57,12 @@ impl Run for Clone {
             return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
                 .next("set a different `path` for the clone's slot."));
         }
-        let name = name_or_host(self.name.clone());
+        let name = name_or_hostname(self.name.clone());
         match &self.from_backup {
             Some(file) => self.clone_from_backup(context, &etcd, file, &name)?,
             None => self.clone_from_cluster(context, &etcd, &slot, &name)?,
         }
-        let info = context.ready_token()?.info()?;
+        let info = context.require_ready_token()?.info()?;
         let sentence = format!(
             "{name} is the first member of a clone of token {}, under the prefix `{}` in its own etcd.\nNext: run \
              `strongroom agent` as a service on this host, then `strongroom cluster join` on the others; and keep \
@@ -81,10 +82,10 @@ impl Clone {
         name: &str,
     ) -> Result<(), Failure> {
         let failed = |error| match error {
-            Error::ArgumentsBad => invalid_name_error(error),
-            error => unusable_backup_failure(file, error, "no clone was created."),
+            Error::ArgumentsBad => map_invalid_name_error(error),
+            error => build_unusable_backup_error(file, error, "no clone was created."),
         };
-        let no_backup = |error| unusable_backup_failure(file, error, "no clone was created.");
+        let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
         // The header is not authenticated at this point. It is authenticated later, when the backup is decrypted.
@@ -95,7 +96,7 @@ impl Clone {
         let mut progress = Progress::new("bytes");
         let on_progress = &mut |done, all| progress.update(done, all);
         let made = token.clone_from_backup((file, &secret), name, audit_key, on_progress);
-        progress.end();
+        progress.finish();
         made.map(drop).map_err(failed)
     }
 
@@ -107,7 +108,7 @@ impl Clone {
         name: &str,
     ) -> Result<(), Failure> {
         let source_config = self.source_config(context)?;
-        let joining = PendingJoin::new(name).map_err(invalid_name_error)?;
+        let joining = PendingJoin::new(name).map_err(map_invalid_name_error)?;
         let joined = await_approval(&joining, &source_config, self.wait, " --as-clone")?;
         if joined.is_member() {
             return Err(Failure::new(
@@ -125,10 +126,11 @@ impl Clone {
         joined.create_token(&config)?;
         let reading = Token::new(config);
         let mut progress = Progress::new("records");
-        let read = join::initial_sync(&reading, &source_config, &mut |done, all| progress.update(done, all));
-        progress.end();
+        let read =
+            join::run_initial_sync(&reading, &source_config, &mut |done, all| progress.update(done, all));
+        progress.finish();
         read.map_err(|stop| {
-            replication_failure("The cluster could not be read; no clone was created.", stop)
+            build_replication_error("The cluster could not be read; no clone was created.", stop)
         })?;
         context.token()?.create_as_clone_of(&reading, name)?;
         reading.close();

@@ -1,8 +1,8 @@
 //! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
 
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, notice};
-use crate::token::local_status;
+use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::token::show_local_status;
 use crate::{Run, clone, members, wording};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -15,14 +15,14 @@ pub enum Command {
     /// Make a token with an officer and no user. Needs no login; works once.
     Activate {
         /// The token's label, which programs show; at most 32 bytes.
-        #[arg(long, default_value = "strongroom", value_parser = label)]
+        #[arg(long, default_value = "strongroom", value_parser = parse_token_label)]
         label: String,
         /// What a password reset does to the user's keys. Cannot be changed later [default: `reset_policy` in the
         /// configuration, or `keeps`].
         #[arg(long, value_enum, value_name = "POLICY")]
         reset_policy: Option<ResetPolicyName>,
         /// With `quorum`: the number of officers needed to reset a password [default: 2].
-        #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
+        #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
         reset_threshold: Option<u32>,
     },
     /// Show information about the token. Needs no login.
@@ -42,16 +42,19 @@ pub enum ResetPolicyName {
     Destroys,
 }
 
-pub fn threshold() -> clap::builder::RangedI64ValueParser<u32> {
-    let (min, max) = ResetPolicy::THRESHOLDS.into_inner();
+pub fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    let (min, max) = ResetPolicy::QUORUM_THRESHOLD_RANGE.into_inner();
     clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
 }
 
 /// Builds the reset policy from the command-line options. Returns `None` if no policy was specified.
-pub fn policy(name: Option<ResetPolicyName>, threshold: Option<u32>) -> Result<Option<ResetPolicy>, Failure> {
+pub fn build_reset_policy(
+    name: Option<ResetPolicyName>,
+    threshold: Option<u32>,
+) -> Result<Option<ResetPolicy>, Failure> {
     match (name, threshold) {
         (Some(ResetPolicyName::Quorum), number) => {
-            let threshold = number.unwrap_or(*ResetPolicy::THRESHOLDS.start());
+            let threshold = number.unwrap_or(*ResetPolicy::QUORUM_THRESHOLD_RANGE.start());
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
         (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
@@ -63,7 +66,7 @@ pub fn policy(name: Option<ResetPolicyName>, threshold: Option<u32>) -> Result<O
 }
 
 /// Validates a token label: `C_GetTokenInfo` allows 32 bytes.
-pub fn label(text: &str) -> Result<String, String> {
+pub fn parse_token_label(text: &str) -> Result<String, String> {
     if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label must be at most 32 bytes long".into()) }
 }
 
@@ -71,7 +74,7 @@ pub fn label(text: &str) -> Result<String, String> {
 pub fn warn_about_colon(label: &str) {
     if label.contains(':') {
         let sentence = "Firefox and other NSS programs cannot find certificates by name in a token whose label contains a colon.";
-        notice(sentence.to_owned());
+        queue_notice(sentence.to_owned());
     }
 }
 
@@ -79,9 +82,9 @@ impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Activate { label, reset_policy, reset_threshold } => {
-                activate(context, label, policy(*reset_policy, *reset_threshold)?)
+                activate(context, label, build_reset_policy(*reset_policy, *reset_threshold)?)
             }
-            Command::Info => local_status(context),
+            Command::Info => show_local_status(context),
             Command::Clone(command) => command.run(context),
             Command::Members(command) => command.run(context),
         }
@@ -96,8 +99,8 @@ pub fn initialize_token(
     password: &Secret,
 ) -> Result<&'static Token, Failure> {
     let (slot, token) = (context.slot()?, context.token()?);
-    token.initialize_with(password, label, policy).map_err(|error| match error {
-        Error::PinLenRange => wording::password_length_error(slot.min_pin_length),
+    token.initialize_with_policy(password, label, policy).map_err(|error| match error {
+        Error::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
         other => other.into(),
     })?;
     warn_about_colon(label);
@@ -107,7 +110,7 @@ pub fn initialize_token(
 fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> CommandResult {
     let slot = context.slot()?;
     context.ensure_no_token()?;
-    let password = context.options.identity.first_password(&slot)?;
+    let password = context.options.identity.read_activation_password(&slot)?;
     let policy = policy.unwrap_or(slot.reset_policy);
     activate_without_user(context, label, policy, &password)
 }
@@ -133,10 +136,10 @@ pub fn activate_without_user(
     let sentence = format!(
         "The token {label} is active; its first officer is {officer}.\nNext: {first} \
          (`strongroom user create NAME --role CO|CU`).\n{}",
-        wording::seal_advice(&slot.seal)
+        wording::format_seal_advice(&slot.seal)
     );
     let data = json!({
-        "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::reset_policy(policy)
+        "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::describe_reset_policy(policy)
     });
     Ok(Output::message(sentence, data))
 }

@@ -83,7 +83,7 @@ const KEY_TYPES: [&str; 20] = [
 ];
 
 /// Returns the kind of name that an argument takes, or `None` if the argument needs no dynamic completion.
-fn name_kind(group: &str, argument: &Arg) -> Option<NameKind> {
+fn classify_argument(group: &str, argument: &Arg) -> Option<NameKind> {
     let is_text = argument.get_value_parser().type_id() == ValueParser::string().type_id();
     let value = argument.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
     match (argument.get_id().as_str(), group, value.as_deref()) {
@@ -106,8 +106,8 @@ fn add_name_completion(command: Command, group: &str) -> Command {
     let begins_option = std::env::args().next_back().is_some_and(|word| word.starts_with('-'));
     let command = command.disable_help_flag(!begins_option).mut_args(|argument| {
         let is_hidden = argument.is_hide_set() || !begins_option && !argument.is_positional();
-        match name_kind(&group, &argument) {
-            Some(kind) => argument.add(ArgValueCandidates::new(move || candidates(kind))),
+        match classify_argument(&group, &argument) {
+            Some(kind) => argument.add(ArgValueCandidates::new(move || list_completion_candidates(kind))),
             None => argument,
         }
         .hide(is_hidden)
@@ -115,7 +115,7 @@ fn add_name_completion(command: Command, group: &str) -> Command {
     command.mut_subcommands(|command| add_name_completion(command, below))
 }
 
-fn candidates(kind: NameKind) -> Vec<CompletionCandidate> {
+fn list_completion_candidates(kind: NameKind) -> Vec<CompletionCandidate> {
     if matches!(kind, NameKind::KeyType) {
         return KEY_TYPES.map(CompletionCandidate::new).into();
     }
@@ -155,7 +155,7 @@ fn is_shell_safe(name: &str) -> bool {
 
 fn names(context: &mut Context, kind: NameKind) -> Result<Vec<String>, Failure> {
     if matches!(kind, NameKind::User) {
-        let users = context.ready_token()?.users()?;
+        let users = context.require_ready_token()?.users()?;
         return Ok(users.into_iter().map(|user| user.name).filter(|name| is_shell_safe(name)).collect());
     }
     let session = context.session()?;
@@ -186,6 +186,6 @@ fn can_try_password(context: &mut Context) -> bool {
     }
     let Ok(slot) = context.slot() else { return false };
     let name = identity.explicit_user_name().unwrap_or(slot.default_user);
-    let user = context.ready_token().ok().and_then(|token| token.user(&name).ok().flatten());
+    let user = context.require_ready_token().ok().and_then(|token| token.user(&name).ok().flatten());
     user.is_some_and(|user| user.failures == 0 && !user.locked)
 }

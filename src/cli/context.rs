@@ -1,14 +1,14 @@
 //! The state shared by commands: global options, configuration, the library, sessions and the logged-in user.
 
 #[cfg(unix)]
-mod near;
+mod local;
 #[cfg(windows)]
 mod windows;
 
 #[cfg(unix)]
-pub use near::{LocalLogin, unusable};
+pub use local::{LocalLogin, build_unusable_token_error};
 #[cfg(windows)]
-use windows as near;
+use windows as local;
 
 use crate::identity::{self, IdentityOptions};
 use crate::ignored;
@@ -53,7 +53,7 @@ pub struct Context {
     /// The `--durability` value that was applied when the configuration was loaded. It cannot change afterwards, even
     /// in interactive mode.
     durability: Option<String>,
-    near: near::Near,
+    local_state: local::LocalState,
     /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
     /// The password supplied for this command. Always `None` in interactive mode, which does not retain passwords.
@@ -76,7 +76,7 @@ impl Context {
             options,
             interactive: false,
             config: None,
-            near: near::Near::default(),
+            local_state: local::LocalState::default(),
             sessions: Vec::new(),
             password: None,
         }
@@ -121,7 +121,7 @@ impl Context {
                 (wanted == "local", "this slot has no [slot.cluster], so changes are stored on one host only")
             }
         };
-        ignored::warn_unless(is_used, "--durability", reason);
+        ignored::warn_unless_used(is_used, "--durability", reason);
     }
 
     /// Returns the slot ID from `--slot`, which defaults to 0.
@@ -139,7 +139,7 @@ impl Context {
     pub fn close(&mut self) {
         self.sessions.clear();
         self.password = None;
-        self.near.close();
+        self.local_state.close();
     }
 
     /// Returns a read-write session on the slot, whether local or remote.
@@ -147,7 +147,7 @@ impl Context {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
         // For a local slot, create a session object on every call. This checks that the token is still usable, and does
         // not open a PKCS#11 session yet.
-        let near = remote.is_none().then(|| self.near_session()).transpose()?;
+        let local_session = remote.is_none().then(|| self.open_local_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_closed());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
             return Ok(Rc::clone(session));
@@ -157,8 +157,10 @@ impl Context {
                 return Err(Failure::usage("--durability applies only to a local token.")
                     .next("omit --durability: the service's configuration determines durability."));
             }
-            Some(remote) => Session::connect(&remote).map_err(|cause| connection_failure(&remote, &cause))?,
-            None => near.ok_or(Error::GeneralError)?,
+            Some(remote) => {
+                Session::connect(&remote).map_err(|cause| build_connection_error(&remote, &cause))?
+            }
+            None => local_session.ok_or(Error::GeneralError)?,
         };
         let session = Rc::new(session);
         self.sessions.push((id, Rc::clone(&session)));
@@ -166,7 +168,7 @@ impl Context {
     }
 
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
-    pub fn logged_in(&mut self) -> Result<Option<User>, Failure> {
+    pub fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
         let id = self.slot_id();
         match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {
             Some((_, session)) => Ok(session.logged_in()?),
@@ -176,19 +178,23 @@ impl Context {
 
     /// Logs in the user named by the options, who must have the `needed` role.
     pub fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
-        self.log_in_with(needed, false)
+        self.log_in_and_check_options(needed, false)
     }
 
     /// Logs in, and records a warning for each option that had no effect on the login. If `new_password` is set,
     /// `--password-file` and `--password-fd` are not used to log in: they hold the password that the command assigns to
     /// another user.
-    fn log_in_with(&mut self, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
+    fn log_in_and_check_options(
+        &mut self,
+        needed: Option<Role>,
+        new_password: bool,
+    ) -> Result<LoggedIn, Failure> {
         let login = identity::log_in(self, needed, new_password)?;
         let User { name, role } = &login.user;
         // Check the parsed global `--role` here. `user create` has a different option with the same name, so the raw
         // command line does not show which of the two was passed.
         if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {
-            ignored::warn_unless(
+            ignored::warn_unless_used(
                 false,
                 "--role",
                 &format!("this command runs as {name}, who is {}", identity::role_description(*role)),
@@ -203,7 +209,11 @@ impl Context {
             ("--officer-password-file", *role == Role::Officer),
             ("--officer-password-fd", *role == Role::Officer),
         ] {
-            ignored::warn_unless(!(is_from_pin && is_for_login), option, "STRONGROOM_PIN takes precedence");
+            ignored::warn_unless_used(
+                !(is_from_pin && is_for_login),
+                option,
+                "STRONGROOM_PIN takes precedence",
+            );
         }
         Ok(login)
     }
@@ -234,7 +244,7 @@ impl Context {
 }
 
 /// Builds the error message for a failed connection to a service.
-pub fn connection_failure(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
+pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         ConnectError::NoService(error) if slot.uses_tls() => {

@@ -14,12 +14,12 @@ use crate::context::Context;
 use crate::key::names::argument;
 use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output, reasons};
-use crate::output_file::Contents;
+use crate::output_file::FileSensitivity;
 use crate::parameters::Parameters;
 use choice::KeyChoice;
 use cryptoki_sys::*;
 pub use data::InputSource;
-use data::{InputOptions, file, from_base64};
+use data::{InputOptions, decode_base64_argument, read_input_file};
 use default_mechanism::MechanismChoice;
 use result::OutputSink;
 use serde_json::{Value as Json, json};
@@ -102,15 +102,15 @@ pub fn sign_document(
     document: &[u8],
 ) -> Result<Vec<u8>, Failure> {
     let started = session.start(Purpose::Sign, usage.mechanism, usage.params(), Some(key));
-    started.map_err(|error| task::start_failure(session, key, error))?;
+    started.map_err(|error| task::build_start_error(session, key, error))?;
     task::reauthenticate(context, session, key, Purpose::Sign)?;
-    let (mut raw, mut document) = (Vec::new(), usage.input(InputSource::from(document.to_vec()))?);
-    task::run(session, Purpose::Sign, &mut document, &mut append_to(&mut raw))?;
+    let (mut raw, mut document) = (Vec::new(), usage.prehash_input(InputSource::from(document.to_vec()))?);
+    task::run(session, Purpose::Sign, &mut document, &mut append_to_buffer(&mut raw))?;
     Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
 }
 
 /// Returns a callback that appends output chunks to a buffer.
-fn append_to(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
+fn append_to_buffer(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
     |part| {
         all.extend_from_slice(part);
         Ok(())
@@ -123,7 +123,7 @@ type FoundKey = (Rc<Session>, u64);
 impl OperationOptions {
     /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. Finding the default requires
     /// looking up the key, so in that case the key is returned too.
-    fn usage(
+    fn choose_mechanism(
         &self,
         context: &mut Context,
         purpose: Purpose,
@@ -132,7 +132,7 @@ impl OperationOptions {
             return Ok((MechanismChoice::without_prehash(find_mechanism(name)?), None));
         }
         let (session, key) = self.key(context, purpose)?;
-        Ok((default_mechanism::for_key(&session, key, purpose)?, Some((session, key))))
+        Ok((default_mechanism::choose_for_key(&session, key, purpose)?, Some((session, key))))
     }
 
     /// Finds the key. Verifying needs no login, because public keys are visible to all.
@@ -148,13 +148,13 @@ impl OperationOptions {
 
     /// Prepares the operation: opens the input, builds the mechanism parameters, logs in, and finds the key unless it
     /// is already in `found`.
-    fn task(
+    fn prepare_task(
         &self,
         context: &mut Context,
         purpose: Purpose,
         (usage, found): (MechanismChoice, Option<FoundKey>),
     ) -> Result<CryptoTask, Failure> {
-        let (mechanism, mut source) = (usage.mechanism, usage.input(self.data.open()?)?);
+        let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
         signature::check_digest_length(mechanism, source.length())?;
         let token_ivs = context.session()?.rules()?.token_ivs;
         let started = self.parameters.of(mechanism, purpose, &mut source, token_ivs)?;
@@ -163,21 +163,21 @@ impl OperationOptions {
     }
 
     fn encrypt(&self, context: &mut Context) -> CommandResult {
-        let usage = self.usage(context, Purpose::Encrypt)?;
+        let usage = self.choose_mechanism(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
-        let task = self.task(context, Purpose::Encrypt, usage)?;
-        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Public, context)?;
+        let task = self.prepare_task(context, Purpose::Encrypt, usage)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Public, context)?;
         task.run(context, &mut |part| sink.write(part))?;
-        sink.finish("ciphertext", self.fields(mechanism, "ciphertext"), "")
+        sink.finish("ciphertext", self.build_json_fields(mechanism, "ciphertext"), "")
     }
 
     fn decrypt(&self, context: &mut Context) -> CommandResult {
-        let usage = self.usage(context, Purpose::Decrypt)?;
+        let usage = self.choose_mechanism(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
-        let task = self.task(context, Purpose::Decrypt, usage)?;
-        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Secret, context)?;
+        let task = self.prepare_task(context, Purpose::Decrypt, usage)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Secret, context)?;
         let version = task.decrypt_with_any_version(context, &mut |part| sink.write(part))?;
-        let mut fields = self.fields(mechanism, "plaintext");
+        let mut fields = self.build_json_fields(mechanism, "plaintext");
         if let Some(version) = version {
             fields["version"] = version.into();
         }
@@ -185,11 +185,11 @@ impl OperationOptions {
     }
 
     fn sign(&self, context: &mut Context, format: Format) -> CommandResult {
-        let usage = self.usage(context, Purpose::Sign)?;
+        let usage = self.choose_mechanism(context, Purpose::Sign)?;
         let mechanism = usage.0.mechanism;
-        format.check(mechanism)?;
+        format.check_applies_to(mechanism)?;
         let mut raw = Vec::new();
-        self.task(context, Purpose::Sign, usage)?.run(context, &mut append_to(&mut raw))?;
+        self.prepare_task(context, Purpose::Sign, usage)?.run(context, &mut append_to_buffer(&mut raw))?;
         let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
             (Format::Der, _) => (signature::to_der(&raw), ""),
             (Format::Raw, true) => (
@@ -198,13 +198,13 @@ impl OperationOptions {
             ),
             (Format::Raw, false) => (raw, ""),
         };
-        let mut sink = OutputSink::new(self.out.as_deref(), Contents::Public, context)?;
+        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Public, context)?;
         sink.write(&result)?;
-        sink.finish("signature", self.fields(mechanism, "signature"), remark)
+        sink.finish("signature", self.build_json_fields(mechanism, "signature"), remark)
     }
 
     /// Builds the JSON output, with a null placeholder in the field `name` for the result.
-    fn fields(&self, mechanism: &Mechanism, name: &str) -> Json {
+    fn build_json_fields(&self, mechanism: &Mechanism, name: &str) -> Json {
         json!({ "key": self.key.to_json(), "mechanism": mechanism.name, name: Json::Null })
     }
 }
@@ -224,10 +224,10 @@ fn verify(
     supplied: &[u8],
     format: Option<Format>,
 ) -> CommandResult {
-    let usage = work.usage(context, Purpose::Verify)?;
+    let usage = work.choose_mechanism(context, Purpose::Verify)?;
     let mechanism = usage.0.mechanism;
-    format.map(|format| format.check(mechanism)).transpose()?;
-    let mut task = work.task(context, Purpose::Verify, usage)?;
+    format.map(|format| format.check_applies_to(mechanism)).transpose()?;
+    let mut task = work.prepare_task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
     let as_der = match signature::is_ecdsa(mechanism) {
         true => signature::from_der(supplied, curve(&session, task.key)),
@@ -261,10 +261,10 @@ fn verify(
         // Try the other versions of the key. This is impossible for long piped input, which has been consumed and
         // cannot be read again.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
-            for other in versions::other_versions(&session, task.key)? {
+            for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     reasons();
-                    let (name, code) = (versions::name(&session, other)?, error.name());
+                    let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
                     return Err(Failure::new(format!(
                         "The signature was created by {name}, another version of this key. ({code})"
                     ))
@@ -280,12 +280,12 @@ fn verify(
     }
 }
 
-fn hash(context: &mut Context, mechanism: &str, data: &InputOptions) -> CommandResult {
+fn hash_input(context: &mut Context, mechanism: &str, data: &InputOptions) -> CommandResult {
     let mechanism = find_mechanism(mechanism)?;
     let (mut source, mut digest) = (data.open()?, Vec::new());
     let session = context.session()?;
     session.start(Purpose::Digest, mechanism, Params::None, None)?;
-    task::run(&session, Purpose::Digest, &mut source, &mut append_to(&mut digest))?;
+    task::run(&session, Purpose::Digest, &mut source, &mut append_to_buffer(&mut digest))?;
     let digest = format::hex(&digest);
     Ok(Output::message(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
 }
@@ -296,11 +296,11 @@ impl Run for Command {
             Command::Sign { work, signature_format } => work.sign(context, *signature_format),
             Command::Encrypt(work) => work.encrypt(context),
             Command::Decrypt(work) => work.decrypt(context),
-            Command::Hash { mechanism, data } => hash(context, mechanism, data),
+            Command::Hash { mechanism, data } => hash_input(context, mechanism, data),
             Command::Verify { work, signature_file, signature, signature_path, signature_format } => {
                 let signature = match (signature, signature_file.as_ref().or(signature_path.as_ref())) {
-                    (Some(text), _) => from_base64(text)?,
-                    (None, Some(path)) => file(path)?,
+                    (Some(text), _) => decode_base64_argument(text)?,
+                    (None, Some(path)) => read_input_file(path)?,
                     (None, None) => return Err(Failure::usage("No signature was given.")),
                 };
                 verify(context, work, &signature, *signature_format)

@@ -100,23 +100,24 @@ impl Doctor {
     #[cfg(unix)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
         let usable = context.config().is_ok();
-        let mut findings = vec![files::module(), configuration::configuration(context, usable)];
+        let mut findings =
+            vec![files::check_module_installed(), configuration::check_configuration(context, usable)];
         if usable {
-            files::slots(context, self.quick, &mut findings)?;
-            findings.extend(log::recent_errors(context)?);
-            findings.extend(context.config()?.remote.iter().flat_map(services::service));
-            findings.extend(services::isolation(context.config()?));
+            files::check_slots(context, self.quick, &mut findings)?;
+            findings.extend(log::check_recent_errors(context)?);
+            findings.extend(context.config()?.remote.iter().flat_map(services::check_service));
+            findings.extend(services::check_isolation(context.config()?));
         }
-        findings.extend(clients::all());
+        findings.extend(clients::check_client_programs());
         Ok(findings)
     }
 
     #[cfg(windows)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
         let usable = context.config().is_ok();
-        let mut findings = vec![configuration::configuration(context, usable)];
+        let mut findings = vec![configuration::check_configuration(context, usable)];
         if usable {
-            findings.extend(context.config()?.remote.iter().flat_map(services::service));
+            findings.extend(context.config()?.remote.iter().flat_map(services::check_service));
             if context.config()?.remote.is_empty() {
                 let (found, next) = context.not_enrolled().message_and_advice();
                 findings.push(Finding::error("slots", found, next));
@@ -132,9 +133,9 @@ impl Run for Doctor {
         let findings = self.findings(context)?;
         let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
         let all = findings.len();
-        let table_rows: Vec<TableRow> = findings.iter().flat_map(table_lines).collect();
-        let output = match output::has_colours() {
-            true => Output::bytes(coloured_table(&table_rows), json!({ "findings": findings })),
+        let table_rows: Vec<TableRow> = findings.iter().flat_map(build_table_rows).collect();
+        let output = match output::supports_colour() {
+            true => Output::bytes(render_coloured_table(&table_rows), json!({ "findings": findings })),
             false => Output::rows_with_table("findings", findings, table_rows),
         };
         if wrong.is_empty() {
@@ -166,7 +167,7 @@ struct TableRow {
 
 /// Renders the table with the state `wrong` in red and the state `look` in yellow. The colours are added after
 /// rendering, because the table renderer would escape their control characters.
-fn coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
+fn render_coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
     let table = Output::rows("findings", table_lines.iter().collect()).render_text();
     let mut rows: Vec<String> =
         String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
@@ -183,7 +184,7 @@ fn coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
     rows.concat().into_bytes()
 }
 
-fn table_lines(finding: &Finding) -> Vec<TableRow> {
+fn build_table_rows(finding: &Finding) -> Vec<TableRow> {
     let Finding { check, state, found, what_to_do } = finding.clone();
     let mut lines = vec![TableRow { check, state: Some(state), found }];
     if state == State::Look {

@@ -4,12 +4,12 @@ pub mod checksum;
 mod files;
 mod pasted;
 
-use crate::context::{Context, Options, connection_failure};
-use crate::output::{CommandResult, Failure, Output, notice, print_stderr, quoted};
-use crate::system::usual_configuration;
+use crate::context::{Context, Options, build_connection_error};
+use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice, quoted};
+use crate::system::default_config_path;
 use crate::{Run, hosts};
 use checksum::ChecksumVerdict;
-use files::{EnrolmentPlan, write_error, write_key};
+use files::{EnrolmentPlan, map_write_error, write_key};
 use pasted::EnrolmentLine;
 use serde_json::json;
 use std::io::Write;
@@ -34,7 +34,7 @@ pub struct Enroll {
     /// wrapped, quoted, or surrounded by other text.
     line: Vec<String>,
     /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, conflicts_with_all = ["update", "trust"])]
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address, conflicts_with_all = ["update", "trust"])]
     hosts: Vec<Address>,
     /// Instead of enrolling, refresh the pinned host keys from the cluster, after a host was added or removed.
     #[arg(long)]
@@ -55,7 +55,7 @@ pub struct Enroll {
 impl Run for Enroll {
     fn run(&self, context: &mut Context) -> CommandResult {
         if !self.machine {
-            return self.run_in(context);
+            return self.run_in_context(context);
         }
         if context.options.config.is_some() {
             return Err(Failure::usage(
@@ -64,7 +64,7 @@ impl Run for Enroll {
             .next("omit one of the two options."));
         }
         let config = Some(machine_configuration()?);
-        self.run_in(&mut Context::new(Options { config, ..context.options.clone() }))
+        self.run_in_context(&mut Context::new(Options { config, ..context.options.clone() }))
     }
 }
 
@@ -78,7 +78,7 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
     crate::windows::machine::prepare()
 }
 
-pub fn address(text: &str) -> Result<Address, &'static str> {
+pub fn parse_host_address(text: &str) -> Result<Address, &'static str> {
     Address::tls(text.strip_prefix("tls:").unwrap_or(text)).ok_or("expected HOST:PORT, such as hsm-a:9466")
 }
 
@@ -96,14 +96,18 @@ pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
 const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
 
 impl Enroll {
-    fn run_in(&self, context: &mut Context) -> CommandResult {
+    fn run_in_context(&self, context: &mut Context) -> CommandResult {
         if !self.trust.is_empty() {
-            return trust(context, pasted::host_keys(&pasted::text(&self.trust)?)?, self.force);
+            return pin_host_keys(
+                context,
+                pasted::parse_host_keys(&pasted::read_pasted_text(&self.trust)?)?,
+                self.force,
+            );
         }
         if self.update {
-            return update(context);
+            return update_pinned_hosts(context);
         }
-        let mut line = pasted::invitation(&pasted::text(&self.line)?)?;
+        let mut line = pasted::parse_enrolment_line(&pasted::read_pasted_text(&self.line)?)?;
         let unconfirmed = match self.hosts.is_empty() {
             true => count_unconfirmed_hosts(&line)?,
             false => {
@@ -112,7 +116,7 @@ impl Enroll {
             }
         };
         check_host_list(&line.invitation.hosts)?;
-        let file = context.options.config.clone().unwrap_or_else(usual_configuration);
+        let file = context.options.config.clone().unwrap_or_else(default_config_path);
         let plan = EnrolmentPlan::prepare(&file, context.options.slot, &line.invitation)?;
         for host in &line.invitation.hosts[..unconfirmed] {
             line.invitation.probe(host).map_err(|error| {
@@ -122,19 +126,19 @@ impl Enroll {
                 .next(HOST_LIST_ADVICE)
             })?;
         }
-        let (slot, identity) = (plan.slot.clone(), accept(&line, &plan.slot)?);
+        let (slot, identity) = (plan.slot.clone(), redeem_invitation(&line, &plan.slot)?);
         let written = plan.write(&identity)?;
         for host in line.invitation.hosts.iter().filter(|host| !slot.service.contains(host)) {
-            notice(format!(
+            queue_notice(format!(
                 "Warning: slot {} does not use {host}. Add it to `service` in {}.",
                 slot.id,
                 file.display()
             ));
         }
-        Ok(self.success_output(context, &file, &slot, &written))
+        Ok(self.build_success_output(context, &file, &slot, &written))
     }
 
-    fn success_output(
+    fn build_success_output(
         &self,
         context: &Context,
         file: &Path,
@@ -164,7 +168,7 @@ impl Enroll {
         let Some(previous) = written.previous_key.as_ref().map(|path| path.display().to_string()) else {
             return response;
         };
-        notice(format!(
+        queue_notice(format!(
             "Warning: slot {id} was already enrolled, and its programs now use the new client identity. The \
              previous key is in {previous}: delete it if you do not need it. To keep both identities, use another \
              --slot or --config."
@@ -198,7 +202,7 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 }
 
 /// Redeems the single-use invitation.
-fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
+fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
     let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
     let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " It may also have a typo." } else { "" };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
@@ -207,18 +211,18 @@ fn accept(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Fai
             Failure::new(format!("This enrolment line was already used, or was replaced by a newer one.{or_typo}")).next(another)
         }
         ConnectError::Refused(Error::PinExpired) => Failure::new("This enrolment line has expired.").next(another),
-        ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => connection_failure(&slot, &cause)
+        ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => build_connection_error(&slot, &cause)
             .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
-        cause => connection_failure(&slot, &cause),
+        cause => build_connection_error(&slot, &cause),
     })
 }
 
 /// Updates the pinned host keys to those that every responding host lists as a cluster member. A removed host therefore
 /// cannot keep itself trusted, as long as another host responds.
-fn update(context: &mut Context) -> CommandResult {
+fn update_pinned_hosts(context: &mut Context) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
-    for (_, answer) in hosts::probe_all(slot) {
+    for (_, answer) in hosts::probe_all_hosts(slot) {
         let problem = match answer {
             // Use the member list of a partitioned host too. The list may be stale, but it can still exclude a removed
             // host.
@@ -240,7 +244,7 @@ fn update(context: &mut Context) -> CommandResult {
         );
         return Err(failure.unwrap_or(apart.next("first delete any removed host from `service`.")));
     }
-    let (count, added, removed) = replace_hosts(path, hosts)?;
+    let (count, added, removed) = replace_pinned_hosts(path, hosts)?;
     let sentence = format!(
         "This client trusts the cluster's current hosts: {count} in all, {added} new, {removed} removed.\nNext: \
          list them in `service` of slot {}, and restart the programs.",
@@ -251,7 +255,7 @@ fn update(context: &mut Context) -> CommandResult {
 
 /// Pins host keys that an operator supplied out of band. Renewed keys cannot be fetched from a host, because anyone who
 /// has stolen the old key could impersonate the host and supply their own keys.
-fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
+fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_accepted_by(slot, path, &hosts)? {
         return Err(Failure::new(format!(
@@ -260,7 +264,7 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandRe
         ))
         .next("check the line and --slot. If the host is down, or another machine responds at its address, add --force."));
     }
-    let (count, added, removed) = replace_hosts(path, hosts)?;
+    let (count, added, removed) = replace_pinned_hosts(path, hosts)?;
     let sentence = format!(
         "This client trusts {count} host key(s): {added} new, {removed} removed.\nNext: restart the programs that use slot {}.",
         slot.id
@@ -271,12 +275,12 @@ fn trust(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandRe
 /// Returns whether a host with one of these keys accepts this client. Pinning another token's keys would lock the
 /// client out.
 fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
-    let mut identity = read(path)?;
+    let mut identity = read_client_identity(path)?;
     identity.hosts = hosts.to_vec();
-    let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(write_error(path))?;
-    trial.write_all(identity.pem().as_bytes()).map_err(write_error(path))?;
+    let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(map_write_error(path))?;
+    trial.write_all(identity.pem().as_bytes()).map_err(map_write_error(path))?;
     let slot = RemoteSlot { identity: Some(trial.path().to_owned()), ..slot.clone() };
-    Ok(hosts::probe_all(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
+    Ok(hosts::probe_all_hosts(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
 }
 
 /// Returns the selected remote slot and the path of its client identity file.
@@ -288,13 +292,13 @@ fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure
     })
 }
 
-fn read(path: &Path) -> Result<ClientIdentity, Failure> {
+fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failure> {
     ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
 }
 
 /// Replaces the pinned host keys in the identity file. Returns the total, added and removed counts.
-fn replace_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
-    let mut identity = read(path)?;
+fn replace_pinned_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
+    let mut identity = read_client_identity(path)?;
     let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
     let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
     identity.hosts = hosts;

@@ -2,9 +2,11 @@
 //! shows whether any need renewal, for use in scheduled jobs.
 
 use crate::Run;
-use crate::certificate::expiry::{self, ExpiringItem, Kind, Lifetime, field, unix_seconds};
+use crate::certificate::expiry::{
+    self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at, unix_seconds,
+};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, format_timestamp, notice};
+use crate::output::{CommandResult, Failure, Output, format_timestamp, queue_notice};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -35,9 +37,9 @@ fn parse_time(text: &str) -> Result<LookaheadPeriod, &'static str> {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ExpiryRow {
     slot: u64,
-    kind: Kind,
+    kind: ExpiringKind,
     name: String,
     /// `expiring`, `expired` or `replaced`.
     state: &'static str,
@@ -74,9 +76,11 @@ impl Run for Expiring {
             let output = Output::message(format!("Nothing expires within {within}."), json!({ "items": [] }));
             return Ok(unchecked.into_iter().fold(output, Output::append_line));
         }
-        unchecked.into_iter().for_each(notice);
-        let output =
-            Output::rows("items", items.into_iter().map(|(slot, item)| row(slot, item, now)).collect());
+        unchecked.into_iter().for_each(queue_notice);
+        let output = Output::rows(
+            "items",
+            items.into_iter().map(|(slot, item)| build_expiry_row(slot, item, now)).collect(),
+        );
         let count = match due {
             _ if !errors.is_empty() => {
                 let failure = Failure::new("The list is incomplete: a slot could not be checked.");
@@ -96,23 +100,23 @@ impl Run for Expiring {
     }
 }
 
-fn row(
+fn build_expiry_row(
     slot: u64,
     ExpiringItem { kind, name, id, lifetime, is_replaced }: ExpiringItem,
     now: SystemTime,
-) -> Row {
+) -> ExpiryRow {
     let state = match (is_replaced, lifetime.has_expired(now)) {
         (true, _) => "replaced",
         (false, true) => "expired",
         (false, false) => "expiring",
     };
-    Row {
+    ExpiryRow {
         slot,
         kind,
         name,
         state,
         expires: format_timestamp(lifetime.end),
-        when: lifetime.relative_end(now),
+        when: lifetime.format_relative_expiry(now),
         id,
     }
 }
@@ -141,16 +145,16 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
         let mut items = Vec::new();
         context.options.slot = Some(slot);
         // Use the password only for the selected slot. On other tokens it would count as a failed login.
-        let checked = check_slot(context, slot == selected, now, &mut items);
+        let checked = collect_slot_items(context, slot == selected, now, &mut items);
         context.options.slot = original_slot;
         let is_locked_out =
-            items.iter().any(|item| item.kind == Kind::Enrolment && item.lifetime.has_expired(now));
+            items.iter().any(|item| item.kind == ExpiringKind::Enrolment && item.lifetime.has_expired(now));
         match checked {
             Ok(true) => {}
             Ok(false) => scan.without_login.push(slot.to_string()),
             // The slot is unreachable because this client's enrolment has expired. That expiry is already in the list,
             // so print only a notice.
-            Err(failure) if is_locked_out => notice(format!("{}.", failure.message_and_advice().0)),
+            Err(failure) if is_locked_out => queue_notice(format!("{}.", failure.message_and_advice().0)),
             Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
             Err(failure) => scan.errors.push(format!("Slot {slot}: {}", failure.to_single_line())),
         }
@@ -161,38 +165,39 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
 
 /// Adds every item with an expiry date in the current slot to `items`, and returns whether a user is logged in to that
 /// slot. Logs in only if `may_log_in` is set and a user or password was supplied.
-fn check_slot(
+fn collect_slot_items(
     context: &mut Context,
     may_log_in: bool,
     now: SystemTime,
     items: &mut Vec<ExpiringItem>,
 ) -> Result<bool, Failure> {
     match context.remote_slot()? {
-        Some(slot) => items.extend(expiry::enrolment(&slot)?),
+        Some(slot) => items.extend(expiry::read_enrolment_expiry(&slot)?),
         #[cfg(unix)]
-        None => items.extend(expiry::clients(context.ready_token()?)?),
+        None => items.extend(expiry::list_expiring_clients(context.require_ready_token()?)?),
         #[cfg(windows)]
         None => {}
     }
     let session = if may_log_in { context.find(|_| Ok(()))?.0 } else { context.session()? };
-    let retired_keys = add_keys(&session, items)?;
+    let retired_keys = collect_expiring_keys(&session, items)?;
     items.extend(expiry::list_certificates(&session, &retired_keys, now)?);
     Ok(session.logged_in()?.is_some())
 }
 
 /// Adds the keys that have an end date to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of each
 /// retired key.
-fn add_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<u8>>, Failure> {
+fn collect_expiring_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<u8>>, Failure> {
     let attributes = [CKA_LABEL, CKA_UNIQUE_ID, CKA_PUBLIC_KEY_INFO, CKA_END_DATE, CKA_STRONGROOM_RETIRED];
     let (mut retired, mut private_keys) = (Vec::new(), HashSet::new());
     for class in [CKO_SECRET_KEY, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
         for key in session.list([(CKA_CLASS, Value::Ulong(class))], attributes, usize::MAX)?.0 {
-            let (info, is_replaced) = (field(&key, 2).to_vec(), key.get(4) == Some(&Ok(Value::Bool(true))));
+            let (info, is_replaced) =
+                (attribute_bytes_at(&key, 2).to_vec(), key.get(4) == Some(&Ok(Value::Bool(true))));
             if is_replaced && !info.is_empty() {
                 retired.push(info.clone());
             }
             let Some(Ok(Value::Date(Some(day)))) = key.get(3) else { continue };
-            let Some(lifetime) = Lifetime::until_day(day) else { continue };
+            let Some(lifetime) = Lifetime::from_end_date(day) else { continue };
             let identity = (info, *day);
             if class == CKO_PUBLIC_KEY && private_keys.contains(&identity) {
                 continue;
@@ -200,8 +205,9 @@ fn add_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<
             if class == CKO_PRIVATE_KEY {
                 private_keys.insert(identity);
             }
-            let [name, id] = [0, 1].map(|at| String::from_utf8_lossy(field(&key, at)).into_owned());
-            items.push(ExpiringItem { kind: Kind::Key, name, id, lifetime, is_replaced });
+            let [name, id] =
+                [0, 1].map(|at| String::from_utf8_lossy(attribute_bytes_at(&key, at)).into_owned());
+            items.push(ExpiringItem { kind: ExpiringKind::Key, name, id, lifetime, is_replaced });
         }
     }
     Ok(retired)

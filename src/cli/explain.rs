@@ -16,22 +16,22 @@ pub struct Explain {
 }
 
 #[derive(Serialize)]
-pub struct Row {
+pub struct ErrorCodeRow {
     name: &'static str,
     number: String,
     meaning: &'static str,
     what_to_do: &'static str,
 }
 
-impl From<Error> for Row {
-    fn from(error: Error) -> Row {
+impl From<Error> for ErrorCodeRow {
+    fn from(error: Error) -> ErrorCodeRow {
         let number = format!("{:#x}", error.code());
-        Row { name: error.name(), number, meaning: error.cause(), what_to_do: error.remedy() }
+        ErrorCodeRow { name: error.name(), number, meaning: error.cause(), what_to_do: error.remedy() }
     }
 }
 
 /// The code with this name or number.
-pub fn find(text: &str) -> Option<Error> {
+pub fn find_error_code(text: &str) -> Option<Error> {
     let number = match text.to_ascii_lowercase().strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).ok(),
         None => text.parse().ok(),
@@ -46,7 +46,7 @@ pub fn find(text: &str) -> Option<Error> {
 
 /// Finds an error code within a program's error message, such as `rv = CKR_PIN_INCORRECT (0xa0)`, `PinIncorrect` or
 /// `C_Login: 160`.
-fn find_within(text: &str) -> Option<Error> {
+fn find_error_code_in_text(text: &str) -> Option<Error> {
     let words: Vec<&str> = text
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .filter(|word| !word.is_empty())
@@ -61,7 +61,7 @@ fn find_within(text: &str) -> Option<Error> {
     };
     // The longest name wins: CKR_WRAPPING_KEY_HANDLE_INVALID contains the name of another code.
     let named = Error::ALL.iter().filter(is_named).max_by_key(|error| error.name().len()).copied();
-    named.or_else(|| words.iter().rev().find_map(|word| find(word)))
+    named.or_else(|| words.iter().rev().find_map(|word| find_error_code(word)))
 }
 
 /// The key protection rules, grouped by the error code that they return.
@@ -89,7 +89,7 @@ fn explain_code(error: Error) -> Output {
     let broken =
         rules.iter().map(|rule| RuleRow { rule: rule.description(), loosened_by: rule.switch().name() });
     let broken: Vec<RuleRow> = broken.collect();
-    let row = Output::record(Row::from(error));
+    let row = Output::record(ErrorCodeRow::from(error));
     if broken.is_empty() {
         return row;
     }
@@ -103,7 +103,7 @@ fn explain_code(error: Error) -> Output {
 #[derive(Serialize)]
 struct ExplanationWithRules {
     #[serde(flatten)]
-    row: Row,
+    row: ErrorCodeRow,
     rules: Vec<RuleRow>,
 }
 
@@ -117,10 +117,10 @@ struct SummaryRow {
 
 fn list_codes(errors: &[Error]) -> Output {
     let line = |error: &Error| {
-        let Row { name, number, meaning, .. } = Row::from(*error);
+        let ErrorCodeRow { name, number, meaning, .. } = ErrorCodeRow::from(*error);
         SummaryRow { name, number, meaning }
     };
-    let rows = errors.iter().copied().map(Row::from).collect();
+    let rows = errors.iter().copied().map(ErrorCodeRow::from).collect();
     Output::rows_with_table("codes", rows, errors.iter().map(line).collect())
 }
 
@@ -133,7 +133,7 @@ impl Run for Explain {
         let part = code.to_ascii_uppercase().replace('-', "_");
         let named: Vec<Error> =
             Error::ALL.iter().filter(|error| error.name().contains(&part)).copied().collect();
-        match (find(code), find_within(code)) {
+        match (find_error_code(code), find_error_code_in_text(code)) {
             (Some(error), _) => Ok(explain_code(error)),
             (None, _) if !named.is_empty() => Ok(list_codes(&named)),
             (None, Some(error)) => Ok(explain_code(error)),
@@ -158,9 +158,9 @@ mod tests {
             ("C_Login returned 0x000000a4", Error::PinLocked),
             ("C_Login: error 164", Error::PinLocked),
         ] {
-            assert_eq!(find_within(text), Some(error), "{text}");
+            assert_eq!(find_error_code_in_text(text), Some(error), "{text}");
         }
-        assert_eq!(find_within("CKR_VENDOR_DEFINED"), None);
-        assert_eq!(find_within("nothing is wrong"), None);
+        assert_eq!(find_error_code_in_text("CKR_VENDOR_DEFINED"), None);
+        assert_eq!(find_error_code_in_text("nothing is wrong"), None);
     }
 }

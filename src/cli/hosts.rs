@@ -1,6 +1,6 @@
 //! Client-side health check of a slot's hosts: reachability, round-trip time and partition state.
 
-use crate::context::connection_failure;
+use crate::context::build_connection_error;
 use crate::output::{CommandResult, Failure, Output};
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -19,22 +19,22 @@ pub struct HostHealth {
 }
 
 /// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
-pub fn probe_all(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
+pub fn probe_all_hosts(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
     std::thread::scope(|scope| {
         let probes = slot
             .service
             .iter()
             .map(|address| (address, scope.spawn(|| probe_host(&slot.with_single_address(address)))));
         let probes: Vec<_> = probes.collect();
-        let answer = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+        let response = |thread: std::thread::ScopedJoinHandle<'_, _>| {
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         };
-        probes.into_iter().map(|(address, thread)| (address, answer(thread))).collect()
+        probes.into_iter().map(|(address, thread)| (address, response(thread))).collect()
     })
 }
 
 fn probe_host(slot: &RemoteSlot) -> Result<HostHealth, Failure> {
-    let session = Session::connect(slot).map_err(|cause| connection_failure(slot, &cause))?;
+    let session = Session::connect(slot).map_err(|cause| build_connection_error(slot, &cause))?;
     let mut round_trip = Duration::MAX;
     for _ in 0..LATENCY_SAMPLES {
         let begun = Instant::now();
@@ -72,10 +72,10 @@ struct HostRow {
 }
 
 /// Implements `serve status` on a client. Fails if any host is unreachable or partitioned.
-pub fn status(slot: &RemoteSlot) -> CommandResult {
+pub fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     let (mut rows, mut problems) = (Vec::new(), Vec::new());
-    for (address, answer) in probe_all(slot) {
-        let (member, state, milliseconds, problem) = match answer {
+    for (address, response) in probe_all_hosts(slot) {
+        let (member, state, milliseconds, problem) = match response {
             Ok(host) => {
                 let state = if host.hosts.is_partitioned { "cut off" } else { "answers" };
                 (host.hosts.name.clone(), state, Some(host.milliseconds()), host.problem())
@@ -85,10 +85,10 @@ pub fn status(slot: &RemoteSlot) -> CommandResult {
         rows.push(HostRow { host: address.to_string(), member, state, milliseconds });
         problems.extend(problem.map(|cause| format!("{address}: {}", cause.to_single_line())));
     }
-    let (count, all, answer) = (problems.len(), rows.len(), Output::rows("hosts", rows));
+    let (count, all, response) = (problems.len(), rows.len(), Output::rows("hosts", rows));
     if problems.is_empty() {
-        return Ok(answer);
+        return Ok(response);
     }
     let failure = Failure::new(format!("{count} of {all} hosts are unreachable or partitioned."));
-    Err(problems.into_iter().fold(failure, Failure::because).with_output(answer))
+    Err(problems.into_iter().fold(failure, Failure::because).with_output(response))
 }

@@ -18,7 +18,7 @@ use crate::context::LocalLogin;
 use crate::context::{Context, LoggedIn};
 #[cfg(unix)]
 use crate::output::print_stderr;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use cryptoki_sys::CKF_WRITE_PROTECTED;
 #[cfg(unix)]
 use std::ops::RangeInclusive;
@@ -100,7 +100,7 @@ pub fn secret_from_env(name: &str) -> Option<Secret> {
 }
 
 /// Reads the optional user name and the password from `STRONGROOM_PIN`.
-fn pin() -> Option<(Option<String>, Secret)> {
+fn read_default_pin_variable() -> Option<(Option<String>, Secret)> {
     pin_from_env("STRONGROOM_PIN")
 }
 
@@ -146,7 +146,7 @@ fn read_password(path: &Path) -> Result<Secret, Failure> {
     let password = Secret::from(config::parse_password_file(bytes));
     if password.trim_ascii().len() != password.len() {
         let file = path.display();
-        notice(format!(
+        queue_notice(format!(
             "The text in {file} begins or ends with white space, which counts as part of the password."
         ));
     }
@@ -221,12 +221,12 @@ pub fn prompt_new_password(
 
 /// The lengths that the passwords of a slot's users may have, in bytes.
 #[cfg(unix)]
-pub fn password_lengths(slot: &SlotConfig) -> RangeInclusive<usize> {
+pub fn password_length_range(slot: &SlotConfig) -> RangeInclusive<usize> {
     slot.min_pin_length..=MAX_PIN_LENGTH
 }
 
 /// Returns the password of a key file, and whether it was typed at a prompt.
-pub fn key_file_password(
+pub fn read_key_file_password(
     file: Option<&Path>,
     descriptor: Option<u32>,
     keys: &Path,
@@ -246,21 +246,21 @@ pub fn key_file_password(
 }
 
 impl IdentityOptions {
-    fn user_password_option(&self) -> Option<Result<Secret, Failure>> {
+    fn read_user_password_option(&self) -> Option<Result<Secret, Failure>> {
         password_from_option(self.password_file.as_deref(), self.password_fd)
     }
 
-    fn officer_password_option(&self) -> Option<Result<Secret, Failure>> {
+    fn read_officer_password_option(&self) -> Option<Result<Secret, Failure>> {
         password_from_option(self.officer_password_file.as_deref(), self.officer_password_fd)
     }
 
     /// Reads the acting user's password from an option, an environment variable or a prompt. `STRONGROOM_PIN` is not
     /// consulted here.
     fn password(&self, role: Role, name: &str, new_password: bool) -> Result<Secret, Failure> {
-        let own = || if new_password { None } else { self.user_password_option() };
+        let own = || if new_password { None } else { self.read_user_password_option() };
         let (supplied, variable_name, option) = match role {
             Role::Officer => (
-                self.officer_password_option().or_else(own),
+                self.read_officer_password_option().or_else(own),
                 "STRONGROOM_OFFICER_PASSWORD",
                 "--officer-password-file",
             ),
@@ -278,7 +278,7 @@ impl IdentityOptions {
     }
 
     /// Returns the environment variable that supplies the acting user's password, if no option does.
-    fn source(&self, role: Role, new_password: bool) -> Option<&'static str> {
+    fn password_variable_name(&self, role: Role, new_password: bool) -> Option<&'static str> {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some() || self.officer_password_fd.is_some();
         let (supplied, name) = match role {
@@ -300,7 +300,7 @@ impl IdentityOptions {
             Some(_) => users,
             None => officers || users,
         };
-        own || of_role || pin().is_some()
+        own || of_role || read_default_pin_variable().is_some()
     }
 
     /// Returns whether the options or environment name a user, or supply the default user's password. The default is a
@@ -312,18 +312,18 @@ impl IdentityOptions {
 
     /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
     pub fn explicit_user_name(&self) -> Option<String> {
-        self.user.clone().or_else(|| pin()?.0)
+        self.user.clone().or_else(|| read_default_pin_variable()?.0)
     }
 
     /// The present password of the user who is logged in.
     #[cfg(unix)]
     pub fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
-        self.password_again(&person.password, person.login.role, &person.login.name)
+        self.reuse_or_read_password(&person.password, person.login.role, &person.login.name)
     }
 
     /// Returns a logged-in user's password: `supplied` if this command already read it, else from an option, variable
     /// or prompt.
-    pub fn password_again(
+    pub fn reuse_or_read_password(
         &self,
         supplied: &Option<Secret>,
         role: Role,
@@ -334,31 +334,35 @@ impl IdentityOptions {
 
     /// Reads the initial password of a token's first officer.
     #[cfg(unix)]
-    pub fn first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+    pub fn read_activation_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Read each password option at most once, because a file descriptor is empty after the first read.
-        let supplied = self.officer_password_option().or_else(|| self.user_password_option());
-        supplied.unwrap_or_else(|| self.officers_first_password(slot))
+        let supplied = self.read_officer_password_option().or_else(|| self.read_user_password_option());
+        supplied.unwrap_or_else(|| self.read_first_officer_password(slot))
     }
 
     /// Reads the first officer's password for `strongroom init`. `--password-file` is not used, because in that command
     /// it holds the first crypto user's password.
     #[cfg(unix)]
-    pub fn officers_first_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
-        if let Some(supplied) = self.officer_password_option() {
+    pub fn read_first_officer_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+        if let Some(supplied) = self.read_officer_password_option() {
             return supplied;
         }
         if let Some(password) = secret_from_env("STRONGROOM_OFFICER_PASSWORD") {
             return Ok(password);
         }
         let name = &slot.default_officer;
-        if crate::ask::is_interactive() {
+        if crate::prompt::is_interactive() {
             print_stderr(format_args!(
                 "The token gets an administrator, the officer \"{name}\", who manages users, backups and the audit log, and \
                  uses no keys.\n"
             ));
         }
         let alternatives = "STRONGROOM_OFFICER_PASSWORD, or use --officer-password-file";
-        prompt_new_password(&format!("Password for the officer {name}"), alternatives, password_lengths(slot))
+        prompt_new_password(
+            &format!("Password for the officer {name}"),
+            alternatives,
+            password_length_range(slot),
+        )
     }
 
     /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
@@ -374,18 +378,24 @@ impl IdentityOptions {
         if let Some(path) = file {
             return password_from_file(path);
         }
-        if let Some(supplied) = self.user_password_option().filter(|_| !own) {
+        if let Some(supplied) = self.read_user_password_option().filter(|_| !own) {
             return supplied;
         }
         let present = || {
             let password = secret_from_env("STRONGROOM_PASSWORD").filter(|_| !own)?;
-            notice(format!("Using the password in STRONGROOM_PASSWORD for {name}."));
+            queue_notice(format!("Using the password in STRONGROOM_PASSWORD for {name}."));
             Some(password)
         };
         let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
         let alternatives = "STRONGROOM_NEW_PASSWORD, or use --new-password-file";
         of_variable.map_or_else(
-            || prompt_new_password(&format!("New password for {name}"), alternatives, password_lengths(slot)),
+            || {
+                prompt_new_password(
+                    &format!("New password for {name}"),
+                    alternatives,
+                    password_length_range(slot),
+                )
+            },
             Ok,
         )
     }
@@ -428,7 +438,7 @@ fn resolve_actor(
         terminal_login
             .map(|terminal_login| (Some(terminal_login.name.clone()), terminal_login.password.clone()))
     };
-    if let Some((pin_name, pin_password)) = pin().or_else(of_terminal) {
+    if let Some((pin_name, pin_password)) = read_default_pin_variable().or_else(of_terminal) {
         let pin_name = match pin_name {
             Some(name) => name,
             None => default(requested_role.or(needed).unwrap_or(Role::User))?,
@@ -491,7 +501,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
     let is_terminal_login = terminal_login.is_some() && password.is_some();
     let source = match password {
         Some(_) => Some("STRONGROOM_PIN"),
-        None => identity.source(role, new_password),
+        None => identity.password_variable_name(role, new_password),
     };
     let password = match password {
         Some(password) => password,
@@ -509,9 +519,9 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
         }
         Error::PinIncorrect => {
             let is_named = identity.explicit_user_name().is_some();
-            wrong_password_failure(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
+            build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
-        Error::PinLocked if role == Role::Officer => locked_officer_failure(&session, &name),
+        Error::PinLocked if role == Role::Officer => build_locked_officer_error(&session, &name),
         Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
             .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
              user set-password {name}`.")),
@@ -525,7 +535,7 @@ pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -
 }
 
 /// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
-fn locked_officer_failure(session: &Session, name: &str) -> Failure {
+fn build_locked_officer_error(session: &Session, name: &str) -> Failure {
     let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
     Failure::new(format!(
         "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
@@ -541,7 +551,7 @@ fn locked_officer_failure(session: &Session, name: &str) -> Failure {
 /// Builds the error for a wrong password. If no user was named explicitly (`is_named` is false), the error suggests
 /// `--user`: the password may be another user's, and retrying could lock out the default user. `source` is the
 /// environment variable that supplied the password.
-fn wrong_password_failure(
+fn build_wrong_password_error(
     session: &Session,
     (name, role): (&str, Role),
     (is_named, source): (bool, Option<&str>),

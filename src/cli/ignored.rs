@@ -2,7 +2,7 @@
 //!
 //! Such options are not rejected, because scripts written for earlier releases pass them. [`RULES`] lists the cases
 //! that can be detected from the command line alone. For cases that are detected only at run time, the command calls
-//! [`warn_unless`]. An unused global option causes no warning if it is harmless, such as `--password-file` on a command
+//! [`warn_unless_used`]. An unused global option causes no warning if it is harmless, such as `--password-file` on a command
 //! that needs no login.
 
 use crate::output::print_stderr;
@@ -59,13 +59,13 @@ impl CommandLine {
             let is_repeated =
                 matches.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
             if !is_repeated || matches!(argument.get_action(), ArgAction::Append) {
-                line.misplaced.extend(option_words(long, &values));
+                line.misplaced.extend(format_option_arguments(long, &values));
             }
         }
         CommandLine { command: names.join(" "), ..line }
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn has_argument(&self, name: &str) -> bool {
         self.arguments.contains_key(name)
     }
 
@@ -74,12 +74,14 @@ impl CommandLine {
     }
 
     /// Whether both arguments were given, with different values.
-    fn differ(&self, one: &str, other: &str) -> bool {
-        self.has(one) && self.has(other) && self.arguments.get(one) != self.arguments.get(other)
+    fn arguments_differ(&self, one: &str, other: &str) -> bool {
+        self.has_argument(one)
+            && self.has_argument(other)
+            && self.arguments.get(one) != self.arguments.get(other)
     }
 
     /// Returns whether `option` has a `NAME=VALUE` argument that sets this attribute.
-    fn assigns(&self, option: &str, attribute: &str) -> bool {
+    fn assigns_attribute(&self, option: &str, attribute: &str) -> bool {
         self.has_value(option, |assignment| {
             let name = assignment.split('=').next().unwrap_or_default().to_ascii_lowercase();
             name.replace('-', "_").trim_start_matches("cka_") == attribute
@@ -87,7 +89,7 @@ impl CommandLine {
     }
 }
 
-fn option_words(long: &str, values: &[OsString]) -> Vec<OsString> {
+fn format_option_arguments(long: &str, values: &[OsString]) -> Vec<OsString> {
     let with_value =
         |value: &OsString| OsString::from_iter([format!("--{long}=").as_ref(), value.as_os_str()]);
     if values.is_empty() { vec![format!("--{long}").into()] } else { values.iter().map(with_value).collect() }
@@ -129,13 +131,13 @@ const RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["serve"],
         options: &["--slot"],
-        applies: |line| !line.has("--print-unit"),
+        applies: |line| !line.has_argument("--print-unit"),
         reason: "the service serves every slot of its configuration",
     },
     IgnoredOptionRule {
         commands: &["login"],
         options: &["--user"],
-        applies: |line| line.differ("name", "--user"),
+        applies: |line| line.arguments_differ("name", "--user"),
         reason: "the name after `login` takes precedence",
     },
     IgnoredOptionRule {
@@ -147,37 +149,37 @@ const RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["slot info"],
         options: &["--slot"],
-        applies: |line| line.differ("number", "--slot"),
+        applies: |line| line.arguments_differ("number", "--slot"),
         reason: "the number after `slot info` takes precedence",
     },
     IgnoredOptionRule {
         commands: &["cluster clone"],
         options: &["--passphrase-file", "--recovery-key", "--audit-key"],
-        applies: |line| !line.has("--from-backup"),
+        applies: |line| !line.has_argument("--from-backup"),
         reason: "it applies only with --from-backup",
     },
     IgnoredOptionRule {
         commands: &["cluster clone"],
         options: &["--wait"],
-        applies: |line| line.has("--from-backup"),
+        applies: |line| line.has_argument("--from-backup"),
         reason: "a clone from a backup needs no approval",
     },
     IgnoredOptionRule {
         commands: &["audit verify"],
         options: &["--audit-key"],
-        applies: |line| !line.has("export"),
+        applies: |line| !line.has_argument("export"),
         reason: "it verifies an exported file; the token's own log is verified with the token's key",
     },
     IgnoredOptionRule {
         commands: &["backup restore"],
         options: &["--with-unknown"],
-        applies: |line| !line.has("--merge"),
+        applies: |line| !line.has_argument("--merge"),
         reason: "it applies only with --merge",
     },
     IgnoredOptionRule {
         commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
         options: &["--base64"],
-        applies: |line| !line.has("--data"),
+        applies: |line| !line.has_argument("--data"),
         reason: "it applies only to --data; a file is read as it is",
     },
     IgnoredOptionRule {
@@ -195,7 +197,7 @@ const RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["key wrap-for"],
         options: KEY_PASSWORD_OPTIONS,
-        applies: |line| line.has("--secret"),
+        applies: |line| line.has_argument("--secret"),
         reason: "with --secret the file is taken as the key itself, and is not decrypted",
     },
     IgnoredOptionRule {
@@ -219,27 +221,28 @@ const RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &[],
         options: &["--label"],
-        applies: |line| line.assigns("--attributes", "label"),
+        applies: |line| line.assigns_attribute("--attributes", "label"),
         reason: "the label in --attributes takes precedence",
     },
     IgnoredOptionRule {
         commands: &[],
         options: &["--private-label"],
-        applies: |line| line.assigns("--private-attributes", "label"),
+        applies: |line| line.assigns_attribute("--private-attributes", "label"),
         reason: "the label in --private-attributes takes precedence",
     },
     IgnoredOptionRule {
         commands: &[],
         options: &["--public-label"],
-        applies: |line| line.assigns("--public-attributes", "label"),
+        applies: |line| line.assigns_attribute("--public-attributes", "label"),
         reason: "the label in --public-attributes takes precedence",
     },
     IgnoredOptionRule {
         commands: &[],
         options: &["--id"],
         applies: |line| {
-            line.assigns("--attributes", "id")
-                || line.assigns("--private-attributes", "id") && line.assigns("--public-attributes", "id")
+            line.assigns_attribute("--attributes", "id")
+                || line.assigns_attribute("--private-attributes", "id")
+                    && line.assigns_attribute("--public-attributes", "id")
         },
         reason: "the id given in the attribute options takes precedence",
     },
@@ -257,20 +260,20 @@ static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTree
 
 /// Resets the state for a new command and prints the warnings from [`RULES`]. The warnings are printed before the
 /// command runs, because long-running commands such as `serve` never finish.
-pub fn begin(line: &CommandLine) {
+pub fn begin_command(line: &CommandLine) {
     *locked(&OPTION_STATUSES) =
         line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();
     for rule in RULES {
         if (rule.commands.is_empty() || rule.commands.contains(&&*line.command)) && (rule.applies)(line) {
-            rule.options.iter().for_each(|option| warn_unless(false, option, rule.reason));
+            rule.options.iter().for_each(|option| warn_unless_used(false, option, rule.reason));
         }
     }
-    report();
+    print_pending_warnings();
 }
 
-/// Records whether an option such as `--aad` had an effect. [`report`] warns if it was passed and no call marked it as
+/// Records whether an option such as `--aad` had an effect. [`print_pending_warnings`] warns if it was passed and no call marked it as
 /// used, so an option that applies to one of several files causes no warning.
-pub fn warn_unless(is_used: bool, option: &str, reason: &str) {
+pub fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
     match locked(&OPTION_STATUSES).get_mut(option) {
         Some(status) if is_used => *status = OptionStatus::Settled,
         Some(status @ OptionStatus::Given) => *status = OptionStatus::Ignored(reason.to_owned()),
@@ -279,7 +282,7 @@ pub fn warn_unless(is_used: bool, option: &str, reason: &str) {
 }
 
 /// Writes the pending warnings to standard error.
-pub fn report() {
+pub fn print_pending_warnings() {
     for (option, status) in locked(&OPTION_STATUSES).iter_mut() {
         if let OptionStatus::Ignored(reason) = status {
             print_stderr(format_args!("strongroom: {option} has no effect: {reason}.\n"));

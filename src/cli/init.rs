@@ -1,11 +1,14 @@
 //! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
-use crate::cluster::{ResetPolicyName, activate_without_user, initialize_token, label, policy, threshold};
+use crate::cluster::{
+    ResetPolicyName, activate_without_user, build_reset_policy, build_threshold_parser, initialize_token,
+    parse_token_label,
+};
 use crate::context::Context;
-use crate::identity::{IdentityOptions, password_lengths, secret_from_env};
+use crate::identity::{IdentityOptions, password_length_range, secret_from_env};
 use crate::output::{CommandResult, Failure, Output, print_stderr};
-use crate::wording::{self, password_length_error};
-use crate::{Run, ask};
+use crate::wording::{self, build_password_length_error};
+use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
 use serde_json::json;
@@ -25,14 +28,14 @@ use strongroom_token::Access;
 )]
 pub struct Init {
     /// The token's label, which programs show; at most 32 bytes.
-    #[arg(long, default_value = "strongroom", value_parser = label)]
+    #[arg(long, default_value = "strongroom", value_parser = parse_token_label)]
     label: String,
     /// What a password reset does to the user's keys. Cannot be changed later. With `quorum`, only the first officer is
     /// created [default: `reset_policy` in the configuration, or `keeps`].
     #[arg(long, value_enum, value_name = "POLICY")]
     reset_policy: Option<ResetPolicyName>,
     /// With `quorum`: the number of officers needed to reset a password [default: 2].
-    #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = threshold())]
+    #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
     reset_threshold: Option<u32>,
     /// If the slot already has a token, succeed without changing it, even if its label, users or reset policy differ.
     #[arg(long)]
@@ -78,9 +81,9 @@ impl Init {
 impl Run for Init {
     fn run(&self, context: &mut Context) -> CommandResult {
         let slot = context.slot()?;
-        let given_policy = policy(self.reset_policy, self.reset_threshold)?;
-        if let Some(answer) = self.handle_existing_token(context)? {
-            return Ok(answer);
+        let given_policy = build_reset_policy(self.reset_policy, self.reset_threshold)?;
+        if let Some(output) = self.handle_existing_token(context)? {
+            return Ok(output);
         }
         if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
             return Err(Failure::new(format!(
@@ -92,15 +95,15 @@ impl Run for Init {
         let (officer, user) = (&slot.default_officer, &slot.default_user);
         let identity = context.options.identity.clone();
         // Check the length of each password before prompting for the next one, and before creating the token.
-        let fits = |password: Secret| match password_lengths(&slot).contains(&password.len()) {
+        let fits = |password: Secret| match password_length_range(&slot).contains(&password.len()) {
             true => Ok(password),
-            false => Err(password_length_error(slot.min_pin_length)),
+            false => Err(build_password_length_error(slot.min_pin_length)),
         };
-        let officer_password = identity.officers_first_password(&slot).and_then(fits)?;
+        let officer_password = identity.read_first_officer_password(&slot).and_then(fits)?;
         if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
             return activate_without_user(context, &self.label, quorum, &officer_password);
         }
-        if ask::is_interactive() && !has_user_password(&identity) {
+        if prompt::is_interactive() && !has_user_password(&identity) {
             print_stderr(format_args!(
                 "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
             ));
@@ -113,18 +116,18 @@ impl Run for Init {
             && prompts_for_password(&identity);
         let reset_policy = match given_policy {
             Some(given) => given,
-            None if asks => ask_reset_policy()?,
+            None if asks => prompt_reset_policy()?,
             None => slot.reset_policy,
         };
         if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
-            let answer = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
-            return Ok(answer.append_line(format!(
+            let output = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
+            return Ok(output.append_line(format!(
                 "The user {user} was not created: with reset policy quorum, the officers must be created first."
             )));
         }
         initialize_token(context, &self.label, reset_policy, &officer_password)?;
         let session = context.session()?.handle()?;
-        let (library, token) = (context.library()?, context.ready_token()?);
+        let (library, token) = (context.library()?, context.require_ready_token()?);
         library.login(session, CKU_SO, Some(officer), &officer_password)?;
         let login = library.current_login(slot.id)?.ok_or(Error::UserNotLoggedIn)?;
         let access = Access { login: Some(&login), write: true, session };
@@ -134,13 +137,13 @@ impl Run for Init {
         let sentence = format!(
             "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
             self.label,
-            wording::seal_advice(&slot.seal),
+            wording::format_seal_advice(&slot.seal),
             NEXT_STEPS.lines().map(|line| format!("  {line}\n")).collect::<String>()
         );
         let next: Vec<_> = NEXT_STEPS.lines().collect();
         let data = json!({
             "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
-            "reset_policy": wording::reset_policy(reset_policy)
+            "reset_policy": wording::describe_reset_policy(reset_policy)
         });
         Ok(Output::message(sentence, data))
     }
@@ -149,7 +152,7 @@ impl Run for Init {
 /// Returns whether at least one password is typed at a prompt. A script that supplies both is never prompted, even on a
 /// terminal.
 fn prompts_for_password(identity: &IdentityOptions) -> bool {
-    ask::is_interactive()
+    prompt::is_interactive()
         && !(has_user_password(identity) && identity.has_password(Some(Role::Officer), true))
 }
 
@@ -158,13 +161,13 @@ fn has_user_password(identity: &IdentityOptions) -> bool {
 }
 
 /// Prompts for the reset policy. An empty line or end of input selects the default.
-fn ask_reset_policy() -> Result<ResetPolicy, Failure> {
+fn prompt_reset_policy() -> Result<ResetPolicy, Failure> {
     print_stderr(RESET_POLICY_HELP);
     loop {
-        let answer = ask::prompt_line("Reset policy (keeps, quorum or destroys) [keeps]: ");
-        let name = ResetPolicyName::from_str(&answer, true).ok();
-        if name.is_some() || answer.is_empty() {
-            return Ok(policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
+        let output = prompt::prompt_line("Reset policy (keeps, quorum or destroys) [keeps]: ");
+        let name = ResetPolicyName::from_str(&output, true).ok();
+        if name.is_some() || output.is_empty() {
+            return Ok(build_reset_policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
         }
     }
 }

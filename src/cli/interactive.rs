@@ -3,7 +3,7 @@
 
 use crate::context::{Context, Options};
 use crate::output::{self, CommandResult, Failure, Output};
-use crate::{Arguments, Run, ask};
+use crate::{Arguments, Run, prompt};
 use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
@@ -49,12 +49,12 @@ impl Completer for CommandCompleter {
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
         let before = &line[..position];
         let start = before.rfind(char::is_whitespace).map_or(0, |space| space + 1);
-        Ok((start, candidates(&self.command, &before[..start], &before[start..])))
+        Ok((start, list_completion_candidates(&self.command, &before[..start], &before[start..])))
     }
 }
 
 /// The commands, options and values that may come next.
-fn candidates(root: &clap::Command, before: &str, prefix: &str) -> Vec<Pair> {
+fn list_completion_candidates(root: &clap::Command, before: &str, prefix: &str) -> Vec<Pair> {
     let mut command = root;
     let mut last = None;
     for word in before.split_whitespace() {
@@ -87,7 +87,7 @@ fn candidates(root: &clap::Command, before: &str, prefix: &str) -> Vec<Pair> {
 }
 
 /// Returns the path of the history file, `$XDG_STATE_HOME/strongroom/history`.
-fn history() -> Option<PathBuf> {
+fn history_path() -> Option<PathBuf> {
     let home = || config::variable("HOME").map(|home| PathBuf::from(home).join(".local/state"));
     let folder = config::variable("XDG_STATE_HOME").map(PathBuf::from).or_else(home)?.join("strongroom");
     std::fs::create_dir_all(&folder).ok()?;
@@ -100,8 +100,8 @@ fn is_safe_for_history(words: &[String]) -> bool {
     !words.iter().any(|word| word == "--data" || word.starts_with("--data="))
 }
 
-fn prompt(context: &mut Context) -> String {
-    match context.logged_in() {
+fn format_prompt(context: &mut Context) -> String {
+    match context.logged_in_user() {
         Ok(Some(login)) => format!("{} ({})> ", login.name, login.role.abbreviation()),
         _ => "strongroom> ".into(),
     }
@@ -116,8 +116,8 @@ impl Run for Interactive {
         let failed = |e: ReadlineError| Failure::new(format!("Cannot read from the terminal: {e}."));
         let config = Config::builder().history_ignore_space(true).auto_add_history(false).build();
         let mut editor = Editor::<CommandCompleter, FileHistory>::with_config(config).map_err(failed)?;
-        editor.set_helper(Some(CommandCompleter { command: command_tree() }));
-        let history = history().filter(|_| !self.no_history);
+        editor.set_helper(Some(CommandCompleter { command: build_command_tree() }));
+        let history = history_path().filter(|_| !self.no_history);
         if let Some(path) = &history {
             // Ignore errors: on the first run, the history file does not exist yet.
             let _ = editor.load_history(path);
@@ -125,7 +125,7 @@ impl Run for Interactive {
         let base = context.options.clone();
         let mut any_failed = false;
         loop {
-            match editor.readline(&prompt(context)) {
+            match editor.readline(&format_prompt(context)) {
                 Ok(line) => {
                     let words = shlex::split(&line);
                     if words.as_ref().is_some_and(|words| is_safe_for_history(words)) {
@@ -146,12 +146,12 @@ impl Run for Interactive {
         }
         // Return an error for earlier failed commands only if the input is a script, which depends on the exit code. An
         // interactive user has already seen each failure.
-        if any_failed && !ask::is_interactive() { Err(Failure::reported()) } else { Ok(Output::silent()) }
+        if any_failed && !prompt::is_interactive() { Err(Failure::reported()) } else { Ok(Output::silent()) }
     }
 }
 
 /// Builds the clap command tree, for completion.
-fn command_tree() -> clap::Command {
+fn build_command_tree() -> clap::Command {
     let mut command = Arguments::command();
     command.build();
     command
@@ -160,7 +160,10 @@ fn command_tree() -> clap::Command {
 /// Runs one line. Returns its exit code, or `None` if it ends the interactive mode.
 fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -> Option<ExitCode> {
     let Some(words) = words else {
-        return Some(output::show(&Err(Failure::usage("A quotation mark is not closed.")), base.json));
+        return Some(output::print_command_result(
+            &Err(Failure::usage("A quotation mark is not closed.")),
+            base.json,
+        ));
     };
     match words.first().map(String::as_str) {
         None => return Some(ExitCode::SUCCESS),
@@ -172,13 +175,16 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
         Ok(arguments) => {
             context.options = merge_options(base, arguments.options.clone());
             output::set_token_options(context.options.config.as_deref(), context.options.slot);
-            Some(output::show(&command_outcome(&arguments, context, base), context.options.json))
+            Some(output::print_command_result(
+                &execute_command(&arguments, context, base),
+                context.options.json,
+            ))
         }
-        Err(error) => Some(output::show_usage(error, &words, base.json)),
+        Err(error) => Some(output::print_usage_error(error, &words, base.json)),
     }
 }
 
-fn command_outcome(arguments: &Arguments, context: &mut Context, base: &Options) -> CommandResult {
+fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options) -> CommandResult {
     if context.options.config != base.config {
         return Err(Failure::usage("The configuration can only be selected when interactive mode starts."));
     }

@@ -21,14 +21,14 @@ mod transport;
 mod versions;
 mod wrap;
 
-pub use result::write_public;
+pub use result::write_public_data;
 
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Output};
-use find::{find_one, find_private_or_secret};
-use list::list;
-use refusal::key_change_error_for;
+use find::{find_private_or_secret, find_unique_key};
+use list::list_keys;
+use refusal::explain_key_change_error;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -48,18 +48,18 @@ pub enum Command {
         #[arg(value_name = "TEXT")]
         search: Option<String>,
         /// Only keys with this attribute or id: attr.NAME=VALUE or key-reference=ID.
-        #[arg(long, num_args = 1.., value_name = "FILTER", value_parser = attributes::filter)]
-        filter: Vec<attributes::Assignment>,
+        #[arg(long, num_args = 1.., value_name = "FILTER", value_parser = attributes::parse_filter)]
+        filter: Vec<attributes::AttributeEntry>,
     },
     /// Make a key or a key pair.
     #[command(visible_alias = "generate", override_usage = "strongroom key create <LABEL> [OPTIONS]")]
     Create(create::Create),
     /// Generate a secret key, with the full set of options.
     #[command(subcommand)]
-    GenerateSymmetric(generate::Symmetric),
+    GenerateSymmetric(generate::SymmetricKeyCommand),
     /// Generate a key pair, with the full set of options.
     #[command(subcommand)]
-    GenerateAsymmetricPair(generate::Pair),
+    GenerateAsymmetricPair(generate::KeyPairCommand),
     Import(import::Import),
     /// Receive keys that others wrap for this token.
     #[command(subcommand)]
@@ -166,7 +166,7 @@ impl Run for Command {
             #[cfg(unix)]
             Command::Replicate { key, to } => replicate::key(context, key, to),
             Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
-                describe::export(context, key, path.as_deref())
+                describe::export_public_key(context, key, path.as_deref())
             }
             other => other.run_as_user(context),
         }
@@ -180,26 +180,32 @@ impl Command {
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
             Command::Lifecycle(command) => command.run(&session),
-            Command::List { search, filter } => list(&session, filter, search.as_deref(), is_for_terminal),
+            Command::List { search, filter } => {
+                list_keys(&session, filter, search.as_deref(), is_for_terminal)
+            }
             Command::Info { key, class } => {
                 let found = match class {
-                    Some(class) => find_one(&session, key, &[*class])?,
+                    Some(class) => find_unique_key(&session, key, &[*class])?,
                     None => find_private_or_secret(&session, key)?,
                 };
-                describe::info(&session, found)
+                describe::show_key_info(&session, found)
             }
             Command::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
-                let owner = state::text(&session, found, CKA_STRONGROOM_OWNER)?;
+                let owner = state::read_text_attribute(&session, found, CKA_STRONGROOM_OWNER)?;
                 if names.iter().all(|name| *name == owner) {
-                    return Ok(key_output(format!("{key} already belongs to {owner}."), key, &names));
+                    return Ok(build_sharing_output(
+                        format!("{key} already belongs to {owner}."),
+                        key,
+                        &names,
+                    ));
                 }
                 let selection = sharing.only.select(&session, found)?;
                 session
                     .share(found, &*names)
-                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
-                Ok(selection.with_versions(key_output(
+                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} may be used by {}.", names.join(", ")),
                     key,
                     &names,
@@ -211,8 +217,8 @@ impl Command {
                 let selection = sharing.only.select(&session, found)?;
                 session
                     .unshare(found, &*names)
-                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
-                Ok(selection.with_versions(key_output(
+                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
                     key,
                     &names,
@@ -223,8 +229,8 @@ impl Command {
                 let selection = only.select(&session, found)?;
                 session
                     .transfer(found, to)
-                    .map_err(|error| key_change_error_for(&session, found, error, key))?;
-                Ok(selection.with_versions(key_output(
+                    .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} now belongs to {to}."),
                     key,
                     std::slice::from_ref(to),
@@ -235,6 +241,6 @@ impl Command {
     }
 }
 
-fn key_output(sentence: String, key: &str, names: &[String]) -> Output {
+fn build_sharing_output(sentence: String, key: &str, names: &[String]) -> Output {
     Output::message(sentence, json!({ "key": key, "usernames": names }))
 }

@@ -12,7 +12,7 @@ use crate::Run;
 use crate::context::{Context, LocalLogin};
 use crate::key::{names, state};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{Contents, write_new};
+use crate::output_file::{FileSensitivity, write_new};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -32,13 +32,13 @@ pub enum Command {
     /// Create a key store, and write the file to upload in the KMS console.
     CreateStore {
         /// The key store's name: letters, digits, - and _.
-        #[arg(value_parser = store_name)]
+        #[arg(value_parser = parse_store_name)]
         name: String,
         /// The AWS region of the KMS that uses it, such as eu-central-1.
-        #[arg(long, value_parser = region)]
+        #[arg(long, value_parser = parse_region)]
         region: String,
         /// The prefix of the URI path that KMS requests [default: the store's name].
-        #[arg(long, value_parser = prefix)]
+        #[arg(long, value_parser = parse_uri_prefix)]
         prefix: Option<String>,
         /// The file to write [default: NAME.json].
         #[arg(long, value_name = "FILE")]
@@ -63,7 +63,7 @@ pub enum Command {
         /// The key store's name.
         store: String,
         /// The external key id that KMS asks for: letters, digits, - . and _.
-        #[arg(value_parser = key_id)]
+        #[arg(value_parser = parse_external_key_id)]
         key_id: String,
         /// Use this existing key, named by its label or id, instead of generating one.
         #[arg(long, value_name = "KEY")]
@@ -94,20 +94,20 @@ fn parse_identifier(text: &str, max_length: usize, others: &str) -> Result<Strin
     }
 }
 
-fn store_name(text: &str) -> Result<String, String> {
+fn parse_store_name(text: &str) -> Result<String, String> {
     parse_identifier(text, 64, "-_")
 }
 
 /// Parses an external key id. KMS signs the normalised path (RFC 3986 §5.2.4) but sends the original, so a path with a
 /// dot segment never has a valid signature.
-fn key_id(text: &str) -> Result<String, String> {
+fn parse_external_key_id(text: &str) -> Result<String, String> {
     match text {
         "." | ".." => Err("AWS treats . and .. as directory names; choose another key ID".into()),
         _ => parse_identifier(text, 128, "-._"),
     }
 }
 
-fn prefix(text: &str) -> Result<String, String> {
+fn parse_uri_prefix(text: &str) -> Result<String, String> {
     let text = text.trim_matches('/');
     if text.contains("//") {
         return Err("AWS treats // as /; remove one slash".into());
@@ -116,14 +116,14 @@ fn prefix(text: &str) -> Result<String, String> {
     parse_identifier(text, 116, "/-_")
 }
 
-fn region(text: &str) -> Result<String, String> {
+fn parse_region(text: &str) -> Result<String, String> {
     let is_one = text.contains('-') && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
     if is_one { Ok(text.into()) } else { Err("expected a region such as eu-central-1".into()) }
 }
 
-fn view(context: &mut Context) -> Result<UserView, Failure> {
-    let LocalLogin { login, session, .. } = context.crypto_user()?;
-    Ok(UserView { library: context.library()?, token: context.ready_token()?, login, session })
+fn open_user_view(context: &mut Context) -> Result<UserView, Failure> {
+    let LocalLogin { login, session, .. } = context.log_in_crypto_user()?;
+    Ok(UserView { library: context.library()?, token: context.require_ready_token()?, login, session })
 }
 
 fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
@@ -134,7 +134,7 @@ fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
 }
 
 /// Generates credentials, stores them in the token, and writes the file for the KMS console.
-fn new_credentials(
+fn generate_credentials(
     view: &UserView,
     store: &mut XksKeyStore,
     out: Option<PathBuf>,
@@ -147,7 +147,11 @@ fn new_credentials(
     };
     let path = out.unwrap_or_else(|| default_name.into());
     // Write the file before changing the token: this fails if the file exists.
-    write_new(&path, Contents::Secret, generated.console_file(&store.settings.uri_path()).as_bytes())?;
+    write_new(
+        &path,
+        FileSensitivity::Secret,
+        generated.to_console_config_json(&store.settings.uri_path()).as_bytes(),
+    )?;
     let stored = view.add_credentials(store, &generated);
     if stored.is_err() {
         let _ = std::fs::remove_file(&path);
@@ -155,13 +159,13 @@ fn new_credentials(
     stored.map(|()| path).map_err(Failure::from)
 }
 
-fn create(
+fn create_key_store(
     context: &mut Context,
     name: &str,
     settings: KeyStoreSettings,
     out: &Option<PathBuf>,
 ) -> CommandResult {
-    let view = view(context)?;
+    let view = open_user_view(context)?;
     let path = settings.uri_path();
     for other in view.stores()? {
         if other.name == name || other.settings.prefix == settings.prefix {
@@ -172,7 +176,7 @@ fn create(
     }
     let region = settings.region.clone();
     let mut store = XksKeyStore { name: name.to_owned(), settings, object: 0 };
-    let file = new_credentials(&view, &mut store, out.clone())?;
+    let file = generate_credentials(&view, &mut store, out.clone())?;
     let display_path = file.display();
     Ok(Output::message(
         format!(
@@ -190,8 +194,13 @@ fn create(
     ))
 }
 
-fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: bool) -> CommandResult {
-    let view = view(context)?;
+fn rotate_credentials(
+    context: &mut Context,
+    name: &str,
+    out: &Option<PathBuf>,
+    end_old: bool,
+) -> CommandResult {
+    let view = open_user_view(context)?;
     let mut store = find_store(&view, name)?;
     if end_old {
         view.retain_newest_credentials(&mut store, 1)?;
@@ -199,7 +208,7 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
         let sentence = format!("Only the credentials {newest} are valid now.");
         return Ok(Output::message(sentence, json!({ "store": name, "access_key_id": newest })));
     }
-    let file = new_credentials(&view, &mut store, out.clone())?;
+    let file = generate_credentials(&view, &mut store, out.clone())?;
     let (newest, display_path) = (&store.settings.credentials[0], file.display());
     Ok(Output::message(
         format!(
@@ -212,13 +221,13 @@ fn rotate(context: &mut Context, name: &str, out: &Option<PathBuf>, end_old: boo
 
 /// Checks whether a key is suitable for KMS. Returns the reason and the remedy if KMS cannot use the key, or if the key
 /// could be exported and used elsewhere.
-fn unsuitable_reason(
+fn check_key_suitability(
     view: &UserView,
     key: Handle,
     name: &str,
 ) -> Result<Option<(&'static str, String)>, Failure> {
-    let versions = view.token.versions(view.access(), key)?;
-    let Some(active) = view.encrypting_version(versions.into_iter().rev())? else {
+    let versions = view.token.key_version_handles(view.access(), key)?;
+    let Some(active) = view.select_encryption_version(versions.into_iter().rev())? else {
         let next = "ask its owner to share the active version, or to finish the rotation.";
         return Ok(Some(("it is a pending version", next.into())));
     };
@@ -257,8 +266,8 @@ fn unsuitable_reason(
             names::argument(name)
         )
     };
-    Ok(match state::state_of(&attributes(&state::STATE_ATTRIBUTES)?, state::date_in_days(0)) {
-        "suspended" => Some(("it is suspended", state::suspension_advice(name))),
+    Ok(match state::compute_key_state(&attributes(&state::STATE_ATTRIBUTES)?, state::date_days_from_now(0)) {
+        "suspended" => Some(("it is suspended", state::format_suspension_advice(name))),
         "not yet valid" => Some(("it is not valid yet", dates())),
         "expired" => Some(("it has expired", dates())),
         _ => None,
@@ -266,15 +275,15 @@ fn unsuitable_reason(
 }
 
 fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&str>) -> CommandResult {
-    let view = view(context)?;
+    let view = open_user_view(context)?;
     let store = find_store(&view, store)?;
     if view.find_listed_key(&store, key_id)?.is_some() {
         return Err(Failure::new(format!("The key store {} already has a key {key_id}.", store.name)));
     }
     let key = match existing {
         Some(name) => {
-            let key = view.secret_key(name)?;
-            if let Some((reason, next)) = unsuitable_reason(&view, key, name)? {
+            let key = view.find_secret_key(name)?;
+            if let Some((reason, next)) = check_key_suitability(&view, key, name)? {
                 return Err(Failure::new(format!("{name} cannot be used as a KMS key: {reason}.")).next(next));
             }
             key
@@ -307,7 +316,7 @@ fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&s
 }
 
 #[derive(Serialize)]
-struct Row {
+struct KeyStoreRow {
     store: String,
     prefix: String,
     region: String,
@@ -315,11 +324,11 @@ struct Row {
     credentials: Vec<String>,
 }
 
-fn list(view: &UserView) -> CommandResult {
+fn list_key_stores(view: &UserView) -> CommandResult {
     let row = |store: XksKeyStore| {
-        let keys = view.keys(&store)?;
+        let keys = view.list_key_ids(&store)?;
         let KeyStoreSettings { prefix, region, credentials, .. } = store.settings;
-        Ok(Row { store: store.name, prefix, region, keys, credentials })
+        Ok(KeyStoreRow { store: store.name, prefix, region, keys, credentials })
     };
     let rows = view.stores()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
     Ok(Output::rows("key_stores", rows))
@@ -336,12 +345,14 @@ impl Run for Command {
                     opens_sample_proxy: *opens_sample_proxy,
                     credentials: Vec::new(),
                 };
-                create(context, name, settings, out)
+                create_key_store(context, name, settings, out)
             }
-            Command::RotateCredentials { store, out, end_old } => rotate(context, store, out, *end_old),
+            Command::RotateCredentials { store, out, end_old } => {
+                rotate_credentials(context, store, out, *end_old)
+            }
             Command::AddKey { store, key_id, key } => add_key(context, store, key_id, key.as_deref()),
             Command::RemoveKey { store, key_id } => {
-                let view = view(context)?;
+                let view = open_user_view(context)?;
                 let store = find_store(&view, store)?;
                 if !view.remove_key(&store, key_id)? {
                     let name = &store.name;
@@ -351,9 +362,9 @@ impl Run for Command {
                 let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
                 Ok(Output::message(sentence, json!({ "store": store.name, "key_id": key_id })))
             }
-            Command::List => list(&view(context)?),
+            Command::List => list_key_stores(&open_user_view(context)?),
             Command::DeleteStore { store } => {
-                let view = view(context)?;
+                let view = open_user_view(context)?;
                 let store = find_store(&view, store)?;
                 view.delete_store(&store)?;
                 let sentence =

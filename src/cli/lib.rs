@@ -10,7 +10,6 @@
 
 #[cfg(unix)]
 mod agent;
-mod ask;
 #[cfg(unix)]
 mod audit;
 #[cfg(unix)]
@@ -55,6 +54,7 @@ mod parameters;
 #[cfg(unix)]
 mod permission_denied;
 mod progress;
+mod prompt;
 #[cfg(unix)]
 mod replicate;
 #[cfg(unix)]
@@ -150,13 +150,14 @@ impl Arguments {
 
     /// Runs the command, and adds the warnings that several commands share.
     fn execute(&self, context: &mut Context) -> CommandResult {
-        ignored::begin(&self.line);
+        ignored::begin_command(&self.line);
         let outcome = self.command.run(context);
         context.check_durability();
-        ignored::report();
+        ignored::print_pending_warnings();
         #[cfg(unix)]
-        let outcome =
-            outcome.map(|answer| members::versions::warn_after(&self.line.command, context, answer));
+        let outcome = outcome.map(|answer| {
+            members::versions::warn_about_outdated_members(&self.line.command, context, answer)
+        });
         outcome
     }
 }
@@ -280,11 +281,11 @@ pub fn run(build: BuildInfo) -> ExitCode {
             let mut context = Context::new(arguments.options.clone());
             let outcome = arguments.execute(&mut context);
             context.close();
-            output::show(&outcome, context.options.json)
+            output::print_command_result(&outcome, context.options.json)
         }
         Err(error) => {
             let line = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-            output::show_usage(error, &line.collect::<Vec<_>>(), json)
+            output::print_usage_error(error, &line.collect::<Vec<_>>(), json)
         }
     }
 }

@@ -39,11 +39,14 @@ pub struct LogOut {}
 impl Run for LogIn {
     fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(token) = &self.hold {
-            return terminal::serve(token, self.time).map(|()| Output::silent()).map_err(|error| {
-                Failure::new(format!("The login cannot be cached: {error}.")).next("use `strongroom login`.")
-            });
+            return terminal::serve_login_cache(token, self.time).map(|()| Output::silent()).map_err(
+                |error| {
+                    Failure::new(format!("The login cannot be cached: {error}."))
+                        .next("use `strongroom login`.")
+                },
+            );
         }
-        if let Some(login) = context.logged_in()? {
+        if let Some(login) = context.logged_in_user()? {
             return Err(Failure::new(format!("{} is already logged in.", login.name)).next("`logout` first."));
         }
         context.options.identity.user = self.name.clone().or(context.options.identity.user.take());
@@ -55,7 +58,11 @@ impl Run for LogIn {
         let Some(password) = login.password.filter(|_| !context.interactive) else {
             return Ok(Output::message(format!("Logged in as {name} ({role})."), data));
         };
-        terminal::hold(&context.token_name()?, &TerminalLogin { name: name.clone(), password }, self.time)?;
+        terminal::spawn_login_cache(
+            &context.token_name()?,
+            &TerminalLogin { name: name.clone(), password },
+            self.time,
+        )?;
         let time = humantime::format_duration(self.time);
         let sentence = format!(
             "This terminal is logged in as {name} ({role}) for {time}, or until `strongroom logout`."
@@ -72,7 +79,7 @@ impl Run for LogOut {
             let sentence = "This terminal is logged out.";
             return if ended { Ok(Output::message(sentence, json!({}))) } else { Err(nobody()) };
         }
-        let Some(login) = context.logged_in()? else { return Err(nobody()) };
+        let Some(login) = context.logged_in_user()? else { return Err(nobody()) };
         context.session()?.logout()?;
         Ok(Output::message(format!("{} is logged out.", login.name), json!({ "username": login.name })))
     }

@@ -23,7 +23,7 @@ pub enum Command {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct MechanismRow {
     mechanism: &'static str,
     number: String,
     can: String,
@@ -36,26 +36,26 @@ struct Row {
 #[derive(Serialize)]
 struct Info {
     #[serde(flatten)]
-    row: Row,
+    row: MechanismRow,
     /// Types of the keys that the mechanism uses or makes.
     key_types: Vec<&'static str>,
 }
 
-impl From<&'static Mechanism> for Row {
-    fn from(row: &'static Mechanism) -> Row {
-        Row {
+impl From<&'static Mechanism> for MechanismRow {
+    fn from(row: &'static Mechanism) -> MechanismRow {
+        MechanismRow {
             mechanism: row.name,
             number: format!("{:#x}", row.id),
-            can: table::operations(row),
-            key_sizes: table::sizes(row),
+            can: table::format_operations(row),
+            key_sizes: table::format_key_sizes(row),
             fips_approved: row.approved,
-            needs: table::required_switch(row),
+            needs: table::format_required_switch(row),
         }
     }
 }
 
 /// The names of key types in `key list --filter` and `key info`.
-const KEY_TYPES: [(&str, u64); 31] = [
+const KEY_TYPE_NAMES: [(&str, u64); 31] = [
     ("rsa", CKK_RSA),
     ("ec", CKK_EC),
     ("ed25519", CKK_EC_EDWARDS),
@@ -91,17 +91,21 @@ const KEY_TYPES: [(&str, u64); 31] = [
 
 /// Additional key type names. The Edwards and Montgomery key types each cover two curves, and these are the names of
 /// the 448-bit curves.
-const LARGER_CURVES: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
+const CURVE_448_KEY_TYPE_NAMES: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
 
 /// Returns the names of a key type. If the type covers two curves, the name of the larger curve comes last.
 pub fn key_type_names(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
-    let words = KEY_TYPES.iter().chain(&LARGER_CURVES).filter(move |(_, known)| *known == number);
+    let words =
+        KEY_TYPE_NAMES.iter().chain(&CURVE_448_KEY_TYPE_NAMES).filter(move |(_, known)| *known == number);
     words.map(|(word, _)| *word)
 }
 
 /// Parses a name from [`key_type_names`], ignoring case.
-pub fn key_type(word: &str) -> Option<u64> {
-    let found = KEY_TYPES.iter().chain(&LARGER_CURVES).find(|(known, _)| known.eq_ignore_ascii_case(word));
+pub fn parse_key_type_name(word: &str) -> Option<u64> {
+    let found = KEY_TYPE_NAMES
+        .iter()
+        .chain(&CURVE_448_KEY_TYPE_NAMES)
+        .find(|(known, _)| known.eq_ignore_ascii_case(word));
     found.map(|(_, number)| *number)
 }
 
@@ -120,9 +124,9 @@ pub fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
 impl Run for Command {
     fn run(&self, _: &mut Context) -> CommandResult {
         match self {
-            Command::List { markdown: true } => Ok(Output::text(table::markdown())),
+            Command::List { markdown: true } => Ok(Output::text(table::render_markdown_tables())),
             Command::List { markdown: false } => {
-                Ok(Output::rows("mechanisms", all().map(Row::from).collect()))
+                Ok(Output::rows("mechanisms", all().map(MechanismRow::from).collect()))
             }
             Command::Info { name } => {
                 let found = find_mechanism(name)?;

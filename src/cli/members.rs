@@ -1,5 +1,5 @@
 //! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
-//! `members/`: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+//! `members/`: `remove_member` and `rotate_epoch` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
 
 mod epochs;
 mod records;
@@ -80,12 +80,14 @@ pub enum Command {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Init { name } => init(context, name.clone()),
+            Command::Init { name } => init_cluster(context, name.clone()),
             Command::Join { name, wait } => join_cluster(context, name.clone(), *wait),
-            Command::Approve { fingerprint, as_clone } => approve(context, fingerprint, *as_clone),
-            Command::Remove { member } => epochs::remove(context, member),
-            Command::Rotate => epochs::rotate(context),
-            Command::List => list(context),
+            Command::Approve { fingerprint, as_clone } => {
+                approve_join_request(context, fingerprint, *as_clone)
+            }
+            Command::Remove { member } => epochs::remove_member(context, member),
+            Command::Rotate => epochs::rotate_epoch(context),
+            Command::List => list_members(context),
             Command::Status(status) => status.run(context),
             Command::Verify(verify) => verify.run(context),
             Command::Resync(resync) => resync.run(context),
@@ -104,7 +106,7 @@ pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
 }
 
 /// Converts an etcd error or a local error into a `Failure`.
-pub fn replication_failure(what: &str, stop: ReplicationError) -> Failure {
+pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
         ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
         ReplicationError::Etcd(fault) => Failure::new(what)
@@ -117,7 +119,7 @@ pub fn replication_failure(what: &str, stop: ReplicationError) -> Failure {
     }
 }
 
-fn not_a_member_error(error: Error) -> Failure {
+fn map_not_a_member_error(error: Error) -> Failure {
     match error {
         Error::ActionProhibited => Failure::new(
             "This token is not a member of a cluster, or was removed from its cluster.",
@@ -127,12 +129,12 @@ fn not_a_member_error(error: Error) -> Failure {
     }
 }
 
-pub fn name_or_host(name: Option<String>) -> String {
+pub fn name_or_hostname(name: Option<String>) -> String {
     let of_host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.unwrap_or_else(|| of_host().trim().to_owned())
 }
 
-pub fn invalid_name_error(error: Error) -> Failure {
+pub fn map_invalid_name_error(error: Error) -> Failure {
     match error {
         Error::ArgumentsBad => {
             Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
@@ -146,7 +148,10 @@ pub fn invalid_name_error(error: Error) -> Failure {
 /// prefix.
 pub fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
     let failed = |stop| {
-        replication_failure("Could not check whether etcd already has this token; nothing was created.", stop)
+        build_replication_error(
+            "Could not check whether etcd already has this token; nothing was created.",
+            stop,
+        )
     };
     if !join::has_token_data(etcd, token).map_err(failed)? {
         return Ok(());
@@ -161,17 +166,17 @@ pub fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Fail
     ))
 }
 
-fn init(context: &mut Context, name: Option<String>) -> CommandResult {
-    let (name, etcd) = (name_or_host(name), etcd_config(context)?);
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
+    let (name, etcd) = (name_or_hostname(name), etcd_config(context)?);
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     if token.member_id()?.is_none() {
         require_unused_prefix(&etcd, token.id()?)?;
     }
-    token.found_cluster(officer.access(), &name).map_err(|error| match error {
+    token.create_cluster(officer.access(), &name).map_err(|error| match error {
         Error::ActionProhibited => Failure::new("This token is already a member of a cluster.")
             .next("`strongroom cluster list` shows the members."),
-        other => invalid_name_error(other),
+        other => map_invalid_name_error(other),
     })?;
     let sentence = format!(
         "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
@@ -187,12 +192,12 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
     let (slot, etcd_config) = (context.slot()?, etcd_config(context)?);
     if context.token()?.path().exists() {
         if is_join_incomplete(context)? {
-            return initial_sync(context, &etcd_config);
+            return run_initial_sync(context, &etcd_config);
         }
         return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
             .next("no action is needed if this is the cluster's token; otherwise set a different `path` for the slot."));
     }
-    let joining = PendingJoin::new(&name_or_host(name)).map_err(invalid_name_error)?;
+    let joining = PendingJoin::new(&name_or_hostname(name)).map_err(map_invalid_name_error)?;
     let joined = await_approval(&joining, &etcd_config, wait, "")?;
     if !joined.is_member() {
         return Err(Failure::new(
@@ -200,25 +205,26 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
         )
         .next("join again, and ask the officer to approve without --as-clone."));
     }
-    wait_until_known(&joined, &etcd_config, (joining.request.member.id, wait))?;
+    wait_until_admitted(&joined, &etcd_config, (joining.request.member.id, wait))?;
     joined.create_token(&slot)?;
-    initial_sync(context, &etcd_config)
+    run_initial_sync(context, &etcd_config)
 }
 
 /// Whether an earlier `cluster join` made the token's file, but was interrupted before it had read all records.
 fn is_join_incomplete(context: &mut Context) -> Result<bool, Failure> {
-    let token = context.ready_token()?;
-    let is_member = token.member_id()?.is_some() && !token.was_removed()? && token.members()?.len() > 1;
+    let token = context.require_ready_token()?;
+    let is_member =
+        token.member_id()?.is_some() && !token.was_removed_from_cluster()? && token.members()?.len() > 1;
     Ok(is_member && strongroom_replication::current_host_status(token)?.revision == 0)
 }
 
 /// Waits until the other members know this host. Until then they would reject its records.
-fn wait_until_known(
+fn wait_until_admitted(
     joined: &ApprovedJoin<'_>,
     etcd: &ClusterConfig,
     (host, wait): (Id, u64),
 ) -> Result<(), Failure> {
-    let failed = |stop| replication_failure("This host did not join; nothing was created.", stop);
+    let failed = |stop| build_replication_error("This host did not join; nothing was created.", stop);
     let is_known =
         |timeout| join::wait_until_admitted(etcd, joined.token(), host, Duration::from_secs(timeout));
     if let Ok(true) = is_known(0) {
@@ -233,14 +239,14 @@ fn wait_until_known(
 }
 
 /// The last step of joining: reads all records of the cluster.
-fn initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandResult {
-    let token = context.ready_token()?;
+fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandResult {
+    let token = context.require_ready_token()?;
     let mut progress = Progress::new("records");
-    let read = join::initial_sync(token, etcd_config, &mut |done, all| progress.update(done, all));
-    progress.end();
+    let read = join::run_initial_sync(token, etcd_config, &mut |done, all| progress.update(done, all));
+    progress.finish();
     let what = "This host joined, but the initial sync is incomplete. Start the agent or repeat this command to finish \
          it.";
-    read.map_err(|stop| replication_failure(what, stop))?;
+    read.map_err(|stop| build_replication_error(what, stop))?;
     let (own, info) = (token.member_id()?, token.info()?);
     let name = token.members()?.into_iter().find(|member| Some(member.id) == own);
     let name = name.map(|member| member.name).unwrap_or_default();
@@ -266,7 +272,7 @@ pub fn await_approval<'a>(
     print_stderr(format_args!(
         "On a member, an officer compares it and runs `strongroom cluster approve {fingerprint}{option}`.\n"
     ));
-    let failed = |stop| replication_failure("This host did not join; nothing was created.", stop);
+    let failed = |stop| build_replication_error("This host did not join; nothing was created.", stop);
     let sealed = join::request_to_join(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
     let sealed = sealed.ok_or_else(|| {
         Failure::new("Nobody approved this host in time; nothing was created.")
@@ -277,7 +283,7 @@ pub fn await_approval<'a>(
             "find out who wrote to etcd: somebody tried to make this host join a token that they control.",
         )
     };
-    let joined = joining.open(&sealed).map_err(|_| foreign())?;
+    let joined = joining.decrypt_approval(&sealed).map_err(|_| foreign())?;
     if !hex_digits_match(&prompt_for_code()?, &joined.confirmation_code()) {
         return Err(foreign());
     }
@@ -307,17 +313,17 @@ fn hex_digits_match(actual: &str, wanted: &str) -> bool {
     digits(actual) == digits(wanted)
 }
 
-fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandResult {
+fn approve_join_request(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandResult {
     let etcd_config = etcd_config(context)?;
-    let officer = context.officer(false)?;
+    let officer = context.log_in_officer(false)?;
     let failed = |stop| match stop {
-        ReplicationError::Local(error @ Error::ActionProhibited) => not_a_member_error(error),
+        ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
         stop => {
-            replication_failure("The host has not been admitted yet; repeat the command to resume.", stop)
+            build_replication_error("The host has not been admitted yet; repeat the command to resume.", stop)
         }
     };
-    let waiting = join::pending_requests(&etcd_config).map_err(failed)?;
-    let token = context.ready_token()?;
+    let waiting = join::list_pending_join_requests(&etcd_config).map_err(failed)?;
+    let token = context.require_ready_token()?;
     // An approved host no longer has a pending request. Search the members too, so that an officer who missed the
     // confirmation code can repeat the command to see it again.
     let approved = token.members()?.into_iter().map(JoinRequest::from_member);
@@ -333,7 +339,7 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandR
     // have received the response, so its request is stale.
     let here = ClusterObserver::new(token, &etcd_config)
         .and_then(|mut observer| observer.overview())
-        .map_err(not_a_member_error)?
+        .map_err(map_not_a_member_error)?
         .members;
     if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {
         let name = &request.member.name;
@@ -345,8 +351,8 @@ fn approve(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandR
              join requests.",
         ));
     }
-    let welcome =
-        join::approve(token, &etcd_config, officer.access(), (&request, as_clone)).map_err(failed)?;
+    let welcome = join::approve_join_request(token, &etcd_config, officer.access(), (&request, as_clone))
+        .map_err(failed)?;
     let may = if as_clone { "make a clone" } else { "join" };
     let sentence = format!(
         "{} may {may}, and gets the seal key.\nEnter this code on the new host: {}",
@@ -364,9 +370,9 @@ struct MemberRow {
     id: String,
 }
 
-fn list(context: &mut Context) -> CommandResult {
+fn list_members(context: &mut Context) -> CommandResult {
     let etcd_config = etcd_config(context)?;
-    let members = context.ready_token()?.members()?;
+    let members = context.require_ready_token()?.members()?;
     let known: Vec<_> = members.iter().map(|member| member.id).collect();
     let mut rows: Vec<MemberRow> = members
         .into_iter()
@@ -377,8 +383,8 @@ fn list(context: &mut Context) -> CommandResult {
             fingerprint: String::new(),
         })
         .collect();
-    let join_requests = join::pending_requests(&etcd_config)
-        .map_err(|stop| replication_failure("The join requests could not be read.", stop))?;
+    let join_requests = join::list_pending_join_requests(&etcd_config)
+        .map_err(|stop| build_replication_error("The join requests could not be read.", stop))?;
     rows.extend(join_requests.into_iter().map(|request: JoinRequest| MemberRow {
         state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
         fingerprint: request.fingerprint(),

@@ -51,7 +51,7 @@ pub fn format_timestamp(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string()
 }
 
-fn data(value: impl Serialize) -> Value {
+fn to_json_value(value: impl Serialize) -> Value {
     // Fails for maps whose keys are not strings; no command has one.
     serde_json::to_value(value).unwrap_or_default()
 }
@@ -59,13 +59,13 @@ fn data(value: impl Serialize) -> Value {
 impl Output {
     /// Shows a single value, with one field per line.
     pub fn record(value: impl Serialize) -> Output {
-        Output { data: data(value), layout: Layout::Record }
+        Output { data: to_json_value(value), layout: Layout::Record }
     }
 
     /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
     pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
         // Build the map by hand, because `json!` would copy the rows.
-        let named = serde_json::Map::from_iter([(name.to_owned(), data(rows))]);
+        let named = serde_json::Map::from_iter([(name.to_owned(), to_json_value(rows))]);
         Output { data: Value::Object(named), layout: Layout::Rows(name.into()) }
     }
 
@@ -81,7 +81,7 @@ impl Output {
 
     /// Shows a message, or `value` with --json.
     pub fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
-        Output { data: data(value), layout: Layout::Text(add_token_options(sentence.into())) }
+        Output { data: to_json_value(value), layout: Layout::Text(add_token_options(sentence.into())) }
     }
 
     /// Appends a line to the human-readable message.
@@ -108,7 +108,7 @@ impl Output {
 
     /// Writes raw bytes, or `value` with --json.
     pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
-        Output { data: data(value), layout: Layout::Bytes(bytes) }
+        Output { data: to_json_value(value), layout: Layout::Bytes(bytes) }
     }
 
     /// Creates an empty output, for a command that has already printed everything itself.
@@ -121,7 +121,7 @@ impl Output {
         let text = match &self.layout {
             Layout::Record => record(&self.data),
             Layout::Rows(name) => match self.data[name].as_array() {
-                Some(rows) if !rows.is_empty() => table(rows),
+                Some(rows) if !rows.is_empty() => render_table(rows),
                 _ => format!("No {}.", name.replace('_', " ")),
             },
             Layout::Text(text) => text.trim_end().into(),
@@ -132,18 +132,18 @@ impl Output {
     }
 }
 
-fn cell(value: &Value) -> String {
+fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::Bool(yes) => (if *yes { "yes" } else { "no" }).into(),
         // A label may contain any character, including terminal control sequences.
         Value::String(text) => printable(text),
-        Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(", "),
+        Value::Array(items) => items.iter().map(format_cell).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     }
 }
 
-fn heading(field: &str) -> String {
+fn format_heading(field: &str) -> String {
     field.replace('_', " ")
 }
 
@@ -152,7 +152,7 @@ const MAX_COLUMN_WIDTH: usize = 80;
 
 /// Aligns cells in columns two spaces apart. A cell wider than [`MAX_COLUMN_WIDTH`] shifts only the rest of its own
 /// line. Cells contain no line breaks ([`printable`]).
-fn columns(rows: &[Vec<String>]) -> String {
+fn align_columns(rows: &[Vec<String>]) -> String {
     let mut widths = vec![0; rows.iter().map(Vec::len).max().unwrap_or_default()];
     for row in rows {
         let cells = row.iter().map(|cell| cell.width());
@@ -177,14 +177,17 @@ fn columns(rows: &[Vec<String>]) -> String {
 
 fn record(value: &Value) -> String {
     let fields = value.as_object().into_iter().flatten();
-    columns(&fields.map(|(field, value)| vec![heading(field), cell(value)]).collect::<Vec<_>>())
+    align_columns(
+        &fields.map(|(field, value)| vec![format_heading(field), format_cell(value)]).collect::<Vec<_>>(),
+    )
 }
 
-fn table(rows: &[Value]) -> String {
+fn render_table(rows: &[Value]) -> String {
     let first = rows.first().and_then(Value::as_object).into_iter();
-    let head = first.map(|first| first.keys().map(|field| heading(field).to_uppercase()).collect());
-    let cells = |row: &Value| row.as_object().into_iter().flatten().map(|(_, value)| cell(value)).collect();
-    columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
+    let head = first.map(|first| first.keys().map(|field| format_heading(field).to_uppercase()).collect());
+    let cells =
+        |row: &Value| row.as_object().into_iter().flatten().map(|(_, value)| format_cell(value)).collect();
+    align_columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
 }
 
 /// The --config and --slot options of this invocation, which every suggested command must repeat.
@@ -266,7 +269,7 @@ impl Failure {
     }
 
     /// Prints this output, which describes the failure, instead of the error message.
-    pub fn shown_as(self, output: Output) -> Failure {
+    pub fn replace_message_with(self, output: Output) -> Failure {
         Failure { replaces_message: true, ..self.with_output(output) }
     }
 
@@ -336,7 +339,7 @@ impl From<Error> for Failure {
 }
 
 /// Shows the outcome of a command, and returns the exit code.
-pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
+pub fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
     #[cfg(unix)]
     service_log::report_suppressed();
     let reasons = reasons();
@@ -344,7 +347,7 @@ pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
         Ok(output) => {
             let silent = matches!(output.layout, Layout::Silent);
             match json && !silent {
-                true => show_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data)),
+                true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data)),
                 false => print(&output.render_text()),
             };
             for reason in reasons {
@@ -355,7 +358,7 @@ pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
         Err(failure) if failure.problem.message.is_empty() => exit_code(failure.problem.exit_code),
         Err(failure) => {
             let is_printed = match (json, &failure.shown) {
-                (true, _) => show_line(failure.render_json(&reasons)),
+                (true, _) => print_json_line(failure.render_json(&reasons)),
                 (false, shown) => shown.as_ref().is_none_or(|output| print(&output.render_text())),
             };
             let is_on_stdout = json || failure.replaces_message;
@@ -368,14 +371,14 @@ pub fn show(outcome: &CommandResult, json: bool) -> ExitCode {
 }
 
 /// Prints clap's help or usage error. `line` does not include the program name.
-pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
+pub fn print_usage_error(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
     suggestions::add_suggestion(&mut error, line);
     if !error.use_stderr() {
         check_written(error.print().and_then(|()| std::io::stdout().flush()));
     } else if json {
         let text = error.to_string();
         let sentence = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        show_line(json!({ "error_code": 1, "data": sentence }));
+        print_json_line(json!({ "error_code": 1, "data": sentence }));
     } else if line.iter().any(|word| word.contains(needs_escape)) {
         // clap would echo the argument without escaping it.
         print_stderr(&error);
@@ -387,7 +390,7 @@ pub fn show_usage(mut error: clap::Error, line: &[String], json: bool) -> ExitCo
 }
 
 /// Prints JSON as one line on standard output. Returns whether the write succeeded (see [`check_written`]).
-pub fn show_line(json: impl Display) -> bool {
+pub fn print_json_line(json: impl Display) -> bool {
     print(escape_json(&format!("{json}\n")).as_bytes())
 }
 
@@ -404,7 +407,7 @@ static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
 static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
 /// Records the result of a write to standard output, and returns whether it succeeded. An error makes the command fail
-/// when it finishes ([`show`]), except for a broken pipe (`| head`).
+/// when it finishes ([`print_command_result`]), except for a broken pipe (`| head`).
 pub fn check_written(written: std::io::Result<()>) -> bool {
     let Err(error) = written else { return true };
     if error.kind() != ErrorKind::BrokenPipe {
@@ -432,7 +435,7 @@ pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Returns whether standard output may use colours (<https://no-color.org>). The classic Windows console is excluded,
 /// because it would print the escape codes literally.
-pub fn has_colours() -> bool {
+pub fn supports_colour() -> bool {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let is_capable = std::env::var("TERM").is_ok_and(|name| name != "dumb") || is_set("WT_SESSION");
     std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
@@ -447,7 +450,7 @@ pub fn print_stderr(text: impl Display) {
 static LOGGED_MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Queues a notice for standard error. The command's output must be complete without it.
-pub fn notice(text: String) {
+pub fn queue_notice(text: String) {
     locked(&LOGGED_MESSAGES).push(text);
 }
 

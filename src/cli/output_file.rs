@@ -13,40 +13,40 @@ use tempfile::{Builder, NamedTempFile};
 
 /// What a file holds, which decides the permissions of a new one.
 #[derive(Clone, Copy)]
-pub enum Contents {
+pub enum FileSensitivity {
     /// Public data: public keys, certificates, requests, signatures and ciphertexts. The permissions follow the umask.
     Public,
     /// Only the owner may read the file.
     Secret,
 }
 
-impl Contents {
+impl FileSensitivity {
     fn options(self) -> OpenOptions {
         match self {
-            Contents::Public => OpenOptions::new().write(true).clone(),
-            Contents::Secret => system::private_file(),
+            FileSensitivity::Public => OpenOptions::new().write(true).clone(),
+            FileSensitivity::Secret => system::private_file(),
         }
     }
 }
 
 /// Creates a file that must not exist yet.
-pub fn create_new(path: &Path, contents: Contents) -> Result<File, Failure> {
-    contents.options().create_new(true).open(path).map_err(|error| write_failure(path, &error))
+pub fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
+    contents.options().create_new(true).open(path).map_err(|error| build_write_error(path, &error))
 }
 
 /// Writes a file that must not exist yet. After an error no partial file stays, so the command can be repeated.
-pub fn write_new(path: &Path, contents: Contents, bytes: &[u8]) -> Result<(), Failure> {
+pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
     let mut file = create_new(path, contents)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     drop(file);
     written.map_err(|error| {
         let _ = std::fs::remove_file(path);
-        write_failure(path, &error)
+        build_write_error(path, &error)
     })
 }
 
 /// Explains why an output file could not be written.
-pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
+pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
         return Failure::new(format!("{name} is a directory.")).next("specify a file, not a directory.");
@@ -63,8 +63,8 @@ pub fn write_failure(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Refuses an output file that the configuration depends on: overwriting it would lose keys, or the access to them.
-pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
-    match protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
+pub fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
+    match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
         Some((_, what)) => {
             Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
                 .next("specify another file with --out."))
@@ -75,7 +75,7 @@ pub fn check_output(context: &mut Context, path: &Path) -> Result<(), Failure> {
 
 /// Returns the files that must not be overwritten, each with a description: the configuration file and the files of all
 /// its slots.
-fn protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
+fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
     let mut files = Vec::new();
     let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
     add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
@@ -126,23 +126,23 @@ pub enum PendingFile {
 }
 
 impl PendingFile {
-    /// Starts writing a file with [`Contents::Secret`].
+    /// Starts writing a file with [`FileSensitivity::Secret`].
     pub fn new(path: &Path) -> io::Result<PendingFile> {
-        PendingFile::with_contents(path, Contents::Secret)
+        PendingFile::with_contents(path, FileSensitivity::Secret)
     }
 
-    /// Starts writing the `--out` file, unless [`check_output`] rejects it.
+    /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it.
     pub fn for_output(
         context: &mut Context,
         path: &Path,
-        contents: Contents,
+        contents: FileSensitivity,
     ) -> Result<PendingFile, Failure> {
-        check_output(context, path)?;
-        PendingFile::with_contents(path, contents).map_err(|error| write_failure(path, &error))
+        reject_protected_output_path(context, path)?;
+        PendingFile::with_contents(path, contents).map_err(|error| build_write_error(path, &error))
     }
 
     /// Starts writing a file. If the file already exists, it keeps its owner and permissions, regardless of `contents`.
-    fn with_contents(path: &Path, contents: Contents) -> io::Result<PendingFile> {
+    fn with_contents(path: &Path, contents: FileSensitivity) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let open_in_place = || contents.options().create(true).truncate(true).open(&path);
@@ -154,7 +154,7 @@ impl PendingFile {
             OpenOptions::new().write(true).open(&path)?;
         }
         // Keep the temporary file private until it has the existing file's permissions.
-        let initially = if before.is_some() { Contents::Secret } else { contents };
+        let initially = if before.is_some() { FileSensitivity::Secret } else { contents };
         let create = |path: &Path| initially.options().create_new(true).open(path);
         let Ok(temporary) = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)
         else {

@@ -108,7 +108,7 @@ impl Parameters {
                     Failure::new("The ciphertext is shorter than its IV.")
                         .next("pass the whole ciphertext, or use --iv.")
                 };
-                data.take(required_iv_length)?.ok_or_else(too_short)?
+                data.take_prefix(required_iv_length)?.ok_or_else(too_short)?
             }
             (None, Purpose::Encrypt) => {
                 fresh_iv = vec![0; required_iv_length];
@@ -153,7 +153,7 @@ impl Parameters {
             ("--context", has_context, "is used without a context here"),
             ("--deterministic", has_context, "has no choice between deterministic and randomized signing"),
         ] {
-            ignored::warn_unless(is_used, option, &format!("{name} {reason}"));
+            ignored::warn_unless_used(is_used, option, &format!("{name} {reason}"));
         }
     }
 

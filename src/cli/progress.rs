@@ -35,7 +35,7 @@ impl Progress {
     }
 
     /// Removes the bar from the screen.
-    pub fn end(self) {
+    pub fn finish(self) {
         self.bar.finish_and_clear();
     }
 }

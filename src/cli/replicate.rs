@@ -11,11 +11,11 @@ use strongroom_base::error::Error;
 use strongroom_model::config::Config;
 use strongroom_token::{Access, ImportOutcome, Login, Token};
 
-const PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
+const DESTINATION_PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
 
 /// The destination token, and the user who logs in to it.
 #[derive(clap::Args)]
-pub struct Destination {
+pub struct ReplicationDestination {
     /// The destination's slot number [default: 0, with --to-config].
     #[arg(long, value_name = "NUMBER", required_unless_present = "to_config")]
     to_slot: Option<u64>,
@@ -30,7 +30,7 @@ pub struct Destination {
     to_password_file: Option<PathBuf>,
 }
 
-impl Destination {
+impl ReplicationDestination {
     /// Opens the destination token. Fails if it cannot be used.
     pub fn token(&self, context: &mut Context) -> Result<Token, Failure> {
         let number = self.to_slot.unwrap_or(0);
@@ -57,7 +57,7 @@ impl Destination {
     /// Logs in to the destination token.
     pub fn log_in(&self, token: &Token, source_user: &LocalLogin) -> Result<Arc<Login>, Failure> {
         let (name_from_variable, of_variable) =
-            pin_from_env(PIN_VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
+            pin_from_env(DESTINATION_PIN_VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
         let name =
             self.to_user.clone().or(name_from_variable).unwrap_or_else(|| source_user.login.name.clone());
         let user = token.user(&name)?.ok_or_else(|| {
@@ -70,7 +70,7 @@ impl Destination {
             (None, Some(password)) => password,
             (None, None) => prompt_password(
                 &format!("Password of {name} on the destination token"),
-                &format!("{PIN_VARIABLE}, or use --to-password-file"),
+                &format!("{DESTINATION_PIN_VARIABLE}, or use --to-password-file"),
             )?,
         };
         token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
@@ -87,7 +87,7 @@ pub fn write_access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 0 }
 }
 
-pub fn replication_error(what: &str) -> impl Fn(Error) -> Failure {
+pub fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
     move |error| match error {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
@@ -99,14 +99,14 @@ pub fn replication_error(what: &str) -> impl Fn(Error) -> Failure {
     }
 }
 
-pub fn user(context: &mut Context, name: &str, to: &Destination) -> CommandResult {
+pub fn replicate_user(context: &mut Context, name: &str, to: &ReplicationDestination) -> CommandResult {
     let other = to.token(context)?;
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     let destination_login = to.log_in(&other, &officer)?;
     let replicated = token
         .replicate_user(officer.access(), name, &other, write_access(&destination_login))
-        .map_err(replication_error(name))?;
+        .map_err(map_replication_error(name))?;
     other.close();
     let (sentence, done) = match replicated {
         ImportOutcome::Imported => (format!("{name} was replicated, with the same password."), 1),

@@ -4,7 +4,7 @@
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Output, format_timestamp};
-use crate::wording::user_change_error;
+use crate::wording::map_user_change_error;
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -37,7 +37,7 @@ impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Request { name } => {
-                change(context, name, Token::request_reset, |user| match user.part {
+                run_reset_operation(context, name, Token::request_reset, |user| match user.part {
                     None => {
                         "Reset requested; when enough officers have approved it, finish it with `strongroom user \
                          set-password`."
@@ -46,7 +46,7 @@ impl Run for Command {
                 })
             }
             Command::Approve { name } => {
-                change(context, name, Token::approve_reset, |user| match user.part {
+                run_reset_operation(context, name, Token::approve_reset, |user| match user.part {
                     Some(ShareholderStatus::Shareholder) => {
                         "Approved: the officer is now in the reset quorum for passwords set from now on."
                     }
@@ -54,30 +54,30 @@ impl Run for Command {
                 })
             }
             Command::Cancel { name } => {
-                change(context, name, Token::cancel_reset, |_| "The request is cancelled.")
+                run_reset_operation(context, name, Token::cancel_reset, |_| "The request is cancelled.")
             }
-            Command::List => list(context),
+            Command::List => list_pending_resets(context),
         }
     }
 }
 
-fn change(
+fn run_reset_operation(
     context: &mut Context,
     name: &str,
     operation: impl FnOnce(&Token, Access<'_>, &str) -> Result<(), Error>,
     success_message: impl FnOnce(&UserInfo) -> &'static str,
 ) -> CommandResult {
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     operation(token, officer.access(), name).map_err(|error| {
-        user_change_error(context, error, &format!("The request for {name} was rejected"))
+        map_user_change_error(context, error, &format!("The request for {name} was rejected"))
     })?;
     let sentence = token.user(name)?.map_or("", |user| success_message(&user));
     Ok(Output::message(sentence, json!({ "username": name })))
 }
 
 #[derive(Serialize)]
-struct Row {
+struct PendingResetRow {
     username: String,
     /// What the request is for.
     asked_for: &'static str,
@@ -88,15 +88,17 @@ struct Row {
     expires: String,
 }
 
-fn list(context: &mut Context) -> CommandResult {
-    let officer = context.officer(false)?;
-    let resets = context.ready_token()?.pending_resets(officer.access())?.into_iter().map(|reset| Row {
-        username: reset.user,
-        asked_for: if reset.shareholder { "part in resets" } else { "new password" },
-        asked_by: reset.officer,
-        approved_by: reset.approved,
-        needed: reset.needed,
-        expires: format_timestamp(reset.expires),
+fn list_pending_resets(context: &mut Context) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    let resets = context.require_ready_token()?.pending_resets(officer.access())?.into_iter().map(|reset| {
+        PendingResetRow {
+            username: reset.user,
+            asked_for: if reset.shareholder { "part in resets" } else { "new password" },
+            asked_by: reset.officer,
+            approved_by: reset.approved,
+            needed: reset.needed,
+            expires: format_timestamp(reset.expires),
+        }
     });
     Ok(Output::rows("resets", resets.collect()))
 }

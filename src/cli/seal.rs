@@ -5,7 +5,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::identity::password_from_file;
 use crate::output::{CommandResult, Failure, Output, format_timestamp};
-use crate::wording::{seal as described, user_change_error};
+use crate::wording::{describe_seal as described, map_user_change_error};
 use serde::Serialize;
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;
@@ -71,16 +71,16 @@ impl SealSource {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Status => status(context),
-            Command::Add(source) => add(context, &source.config()?),
-            Command::Remove { number, force } => remove(context, *number, *force),
-            Command::Rotate { new_passphrase_file } => rotate(context, new_passphrase_file.as_deref()),
+            Command::Status => list_seals(context),
+            Command::Add(source) => add_seal(context, &source.config()?),
+            Command::Remove { number, force } => remove_seal(context, *number, *force),
+            Command::Rotate { new_passphrase_file } => rotate_seal(context, new_passphrase_file.as_deref()),
         }
     }
 }
 
 #[derive(Serialize)]
-struct Row {
+struct SealRow {
     number: u32,
     provider: &'static str,
     /// RFC 3339, UTC.
@@ -100,7 +100,7 @@ fn state_name(state: SealState) -> &'static str {
 }
 
 /// Where the configured seal key is stored, and the file's mode.
-fn key_location(config: &SealConfig) -> String {
+fn describe_key_location(config: &SealConfig) -> String {
     let path = match config {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
         SealConfig::Credential { name, directory: folder } => {
@@ -113,19 +113,19 @@ fn key_location(config: &SealConfig) -> String {
     format!("{}{mode}", path.display())
 }
 
-fn status(context: &mut Context) -> CommandResult {
+fn list_seals(context: &mut Context) -> CommandResult {
     let config = context.slot()?.seal;
-    let rows = context.ready_token()?.seals()?.into_iter().map(|seal| Row {
+    let rows = context.require_ready_token()?.seals()?.into_iter().map(|seal| SealRow {
         number: seal.number,
         provider: seal.provider.map_or("", |provider| provider.name()),
         made: seal.created_at.map_or(String::new(), format_timestamp),
         state: state_name(seal.state),
-        key: if seal.state == SealState::InUse { key_location(&config) } else { String::new() },
+        key: if seal.state == SealState::InUse { describe_key_location(&config) } else { String::new() },
     });
     Ok(Output::rows("seals", rows.collect()))
 }
 
-fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
+fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
     // The token layer reads the passphrase file itself. Read it here too, to reject an empty passphrase and warn about
     // white space. Skip pipes, which can be read only once.
     if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
@@ -133,9 +133,9 @@ fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
     {
         password_from_file(path)?;
     }
-    let officer = context.officer(false)?;
-    let number = context.ready_token()?.add_seal(officer.access(), config).map_err(|error| {
-        let failure = user_change_error(context, error, "No seal was added");
+    let officer = context.log_in_officer(false)?;
+    let number = context.require_ready_token()?.add_seal(officer.access(), config).map_err(|error| {
+        let failure = map_user_change_error(context, error, "No seal was added");
         match error {
             Error::ActionProhibited | Error::ArgumentsBad => {
                 failure.next("`strongroom seal status` shows the existing seals.")
@@ -153,10 +153,10 @@ fn add(context: &mut Context, config: &SealConfig) -> CommandResult {
     Ok(Output::message(sentence, json!({ "number": number })))
 }
 
-fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
-    let officer = context.officer(false)?;
-    context.ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
-        let failure = user_change_error(context, error, &format!("Seal {number} was not removed"));
+fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    context.require_ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
+        let failure = map_user_change_error(context, error, &format!("Seal {number} was not removed"));
         match error {
             Error::ActionProhibited => failure.next(
                 "add another seal first; --force removes the seal in use, but never the last intact one.",
@@ -169,7 +169,7 @@ fn remove(context: &mut Context, number: u32, force: bool) -> CommandResult {
     Ok(Output::message(sentence, json!({ "number": number })))
 }
 
-fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
+fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     let config = context.slot()?.seal;
     if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
         return Err(Failure::usage(format!(
@@ -179,9 +179,9 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
         .next("omit --new-passphrase-file."));
     }
     let new = new.map(password_from_file).transpose()?;
-    let officer = context.officer(false)?;
-    let rotated = context.ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
-        let failure = user_change_error(context, error, "The seal was not rotated");
+    let officer = context.log_in_officer(false)?;
+    let rotated = context.require_ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
+        let failure = map_user_change_error(context, error, "The seal was not rotated");
         match error {
             Error::ActionProhibited => failure.next(
                 "add a new seal with `strongroom seal add`, switch every program's configuration to it, and then \
@@ -196,8 +196,10 @@ fn rotate(context: &mut Context, new: Option<&Path>) -> CommandResult {
             "the passphrase is the same, the salt is new (to change the passphrase: --new-passphrase-file)"
                 .into()
         }
-        (SealConfig::Passphrase(_), true) => format!("{} has the new passphrase", key_location(&config)),
-        _ => format!("{} has a new key. Keep a copy of it", key_location(&config)),
+        (SealConfig::Passphrase(_), true) => {
+            format!("{} has the new passphrase", describe_key_location(&config))
+        }
+        _ => format!("{} has a new key. Keep a copy of it", describe_key_location(&config)),
     };
     let sentence = format!("Seal {} replaces {gone}: {what}.", rotated.number);
     let data = json!({ "number": rotated.number, "removed": rotated.removed, "new_key": rotated.new_key });

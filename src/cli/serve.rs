@@ -9,7 +9,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
-use crate::systemd::{TypedOptions, UnitCommand, mark_as_config_error};
+use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ use strongroom_token::cluster::sync::cluster_sync;
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Serve {
     #[command(flatten)]
-    typed: TypedOptions,
+    typed: RawOptions,
     /// Where programs connect [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
@@ -77,21 +77,21 @@ impl Run for Serve {
             Some(Subcommand::Status(status)) => return status.run(context),
             Some(Subcommand::Logout(logout)) => return logout.run(context),
             Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
-            Some(Subcommand::Clients) => return clients::list(context),
-            Some(Subcommand::Revoke { name }) => return clients::revoke(context, name),
+            Some(Subcommand::Clients) => return clients::list_clients(context),
+            Some(Subcommand::Revoke { name }) => return clients::revoke_client(context, name),
             Some(Subcommand::HostKey(key)) => return key.run(context),
             None => {}
         }
         if let Some(unit) = self.print_unit {
-            let command = UnitCommand::repeat(context, &["serve"], &self.typed)?;
+            let command = UnitCommand::from_current_command(context, &["serve"], &self.typed)?;
             let config = self.config(context)?;
             if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
-                output::notice(
+                output::queue_notice(
                     "systemd opens the socket, so pass the same --socket option to `--print-unit socket`."
                         .into(),
                 );
             }
-            return Ok(Output::text(unit.text(context, &config, &command)?));
+            return Ok(Output::text(unit.render(context, &config, &command)?));
         }
         undumpable::protect_memory()?;
         // Take the sockets before starting other programs, which would inherit them.
@@ -100,16 +100,16 @@ impl Run for Serve {
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
         // A missing account may be created soon. So do not reject the queued clients on this error: they wait for the
         // service to restart.
-        let accounts = accounts(&config)?;
+        let accounts = resolve_client_uids(&config)?;
         let is_activated = !sockets.is_empty();
         if !is_activated {
-            sockets.push(socket::new(&config.service)?);
+            sockets.push(socket::create_listener(&config.service)?);
         }
         let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
         let port = config.service.listen.map(network::listen).transpose();
         let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
         raise_open_file_limit();
-        output::start_service_log_with(strongroom_server::logging::formatter(&config));
+        output::start_service_log_with(strongroom_server::logging::create_log_formatter(&config));
         for breach in isolation::find_violations(&config) {
             log::warn!(
                 "programs that connect can also write to {}, through group {}: {}",
@@ -133,11 +133,13 @@ impl Run for Serve {
         let mut all: Vec<Listener> = Vec::new();
         for socket in sockets {
             all.push(Box::new(move || {
-                listeners::run(listeners::serve_unix_socket(server, admission, socket))
+                listeners::run_listener(listeners::serve_unix_socket(server, admission, socket))
             }));
         }
-        for port in port.iter().flat_map(|port| (0..handshake_threads()).map(|_| port.try_clone())) {
-            all.push(Box::new(move || listeners::run(network::run(server, admission, port?))));
+        for port in port.iter().flat_map(|port| (0..handshake_thread_count()).map(|_| port.try_clone())) {
+            all.push(Box::new(move || {
+                listeners::run_listener(network::serve_remote_clients(server, admission, port?))
+            }));
         }
         serve(server, all, &address)
     }
@@ -163,7 +165,7 @@ impl Serve {
 }
 
 /// Resolves the accounts in the configuration to user ids.
-fn accounts(config: &Config) -> Result<Vec<u32>, Failure> {
+fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
     let named = config.service.clients.iter().map(|client| {
         let account = &client.account;
         account::uid(account).ok_or_else(|| {
@@ -191,7 +193,7 @@ fn open_tokens(server: &Server) {
 
 /// Returns the number of threads that run TLS handshakes. There are at least two, so that health probes are answered
 /// while one thread is reading the token.
-fn handshake_threads() -> usize {
+fn handshake_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4)
 }
 

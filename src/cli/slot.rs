@@ -25,7 +25,7 @@ pub enum Command {
     #[cfg(unix)]
     Rename {
         /// The new token label, at most 32 bytes.
-        #[arg(value_parser = crate::cluster::label)]
+        #[arg(value_parser = crate::cluster::parse_token_label)]
         label: String,
     },
     /// Let the Unix users of a group use the slot's token. Needs root.
@@ -38,7 +38,7 @@ pub enum Command {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct SlotRow {
     slot: u64,
     state: &'static str,
     label: String,
@@ -50,10 +50,10 @@ struct Row {
 }
 
 /// Builds the row for a remote slot, whose state only the service knows.
-fn remote_row(slot: &RemoteSlot) -> Row {
+fn build_remote_row(slot: &RemoteSlot) -> SlotRow {
     let file = slot.service.iter().map(Address::with_scheme).collect::<Vec<_>>().join(" ");
     let (label, serial, seal, loosened) = Default::default();
-    Row { slot: slot.id, state: "at a service", label, serial, file, seal, loosened }
+    SlotRow { slot: slot.id, state: "at a service", label, serial, file, seal, loosened }
 }
 
 impl Run for Command {
@@ -62,18 +62,18 @@ impl Run for Command {
             Command::List => {
                 let mut rows = Vec::new();
                 #[cfg(unix)]
-                rows.extend(local::rows(context)?);
-                rows.extend(context.config()?.remote.iter().map(remote_row));
+                rows.extend(local::build_local_rows(context)?);
+                rows.extend(context.config()?.remote.iter().map(build_remote_row));
                 Ok(Output::rows("slots", rows))
             }
             #[cfg(unix)]
-            Command::Rename { label } => local::rename(context, label),
+            Command::Rename { label } => local::rename_token(context, label),
             #[cfg(unix)]
-            Command::Share { group } => share::share(context, group),
+            Command::Share { group } => share::share_token_with_group(context, group),
             #[cfg(unix)]
             Command::Info { number } => {
                 context.options.slot = number.or(context.options.slot);
-                crate::token::local_status(context)
+                crate::token::show_local_status(context)
             }
         }
     }

@@ -22,7 +22,7 @@ struct RemoteStatus {
     password_bytes: String,
 }
 
-fn remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
+fn show_remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
     let info = context.session()?.info()?;
     let (id, service) = (slot.id, slot.display_addresses());
     let description = RemoteStatus {
@@ -47,9 +47,9 @@ fn remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult {
 impl Run for Status {
     fn run(&self, context: &mut Context) -> CommandResult {
         match context.remote_slot()? {
-            Some(slot) => remote_status(context, &slot),
+            Some(slot) => show_remote_status(context, &slot),
             #[cfg(unix)]
-            None => crate::token::local_status(context),
+            None => crate::token::show_local_status(context),
             #[cfg(windows)]
             None => Err(context.not_enrolled()),
         }

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    fn error_message(line: &str) -> String {
+    fn render_error_for_command_line(line: &str) -> String {
         let line: Vec<_> = line.split(' ').map(str::to_owned).collect();
         let words = ["strongroom".to_owned()].into_iter().chain(line.clone());
         let mut error = Arguments::try_parse_from(words).map(drop).expect_err(&line.join(" "));
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn suggestions_map_unknown_commands_to_existing_ones() {
         for (typed, suggested) in SUGGESTIONS {
-            let message = error_message(typed);
+            let message = render_error_for_command_line(typed);
             assert!(message.contains(&format!("perhaps `strongroom {suggested}`")), "{typed}: {message}");
             let mut command = Arguments::command();
             for word in suggested.split(' ').filter(|word| !word.starts_with('-')) {
@@ -152,7 +152,7 @@ mod tests {
             ("--slot 1 key sign web --out s", "--slot 1 crypto sign web --out s"),
             ("verify web contract.pdf s", "crypto verify web contract.pdf s"),
         ] {
-            let message = error_message(typed);
+            let message = render_error_for_command_line(typed);
             assert!(message.contains(&format!("perhaps `strongroom {suggested}`")), "{typed}: {message}");
         }
     }

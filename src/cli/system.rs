@@ -18,7 +18,7 @@ pub const ADMINISTRATOR: &str = "root";
 pub const END_OF_INPUT: &str = "Ctrl-D";
 
 /// The environment variable for the temporary directory.
-pub const TEMPORARY_FOLDER: &str = "TMPDIR";
+pub const TEMP_DIR_VARIABLE: &str = "TMPDIR";
 
 /// Returns options for writing a file that only its owner can read.
 pub fn private_file() -> OpenOptions {
@@ -58,7 +58,7 @@ pub fn length(file: &File) -> io::Result<Option<u64>> {
 }
 
 /// Returns the path of the configuration that this account's programs read. Only root changes the system-wide one.
-pub fn usual_configuration() -> PathBuf {
+pub fn default_config_path() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
     let own = base_directory("XDG_CONFIG_HOME", ".config")
         .map(|directory| directory.join("strongroom/config.toml"));

@@ -4,10 +4,10 @@
 pub mod metrics;
 mod unit_command;
 
-pub use unit_command::{TypedOptions, UnitCommand};
+pub use unit_command::{RawOptions, UnitCommand};
 
 use crate::context::Context;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_su
 
 /// Escapes a path or another word for a unit file. Adds quotes if needed (systemd.syntax(7)), and doubles `%`, which
 /// would begin a specifier (systemd.unit(5)).
-pub fn quoted(word: &str) -> String {
+pub fn quote_unit_word(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
     let text = word.replace('%', "%%");
     match !text.is_empty() && text.chars().all(is_plain) {
@@ -30,16 +30,16 @@ pub fn quoted(word: &str) -> String {
 
 /// Formats a command line for `ExecStart=`. Doubles `$` in the arguments, where it would begin a variable, but not in
 /// the program's path (systemd.service(5)).
-pub fn exec_start(words: &[String]) -> String {
+pub fn format_exec_start(words: &[String]) -> String {
     let word = |(index, word): (usize, &String)| match index {
-        0 => quoted(word),
-        _ => quoted(&word.replace('$', "$$")),
+        0 => quote_unit_word(word),
+        _ => quote_unit_word(&word.replace('$', "$$")),
     };
     words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
 }
 
 /// Rejects a path that a unit file or a crontab cannot hold. A line break would end the setting and begin another.
-pub fn check_path(path: &str) -> Result<(), Failure> {
+pub fn reject_control_characters(path: &str) -> Result<(), Failure> {
     if !path.contains(needs_escape) {
         return Ok(());
     }
@@ -51,12 +51,13 @@ pub fn check_path(path: &str) -> Result<(), Failure> {
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
-pub fn token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
+pub fn format_token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
     let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
     folders.dedup();
-    folders.iter().try_for_each(|directory| check_path(&directory.to_string_lossy()))?;
-    let folders = folders.iter().map(|directory| quoted(&format!("{prefix}{}", directory.display())));
+    folders.iter().try_for_each(|directory| reject_control_characters(&directory.to_string_lossy()))?;
+    let folders =
+        folders.iter().map(|directory| quote_unit_word(&format!("{prefix}{}", directory.display())));
     Ok(folders.collect::<Vec<_>>().join(" "))
 }
 
@@ -64,16 +65,16 @@ pub fn token_directories(context: &mut Context, prefix: &str) -> Result<String, 
 /// become available late: accounts, the disks that hold the tokens and the configuration, and others that systemd does
 /// not track.
 pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
-    let mut mounts = format!("RequiresMountsFor={}\n", token_directories(context, "")?);
+    let mut mounts = format!("RequiresMountsFor={}\n", format_token_directories(context, "")?);
     let config = context.options.config.clone().or_else(Config::default_path);
     if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
-        mounts += &format!("RequiresMountsFor={}\n", quoted(&config.to_string_lossy()));
+        mounts += &format!("RequiresMountsFor={}\n", quote_unit_word(&config.to_string_lossy()));
     }
     Ok(format!("After=nss-user-lookup.target\n{mounts}StartLimitIntervalSec=0\n"))
 }
 
 /// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
-pub const AFTER_NETWORK: &str = "Wants=network-online.target\nAfter=network-online.target\n";
+pub const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
 pub fn no_restart_lines() -> String {
@@ -92,14 +93,14 @@ pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
 
 /// Returns the unit lines that load seal keys stored as systemd credentials. Warns if a slot takes its passphrase from
 /// the environment, because the service will not have that variable.
-pub fn seal_credentials(slots: &[SlotConfig]) -> String {
+pub fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
     let mut lines = BTreeSet::new();
     for slot in slots {
         match &slot.seal {
             SealConfig::Credential { name, .. } => {
                 lines.insert(format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%")));
             }
-            SealConfig::Passphrase(PassphraseSource::Environment) => notice(
+            SealConfig::Passphrase(PassphraseSource::Environment) => queue_notice(
                 "STRONGROOM_SEAL_PASSPHRASE is not copied into the unit, which everybody can read. Name a passphrase_file \
                  in [slot.seal], or the service cannot open the token."
                     .into(),
@@ -114,7 +115,7 @@ pub fn seal_credentials(slots: &[SlotConfig]) -> String {
 ///
 /// `ProtectProc=` and `PrivateUsers=` are omitted, because a service identifies the programs that connect or hold the
 /// token file. `@chown` is allowed, because a service that runs as root must give a token's files to the token's owner.
-pub const HARDENING: &str = "LimitCORE=0
+pub const HARDENING_LINES: &str = "LimitCORE=0
 LimitMEMLOCK=infinity
 NoNewPrivileges=yes
 LockPersonality=yes
@@ -137,7 +138,10 @@ SystemCallFilter=@chown
 
 /// Returns the lines that hide the home and temporary directories from a service. Each is omitted if the command line
 /// or the configuration refers to a file there.
-pub fn hidden_directories(context: &mut Context, command: &UnitCommand) -> Result<String, Failure> {
+pub fn format_directory_protection_lines(
+    context: &mut Context,
+    command: &UnitCommand,
+) -> Result<String, Failure> {
     let names = format!("{:?} {:?}", command.words(), context.config()?);
     let settings: [(&str, &[&str]); 2] =
         [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
@@ -152,16 +156,16 @@ pub fn hidden_directories(context: &mut Context, command: &UnitCommand) -> Resul
 ///
 /// The line is empty if root owns the token, or if there is no token yet and its owner is guessed to be root, which
 /// prints a warning.
-pub fn user_line(file: &Path) -> Result<String, Failure> {
+pub fn format_user_line(file: &Path) -> Result<String, Failure> {
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),
-        Err(error) => likely_owner(file, &error)?,
+        Err(error) => guess_token_owner(file, &error)?,
     };
     Ok(if owner == 0 { String::new() } else { format!("User={owner}\n") })
 }
 
 /// Guesses the owner of a token that is missing or inaccessible: the owner of the nearest visible directory.
-fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
+fn guess_token_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
     let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
     let directory = file.ancestors().find_map(|directory| std::fs::metadata(directory).ok());
     let directory_owner = directory.map(|directory| directory.uid()).filter(|owner| *owner != 0);
@@ -172,11 +176,11 @@ fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
             Failure::new(format!("{cause}. Without User=, the service would run as root."))
                 .next("run this command as the token's owner, or as root.")
         })?;
-        notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
+        queue_notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
         return Ok(owner);
     }
     let owner = directory_owner.unwrap_or_else(|| rustix::process::geteuid().as_raw());
-    notice(match owner {
+    queue_notice(match owner {
         0 => format!(
             "There is no token yet at {file}, so the unit has no User=: this service would run as root. Create the token \
              as the service's account, and print the unit again."
@@ -188,11 +192,11 @@ fn likely_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure> {
     Ok(owner)
 }
 
-/// As [`user_line`], for a service that others connect to: also warns if root owns the token.
-pub fn server_user_line(file: &Path) -> Result<String, Failure> {
-    let line = user_line(file)?;
+/// As [`format_user_line`], for a service that others connect to: also warns if root owns the token.
+pub fn format_server_user_line(file: &Path) -> Result<String, Failure> {
+    let line = format_user_line(file)?;
     if line.is_empty() && file.exists() {
-        notice(
+        queue_notice(
             "The token belongs to root, so the unit has no User=: this service would run as root, and others can \
              connect to it. Give the token's directory to a dedicated account, and print the unit again."
                 .into(),
@@ -209,6 +213,6 @@ mod tests {
     fn exec_start_escapes_special_characters() {
         let words = ["/opt/a$b/run", "--config", "/srv/my keys/50% \"new\"\\$HOME"].map(str::to_owned);
         let line = r#"/opt/a$b/run --config "/srv/my keys/50%% \"new\"\\$$HOME""#;
-        assert_eq!(exec_start(&words), line);
+        assert_eq!(format_exec_start(&words), line);
     }
 }

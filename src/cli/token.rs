@@ -1,6 +1,6 @@
 //! `strongroom status` and `strongroom verify` for a token whose file is on this machine.
 
-use crate::context::{Context, unusable};
+use crate::context::{Context, build_unusable_token_error};
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use crate::{Run, backup, wording};
@@ -13,7 +13,7 @@ use strongroom_model::token::Role;
 pub struct Verify {}
 
 #[derive(Serialize)]
-struct Description {
+struct LocalTokenStatus {
     slot: u64,
     file: String,
     initialized: bool,
@@ -40,30 +40,31 @@ struct Description {
 }
 
 /// Describes the token, for `status` and `cluster info`.
-pub fn local_status(context: &mut Context) -> CommandResult {
+pub fn show_local_status(context: &mut Context) -> CommandResult {
     let (slot, token) = (context.slot()?, context.token()?);
-    let unusable = |error| unusable(token, error);
+    let unusable = |error| build_unusable_token_error(token, error);
     let info = token.info().map_err(unusable)?;
     let initialized = !info.serial.is_empty();
     let accounts = if initialized { token.users().map_err(unusable)? } else { Vec::new() };
     let policy = if initialized { Some(token.reset_policy().map_err(unusable)?) } else { None };
     let host = if initialized { token.host_identity().map_err(unusable)? } else { None };
-    let backups = if initialized { backup::status_line(token).map_err(unusable)? } else { String::new() };
+    let backups =
+        if initialized { backup::format_status_line(token).map_err(unusable)? } else { String::new() };
     let count = |role| accounts.iter().filter(|user| user.role == role).count();
-    let description = Description {
+    let description = LocalTokenStatus {
         slot: slot.id,
         file: slot.path.display().to_string(),
         initialized,
         label: info.label,
         serial: info.serial,
         version: env!("CARGO_PKG_VERSION"),
-        seal: wording::seal(&slot.seal),
+        seal: wording::describe_seal(&slot.seal),
         writable: info.flags & cryptoki_sys::CKF_WRITE_PROTECTED == 0,
         appliance: host.map(|host| host.fingerprint()).unwrap_or_default(),
         officers: count(Role::Officer),
         users: count(Role::User),
         locked: accounts.iter().filter(|user| user.locked).count(),
-        reset_policy: policy.map(wording::reset_policy).unwrap_or_default(),
+        reset_policy: policy.map(wording::describe_reset_policy).unwrap_or_default(),
         loosened: slot.allow.names(),
         approved_only: slot.allow.is_approved_only(),
         token_ivs: slot.token_ivs,
@@ -83,12 +84,12 @@ pub fn local_status(context: &mut Context) -> CommandResult {
 
 impl Run for Verify {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let token = context.present_token()?;
+        let token = context.require_existing_token()?;
         let mut progress = Progress::new("records");
         let report = token
             .verify(&mut |done, all| progress.update(done, all))
-            .map_err(|error| unusable(token, error))?;
-        progress.end();
+            .map_err(|error| build_unusable_token_error(token, error))?;
+        progress.finish();
         let (records, entries, faults) = (report.records, report.audit_entries, report.faults.len());
         let sentence = format!("{records} records, {entries} entries in the audit log, {faults} faults");
         if faults == 0 {

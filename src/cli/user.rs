@@ -6,8 +6,8 @@ mod logged_out;
 use crate::context::{Context, LocalLogin};
 use crate::identity::{RoleName, password_from_file, prompt_password, role_description};
 use crate::login::terminal;
-use crate::output::{CommandResult, Failure, Output, notice};
-use crate::wording::user_change_error;
+use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::wording::map_user_change_error;
 use crate::{Run, ignored, replicate};
 use serde::Serialize;
 use serde_json::json;
@@ -81,7 +81,7 @@ pub enum Command {
         /// The user's name.
         name: String,
         #[command(flatten)]
-        to: replicate::Destination,
+        to: replicate::ReplicationDestination,
     },
     /// Regain access to what was encrypted under a former password of yours: in a backup, or on a host that was
     /// partitioned.
@@ -110,18 +110,18 @@ pub enum Command {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::List => list(context),
+            Command::List => list_users(context),
             Command::Create { name, role, new_password_file } => {
-                create(context, name, (*role).into(), new_password_file.as_deref())
+                create_user(context, name, (*role).into(), new_password_file.as_deref())
             }
-            Command::Delete { name, destroy_objects } => delete(context, name, *destroy_objects),
-            Command::Rename { who, name } => rename(context, who, name),
-            Command::Lock { name } => lock(context, name),
-            Command::Unlock { name } => unlock(context, name),
+            Command::Delete { name, destroy_objects } => delete_user(context, name, *destroy_objects),
+            Command::Rename { who, name } => rename_user(context, who, name),
+            Command::Lock { name } => lock_user(context, name),
+            Command::Unlock { name } => unlock_user(context, name),
             Command::FormerPassword { former_password_file } => {
                 add_former_password(context, former_password_file.as_deref())
             }
-            Command::Replicate { name, to } => replicate::user(context, name, to),
+            Command::Replicate { name, to } => replicate::replicate_user(context, name, to),
             Command::ChangePassword { name, new_password_file, destroy_objects, end_logins } => {
                 let (name, file) = (name.as_deref(), new_password_file.as_deref());
                 change_password(context, name, file, *destroy_objects, *end_logins)
@@ -131,7 +131,7 @@ impl Run for Command {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct UserRow {
     username: String,
     role: &'static str,
     locked: bool,
@@ -147,9 +147,9 @@ struct Row {
     note: Option<String>,
 }
 
-fn list(context: &mut Context) -> CommandResult {
+fn list_users(context: &mut Context) -> CommandResult {
     let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
-    let token = context.ready_token()?;
+    let token = context.require_ready_token()?;
     let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
     let all = token.users()?;
     // If two users have the same name, the name resolves to the user with the lower id.
@@ -165,7 +165,7 @@ fn list(context: &mut Context) -> CommandResult {
             || format!("this name resolves to another user {name}: `strongroom user rename {id} NEW-NAME`");
         any.then(|| if is_shadowed(name, id) { note() } else { String::new() })
     };
-    let users = all.iter().map(|user| Row {
+    let users = all.iter().map(|user| UserRow {
         note: note(&user.name, user.id),
         username: user.name.clone(),
         role: user.role.abbreviation(),
@@ -175,7 +175,7 @@ fn list(context: &mut Context) -> CommandResult {
         id: user.id.to_string(),
         resets: quorum.then(|| user.part.map_or("", quorum_status)),
     });
-    let host = token.host_identity()?.map(|host| Row {
+    let host = token.host_identity()?.map(|host| UserRow {
         username: host::NAME.into(),
         role: Role::Appliance.abbreviation(),
         locked: false,
@@ -188,7 +188,7 @@ fn list(context: &mut Context) -> CommandResult {
     let mut rows: Vec<_> = users.chain(host).collect();
     rows.sort_by(|a, b| a.username.cmp(&b.username));
     if is_for_terminal && rows.iter().any(|row| row.password == "given") {
-        notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
+        queue_notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
     }
     Ok(Output::rows("users", rows))
 }
@@ -202,14 +202,14 @@ fn quorum_status(quorum_status: ShareholderStatus) -> &'static str {
     }
 }
 
-fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> CommandResult {
-    let officer = context.officer(file.is_none())?;
+fn create_user(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> CommandResult {
+    let officer = context.log_in_officer(file.is_none())?;
     let slot = context.slot()?;
     let password = context.options.identity.new_password(&slot, file, name, false)?;
-    let token = context.ready_token()?;
+    let token = context.require_ready_token()?;
     let id = token
         .create_user(officer.access(), name, role, &password)
-        .map_err(|error| user_change_error(context, error, &format!("{name} was not created")))?;
+        .map_err(|error| map_user_change_error(context, error, &format!("{name} was not created")))?;
     let data = json!({ "username": name, "role": role.abbreviation(), "id": id.to_string() });
     let mut sentence = format!("{name} can log in now: {}.", role_description(role));
     if token.user(name)?.is_some_and(|user| user.part == Some(ShareholderStatus::TemporaryPassword)) {
@@ -218,13 +218,13 @@ fn create(context: &mut Context, name: &str, role: Role, file: Option<&Path>) ->
     Ok(Output::message(sentence, data))
 }
 
-fn delete(context: &mut Context, name: &str, destroy: bool) -> CommandResult {
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+fn delete_user(context: &mut Context, name: &str, destroy: bool) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     let user = token.user(name)?;
     let owns = user.as_ref().is_some_and(|user| user.role == Role::User);
     let destroyed = token.delete_user(officer.access(), name, destroy).map_err(|error| {
-        let failure = user_change_error(context, error, &format!("{name} was not deleted"));
+        let failure = map_user_change_error(context, error, &format!("{name} was not deleted"));
         match error {
             Error::ActionProhibited if owns => failure.next(
                 "use --destroy-objects to permanently destroy the user's objects, or ask the user to transfer \
@@ -233,32 +233,32 @@ fn delete(context: &mut Context, name: &str, destroy: bool) -> CommandResult {
             _ => failure,
         }
     })?;
-    let (references, remark) = configured::stale_references(context, user)?;
+    let (references, remark) = configured::find_stale_references(context, user)?;
     let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": references });
     let sentence = format!("{name} is deleted, along with {destroyed} private objects.{remark}");
     Ok(Output::message(sentence, data))
 }
 
-fn rename(context: &mut Context, user: &str, name: &str) -> CommandResult {
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+fn rename_user(context: &mut Context, user: &str, name: &str) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     let former = token.user(user)?;
     token
         .rename_user(officer.access(), user, name)
-        .map_err(|error| user_change_error(context, error, &format!("{user} was not renamed")))?;
-    let (references, remark) = configured::stale_references(context, former)?;
+        .map_err(|error| map_user_change_error(context, error, &format!("{user} was not renamed")))?;
+    let (references, remark) = configured::find_stale_references(context, former)?;
     Ok(Output::message(
         format!("Renamed {user} to {name}, with the same password and keys.{remark}"),
         json!({ "username": name, "configuration": references }),
     ))
 }
 
-fn lock(context: &mut Context, name: &str) -> CommandResult {
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+fn lock_user(context: &mut Context, name: &str) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     token
         .lock_user(officer.access(), name)
-        .map_err(|error| user_change_error(context, error, &format!("{name} was not locked")))?;
+        .map_err(|error| map_user_change_error(context, error, &format!("{name} was not locked")))?;
     Ok(Output::message(
         format!(
             "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same \
@@ -269,13 +269,13 @@ fn lock(context: &mut Context, name: &str) -> CommandResult {
     ))
 }
 
-fn unlock(context: &mut Context, name: &str) -> CommandResult {
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
+fn unlock_user(context: &mut Context, name: &str) -> CommandResult {
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
     let was_locked = token.user(name)?.is_some_and(|user| user.locked);
     token
-        .unlock(officer.access(), name)
-        .map_err(|error| user_change_error(context, error, &format!("{name} was not unlocked")))?;
+        .unlock_user(officer.access(), name)
+        .map_err(|error| map_user_change_error(context, error, &format!("{name} was not unlocked")))?;
     let sentence = match was_locked {
         true => format!("{name} is unlocked."),
         false => format!("{name} was not locked; the count of failed logins was reset."),
@@ -295,17 +295,21 @@ fn change_password(
         return Err(Failure::new(format!("The token of slot {} is managed by the service {location}, and a client cannot change a password.", remote.id))
             .next("run this command on a host that has the token, as the service's account and with the service's configuration; add --user NAME to change that user's own password."));
     }
-    let own = password_target(context, name)?;
+    let own = resolve_password_target(context, name)?;
     let (name, token) = match own {
-        PasswordTarget::Own(person) => {
-            ignored::warn_unless(false, "--destroy-objects", "changing your own password keeps your objects");
-            return change_own_password(context, &person, file, end_logins);
+        PasswordTarget::Own(local_login) => {
+            ignored::warn_unless_used(
+                false,
+                "--destroy-objects",
+                "changing your own password keeps your objects",
+            );
+            return change_own_password(context, &local_login, file, end_logins);
         }
-        PasswordTarget::OtherUser(name) => (name, context.ready_token()?),
+        PasswordTarget::OtherUser(name) => (name, context.require_ready_token()?),
     };
     let owns = token.user(&name)?.is_some_and(|user| user.role == Role::User);
     let destroys = owns && token.reset_policy()? == ResetPolicy::Destroys;
-    ignored::warn_unless(
+    ignored::warn_unless_used(
         destroys,
         "--destroy-objects",
         "only the reset policy \"destroys\" removes a crypto user's objects",
@@ -318,26 +322,25 @@ fn change_password(
         .next(format!("`strongroom user unlock {name}` unlocks the user and keeps the objects; --destroy-objects proceeds with \
          the reset.")));
     }
-    let officer = context.officer(file.is_none())?;
+    let officer = context.log_in_officer(file.is_none())?;
     let slot = context.slot()?;
     let password = context.options.identity.new_password(&slot, file, &name, false)?;
-    let ended =
-        token.reset_password_with(officer.access(), &name, &password, end_logins).map_err(|error| {
-            user_change_error(context, error, &format!("The password of {name} was not changed"))
-        })?;
+    let ended = token.reset_password_with_logout(officer.access(), &name, &password, end_logins).map_err(
+        |error| map_user_change_error(context, error, &format!("The password of {name} was not changed")),
+    )?;
     let sentence = format!("{name} has a new password and is not locked.");
-    Ok(password_change_output(context, sentence, (&name, ended), &format!("user set-password {name}")))
+    Ok(build_password_change_output(context, sentence, (&name, ended), &format!("user set-password {name}")))
 }
 
 /// Builds the output of a password change, which says what happens to programs logged in as the user. `command` is the
 /// command that changed it.
-fn password_change_output(
+fn build_password_change_output(
     context: &mut Context,
     sentence: String,
     (name, ended): (&str, bool),
     command: &str,
 ) -> Output {
-    let programs = if ended { logged_out::programs(context) } else { Vec::new() };
+    let programs = if ended { logged_out::list_programs_using_token(context) } else { Vec::new() };
     let logins = match (ended, programs.join(", ")) {
         (true, programs) if programs.is_empty() => format!("{name} is logged out of all other programs."),
         (true, programs) => format!(
@@ -355,13 +358,13 @@ fn password_change_output(
 }
 
 fn add_former_password(context: &mut Context, file: Option<&Path>) -> CommandResult {
-    let person = context.any_user()?;
-    let name = person.login.name.clone();
+    let local_login = context.log_in_any_user()?;
+    let name = local_login.login.name.clone();
     let former = match file {
         Some(file) => password_from_file(file)?,
         None => prompt_password(&format!("Former password of {name}"), "--former-password-file")?,
     };
-    context.ready_token()?.link_keys_by_former_password(person.access(), &former).map_err(
+    context.require_ready_token()?.link_keys_by_former_password(local_login.access(), &former).map_err(
         |error| match error {
             Error::PinIncorrect | Error::ActionProhibited => {
                 Failure::new("The former password did not decrypt any of this user's data.")
@@ -379,9 +382,9 @@ enum PasswordTarget {
 }
 
 /// Determines whether the acting user changes their own password, or an officer sets another user's.
-fn password_target(context: &mut Context, name: Option<&str>) -> Result<PasswordTarget, Failure> {
-    let Some(name) = name else { return context.any_user().map(PasswordTarget::Own) };
-    let logged_in = context.logged_in()?.map(|login| login.name.clone());
+fn resolve_password_target(context: &mut Context, name: Option<&str>) -> Result<PasswordTarget, Failure> {
+    let Some(name) = name else { return context.log_in_any_user().map(PasswordTarget::Own) };
+    let logged_in = context.logged_in_user()?.map(|login| login.name.clone());
     let acting = logged_in.or_else(|| context.options.identity.explicit_user_name());
     // If a password was supplied explicitly, ignore the terminal's cached login. That login needs no password, so the
     // supplied one must belong to another user.
@@ -389,7 +392,7 @@ fn password_target(context: &mut Context, name: Option<&str>) -> Result<Password
     let held = if is_given { None } else { context.terminal() };
     let acting = acting.or_else(|| Some(held?.name.clone()));
     match acting.as_deref() == Some(name) {
-        true => context.any_user().map(PasswordTarget::Own),
+        true => context.log_in_any_user().map(PasswordTarget::Own),
         false => Ok(PasswordTarget::OtherUser(name.to_owned())),
     }
 }
@@ -397,26 +400,30 @@ fn password_target(context: &mut Context, name: Option<&str>) -> Result<Password
 /// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
 fn change_own_password(
     context: &mut Context,
-    person: &LocalLogin,
+    local_login: &LocalLogin,
     file: Option<&Path>,
     end_logins: bool,
 ) -> CommandResult {
-    let name = person.login.name.clone();
+    let name = local_login.login.name.clone();
     let identity = context.options.identity.clone();
-    let old = identity.current_password(person)?;
-    if !end_logins && context.ready_token()?.user(&name)?.is_some_and(|user| user.has_temporary_password) {
-        logged_out::confirm(&name, &logged_out::programs(context))?;
+    let old = identity.current_password(local_login)?;
+    if !end_logins
+        && context.require_ready_token()?.user(&name)?.is_some_and(|user| user.has_temporary_password)
+    {
+        logged_out::confirm_logout(&name, &logged_out::list_programs_using_token(context))?;
     }
     let new = identity.new_password(&context.slot()?, file, &name, true)?;
     // Prefix the password with `name:`, so that a colon inside the password is not mistaken for the separator.
     let named = |password: &Secret| Secret::from([name.as_bytes(), b":", password].concat());
-    let ended =
-        context.library()?.change_password(person.session, &named(&old), &named(&new), end_logins).map_err(
-            |error| user_change_error(context, error, &format!("The password of {name} was not changed")),
-        )?;
+    let ended = context
+        .library()?
+        .change_password(local_login.session, &named(&old), &named(&new), end_logins)
+        .map_err(|error| {
+            map_user_change_error(context, error, &format!("The password of {name} was not changed"))
+        })?;
     let mut sentence = format!("{name} has a new password.");
     if context
-        .ready_token()?
+        .require_ready_token()?
         .user(&name)?
         .is_some_and(|user| user.part == Some(ShareholderStatus::AwaitingApproval))
     {
@@ -427,7 +434,7 @@ fn change_own_password(
         terminal::end(&context.token_name()?);
         sentence += "\nThis terminal is logged out: run `strongroom login` with the new password.";
     }
-    Ok(password_change_output(
+    Ok(build_password_change_output(
         context,
         sentence,
         (&name, ended),

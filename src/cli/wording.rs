@@ -6,7 +6,7 @@ use strongroom_base::error::Error;
 use strongroom_model::config::{ResetPolicy, SealConfig};
 
 /// A reset policy in a word or two.
-pub fn reset_policy(policy: ResetPolicy) -> String {
+pub fn describe_reset_policy(policy: ResetPolicy) -> String {
     match policy {
         ResetPolicy::Keeps => "keeps".into(),
         ResetPolicy::Quorum { threshold } => format!("quorum of {threshold}"),
@@ -15,7 +15,7 @@ pub fn reset_policy(policy: ResetPolicy) -> String {
 }
 
 /// Describes a seal: its key file, credential or passphrase.
-pub fn seal(config: &SealConfig) -> String {
+pub fn describe_seal(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
@@ -24,14 +24,19 @@ pub fn seal(config: &SealConfig) -> String {
 }
 
 /// Returns the advice to keep a copy of the seal.
-pub fn seal_advice(config: &SealConfig) -> String {
-    format!("Keep a copy of its seal {} in a safe place: the token does not open without it.", seal(config))
+pub fn format_seal_advice(config: &SealConfig) -> String {
+    format!(
+        "Keep a copy of its seal {} in a safe place: the token does not open without it.",
+        describe_seal(config)
+    )
 }
 
 /// Converts an error from changing a user into a `Failure`. `unchanged` says what did not happen.
-pub fn user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
+pub fn map_user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {
-        Error::PinLenRange => password_length_error(context.slot().map_or(4, |slot| slot.min_pin_length)),
+        Error::PinLenRange => {
+            build_password_length_error(context.slot().map_or(4, |slot| slot.min_pin_length))
+        }
         Error::ArgumentsBad | Error::ActionProhibited => {
             Failure::new(format!("{unchanged}; nothing was changed."))
         }
@@ -40,7 +45,7 @@ pub fn user_change_error(context: &mut Context, error: Error, unchanged: &str) -
 }
 
 /// The failure for a password that is too short or too long.
-pub fn password_length_error(min_length: usize) -> Failure {
+pub fn build_password_length_error(min_length: usize) -> Failure {
     Failure::new(format!(
         "A password must have {min_length} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH

@@ -321,12 +321,16 @@ impl ReceiveBuffer {
     /// Reads the next message, without its length prefix. Returns `None` if the peer closed the connection between
     /// messages. A message that exceeds `max_length` or the available memory is skipped and yields `HostMemory`; the
     /// next one can still be read.
-    pub fn message(&mut self, mut from: impl Read, max_length: usize) -> io::Result<Option<Result<&[u8]>>> {
+    pub fn read_message(
+        &mut self,
+        mut from: impl Read,
+        max_length: usize,
+    ) -> io::Result<Option<Result<&[u8]>>> {
         if !self.fill_to(&mut from, PREFIX_LENGTH)? {
             return Ok(None);
         }
         // Use a saturating addition, because the sum could overflow on 32-bit platforms.
-        let length = self.announced_length().saturating_add(PREFIX_LENGTH);
+        let length = self.peek_message_length().saturating_add(PREFIX_LENGTH);
         let is_received = self.fill_or_discard(from, length, max_length.saturating_add(PREFIX_LENGTH))?;
         Ok(Some(if is_received { Ok(&self.take(length)[PREFIX_LENGTH..]) } else { Err(Error::HostMemory) }))
     }
@@ -334,10 +338,10 @@ impl ReceiveBuffer {
     /// Whether a complete message is already buffered.
     pub fn has_message(&self) -> bool {
         self.buffered().len() >= PREFIX_LENGTH
-            && self.buffered().len() - PREFIX_LENGTH >= self.announced_length()
+            && self.buffered().len() - PREFIX_LENGTH >= self.peek_message_length()
     }
 
-    fn announced_length(&self) -> usize {
+    fn peek_message_length(&self) -> usize {
         self.buffered().first_chunk().map_or(0, |head| u32::from_le_bytes(*head) as usize)
     }
 }
@@ -422,9 +426,9 @@ mod tests {
         let mut rng = SeededRng(24);
         for _ in 0..20_000 {
             let mut message = written().split_off(4);
-            for _ in 0..=rng.below(3) {
-                let index = rng.below(message.len());
-                message[index] = rng.below(256) as u8;
+            for _ in 0..=rng.next_below(3) {
+                let index = rng.next_below(message.len());
+                message[index] = rng.next_below(256) as u8;
             }
             if let Ok(request) = Request::read(&message) {
                 let content = request.memory.iter().filter_map(|one| one.content);
@@ -443,12 +447,15 @@ mod tests {
         assert_eq!(all, [&written()[..], &[0; 4]].concat());
         let (mut from, mut incoming) = (all, ReceiveBuffer::new(|_| Ok(())));
         assert!(!incoming.has_message());
-        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("a message"), Some(Ok(&written()[4..])));
+        assert_eq!(
+            incoming.read_message(&mut from, MAX_LENGTH).expect("a message"),
+            Some(Ok(&written()[4..]))
+        );
         assert!(incoming.has_message());
-        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("a message"), Some(Ok(&[][..])));
-        assert_eq!(incoming.message(&mut from, MAX_LENGTH).expect("the end"), None);
+        assert_eq!(incoming.read_message(&mut from, MAX_LENGTH).expect("a message"), Some(Ok(&[][..])));
+        assert_eq!(incoming.read_message(&mut from, MAX_LENGTH).expect("the end"), None);
         let cut = ReceiveBuffer::new(|_| Ok(()))
-            .message(&all[..40], MAX_LENGTH)
+            .read_message(&all[..40], MAX_LENGTH)
             .expect_err("half a message")
             .kind();
         assert_eq!(cut, ErrorKind::UnexpectedEof);
@@ -458,7 +465,7 @@ mod tests {
     fn oversized_message_is_skipped() {
         let all = [written(), vec![1, 0, 0, 0, 9]].concat();
         let (mut from, mut incoming) = (&all[..], ReceiveBuffer::new(|_| Ok(())));
-        assert_eq!(incoming.message(&mut from, 62).expect("a message"), Some(Err(Error::HostMemory)));
-        assert_eq!(incoming.message(&mut from, 62).expect("a message"), Some(Ok(&[9][..])));
+        assert_eq!(incoming.read_message(&mut from, 62).expect("a message"), Some(Err(Error::HostMemory)));
+        assert_eq!(incoming.read_message(&mut from, 62).expect("a message"), Some(Ok(&[9][..])));
     }
 }

@@ -6,14 +6,14 @@ use strongroom_crypto::Secret;
 use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE};
 use zeroize::Zeroizing;
 
-const CONSTRUCTED: u8 = 0x20;
+const CONSTRUCTED_TAG_BIT: u8 = 0x20;
 /// The tag of a constructed OCTET STRING, whose contents are split into segments.
-const CONSTRUCTED_OCTET_STRING: u8 = OCTET_STRING | CONSTRUCTED;
+const CONSTRUCTED_OCTET_STRING: u8 = OCTET_STRING | CONSTRUCTED_TAG_BIT;
 /// The length byte for an indefinite length: the contents run up to an end-of-contents marker.
 pub const INDEFINITE_LENGTH: u8 = 0x80;
 const END_OF_CONTENTS: &[u8] = &[0, 0];
 /// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
-const MAX_DEPTH: u8 = 40;
+const MAX_NESTING_DEPTH: u8 = 40;
 
 pub const SET: u8 = 0x31;
 
@@ -30,12 +30,12 @@ pub struct Element<'a> {
 impl<'a> Element<'a> {
     /// Returns the nested elements, or `None` if this element is primitive or its contents are malformed.
     pub fn children(&self) -> Option<Vec<Element<'a>>> {
-        parse_all(self.contents).filter(|_| self.tag & CONSTRUCTED != 0)
+        parse_all_elements(self.contents).filter(|_| self.tag & CONSTRUCTED_TAG_BIT != 0)
     }
 
     fn is_well_formed(&self, depth: u8) -> bool {
         let are_well_formed = |all: Vec<Element<'_>>| all.iter().all(|child| child.is_well_formed(depth - 1));
-        self.tag & CONSTRUCTED == 0 || depth > 0 && self.children().is_some_and(are_well_formed)
+        self.tag & CONSTRUCTED_TAG_BIT == 0 || depth > 0 && self.children().is_some_and(are_well_formed)
     }
 }
 
@@ -46,19 +46,19 @@ pub enum BerError {
 }
 
 /// Parses the first element, and returns it with the remaining bytes.
-pub fn split(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), BerError> {
-    split_with_depth_limit(bytes, MAX_DEPTH)
+pub fn split_first_element(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), BerError> {
+    split_with_depth_limit(bytes, MAX_NESTING_DEPTH)
 }
 
 fn split_with_depth_limit(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), BerError> {
-    const LONG_TAG: u8 = 0x1f;
+    const LONG_TAG_MASK: u8 = 0x1f;
     let (&tag, mut after) = bytes.split_first().ok_or(BerError::Truncated)?;
-    if tag & LONG_TAG == LONG_TAG {
+    if tag & LONG_TAG_MASK == LONG_TAG_MASK {
         after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(BerError::Truncated)? + 1..];
     }
     let (&first, after) = after.split_first().ok_or(BerError::Truncated)?;
     let (contents, rest) = match first {
-        INDEFINITE_LENGTH if tag & CONSTRUCTED != 0 && depth > 0 => {
+        INDEFINITE_LENGTH if tag & CONSTRUCTED_TAG_BIT != 0 && depth > 0 => {
             let mut rest = after;
             while !rest.starts_with(END_OF_CONTENTS) {
                 rest = split_with_depth_limit(rest, depth - 1)?.1;
@@ -72,10 +72,10 @@ fn split_with_depth_limit(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]
 }
 
 /// Parses consecutive elements. Returns `None` unless they cover the whole input.
-pub fn parse_all(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+pub fn parse_all_elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
     while !bytes.is_empty() {
-        let (element, rest) = split(bytes).ok()?;
+        let (element, rest) = split_first_element(bytes).ok()?;
         elements.push(element);
         bytes = rest;
     }
@@ -84,7 +84,7 @@ pub fn parse_all(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
 
 /// Checks that the bytes are exactly one SEQUENCE in which all nested lengths are consistent.
 pub fn is_well_formed(bytes: &[u8]) -> bool {
-    matches!(split(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(MAX_DEPTH))
+    matches!(split_first_element(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(MAX_NESTING_DEPTH))
 }
 
 /// Converts one BER element to DER. Input that is not valid BER is returned unchanged.
@@ -92,7 +92,7 @@ pub fn to_der(ber: &[u8]) -> Secret {
     // Reserve capacity for longer headers: a reallocation would leave a copy of the secret in freed memory.
     let mut der = Zeroizing::new(Vec::with_capacity(2 * ber.len()));
     let mut rest = ber;
-    match element(&mut rest, &mut der, MAX_DEPTH, false) {
+    match convert_element(&mut rest, &mut der, MAX_NESTING_DEPTH, false) {
         Some(()) if rest.is_empty() => Secret::from(&der[..]),
         _ => Secret::from(ber),
     }
@@ -100,11 +100,11 @@ pub fn to_der(ber: &[u8]) -> Secret {
 
 /// Converts the first element of `rest` and appends it to `der`. For a segment of a constructed string, appends only
 /// the contents.
-fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> Option<()> {
+fn convert_element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> Option<()> {
     let (whole, start) = (*rest, der.len());
     let [tag, first, after @ ..] = whole else { return None };
     let is_string = matches!(*tag, OCTET_STRING | CONSTRUCTED_OCTET_STRING);
-    let deeper = depth.checked_sub(1).filter(|_| tag & CONSTRUCTED != 0);
+    let deeper = depth.checked_sub(1).filter(|_| tag & CONSTRUCTED_TAG_BIT != 0);
     if is_segment && !is_string {
         return None;
     }
@@ -129,8 +129,10 @@ fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> 
         }
     }
     if !is_segment {
-        let header =
-            header(if *tag == CONSTRUCTED_OCTET_STRING { OCTET_STRING } else { *tag }, der.len() - start);
+        let header = encode_header(
+            if *tag == CONSTRUCTED_OCTET_STRING { OCTET_STRING } else { *tag },
+            der.len() - start,
+        );
         der.splice(start..start, header);
     }
     Some(())
@@ -139,7 +141,7 @@ fn element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> 
 /// Converts elements up to an end-of-contents marker or the end of the input.
 fn convert_elements(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, are_segments: bool) -> Option<()> {
     while !rest.is_empty() && !rest.starts_with(END_OF_CONTENTS) {
-        element(rest, der, depth, are_segments)?;
+        convert_element(rest, der, depth, are_segments)?;
     }
     Some(())
 }
@@ -156,7 +158,7 @@ fn split_definite_length(first: u8, after: &[u8]) -> Option<(&[u8], &[u8])> {
     after.split_at_checked(length)
 }
 
-fn header(tag: u8, length: usize) -> Vec<u8> {
+fn encode_header(tag: u8, length: usize) -> Vec<u8> {
     match length {
         ..0x80 => vec![tag, length as u8],
         _ => {
@@ -168,11 +170,11 @@ fn header(tag: u8, length: usize) -> Vec<u8> {
 }
 
 /// Returns the contents of an OCTET STRING with the implicit tag `[0]`, joining the segments if it is constructed.
-pub fn implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
+pub fn read_implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
     }
-    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED)?), Vec::new());
+    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED_TAG_BIT)?), Vec::new());
     while !pieces.is_empty() {
         whole.extend_from_slice(pieces.take(OCTET_STRING)?);
     }

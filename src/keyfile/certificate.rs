@@ -9,7 +9,7 @@
 mod tests;
 
 use crate::ber::{self, Element, SET};
-use crate::x509_names::{format_address, rfc4514};
+use crate::x509_names::{format_address, format_rfc4514};
 use der::asn1::OctetString;
 use der::oid::db::rfc4519::COMMON_NAME;
 use der::oid::{AssociatedOid, ObjectIdentifier};
@@ -215,7 +215,8 @@ struct ElementReader<'a>(&'a [u8]);
 
 impl<'a> ElementReader<'a> {
     fn take_any(&mut self) -> Option<Element<'a>> {
-        let (element, rest) = ber::split(self.0).ok().filter(|_| self.0[1] != ber::INDEFINITE_LENGTH)?;
+        let (element, rest) =
+            ber::split_first_element(self.0).ok().filter(|_| self.0[1] != ber::INDEFINITE_LENGTH)?;
         self.0 = rest;
         Some(element)
     }
@@ -347,7 +348,7 @@ fn format_general_name(choice: u8, contents: &[u8]) -> String {
             .map(|oid| format!("OtherName({}, [...])", format_oid(oid.contents))),
         RFC822_NAME | DNS_NAME | URI => str::from_utf8(contents).ok().map(str::to_owned),
         X400_ADDRESS => Some("X400Address(<unparsed>)".to_owned()),
-        DIRECTORY_NAME => Some(rfc4514(contents)),
+        DIRECTORY_NAME => Some(format_rfc4514(contents)),
         EDI_PARTY_NAME => Some("EDIPartyName(<unparsed>)".to_owned()),
         IP_ADDRESS => Some(format_address(contents)),
         REGISTERED_ID => Some(format!("RegisteredID({})", format_oid(contents))),

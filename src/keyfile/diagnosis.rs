@@ -4,7 +4,8 @@
 use crate::ber::{self, BerError, Element};
 use crate::read::{SUPPORTED_KEYS_ADVICE, import_error};
 use crate::unsupported_formats::{
-    self, CRL_LABEL, CSR_LABEL, DH_PARAMETERS, DSA, DSA_PARAMETERS, EC_PARAMETERS,
+    self, CRL_LABEL, CSR_LABEL, DH_PARAMETERS_LABEL, DSA_PARAMETERS_LABEL, DSA_PRIVATE_KEY_LABEL,
+    EC_PARAMETERS_LABEL,
 };
 use const_oid::ObjectIdentifier;
 use const_oid::db::{DB, rfc5911, rfc5912};
@@ -17,31 +18,31 @@ use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, 
 const BIT_STRING: u8 = 0x03;
 const ENUMERATED: u8 = 0x0a;
 const IA5_STRING: u8 = 0x16;
-const CONTEXT_0: u8 = 0xa0;
+const CONTEXT_TAG_0: u8 = 0xa0;
 
 /// The OID dhKeyAgreement, which identifies a Diffie-Hellman key (PKCS #3).
-const DH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
-/// pkcs-5 (RFC 8018 §A.3). Its arcs up to `LAST_PBES1` identify the PBES1 ciphers.
-const PKCS5: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
-const LAST_PBES1: u32 = 11;
+const DH_KEY_AGREEMENT_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
+/// pkcs-5 (RFC 8018 §A.3). Its arcs up to `LAST_PBES1_OID_ARC` identify the PBES1 ciphers.
+const PKCS5_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
+const LAST_PBES1_OID_ARC: u32 = 11;
 /// The maximum length of `r` or `s` in an ECDSA signature, in bytes (P-521).
 const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
-pub fn truncated(path: &Path, detail: &str) -> Problem {
+pub fn truncated_file_error(path: &Path, detail: &str) -> Problem {
     import_error(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
 }
 
 /// Checks that the bytes are exactly one complete element.
 pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
-    match ber::split(bytes) {
+    match ber::split_first_element(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
             Err(import_error(path, "it is binary, and was damaged by a conversion to Windows line endings")
                 .next("copy the whole file again, in binary mode."))
         }
         Err(BerError::Truncated) => {
-            Err(truncated(path, &format!("its DER is incomplete after {} bytes", bytes.len())))
+            Err(truncated_file_error(path, &format!("its DER is incomplete after {} bytes", bytes.len())))
         }
         Ok((_, rest)) => Err(import_error(
             path,
@@ -59,16 +60,17 @@ fn has_converted_line_ends(bytes: &[u8]) -> bool {
         (0..bytes.len()).filter(|index| !is_inserted(*index)).map(|index| bytes[index]).collect();
     let restored = Secret::from(restored);
     let line_feeds = bytes.iter().filter(|byte| **byte == b'\n').count();
-    let is_whole = ber::split(bytes).is_ok() || ber::split(&restored).is_ok();
+    let is_whole = ber::split_first_element(bytes).is_ok() || ber::split_first_element(&restored).is_ok();
     is_whole && line_feeds > 0 && bytes.len() - restored.len() == line_feeds
 }
 
 /// Returns the error for DER that no parser accepted. `label` is the label of its PEM block, if any.
-pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
+pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
     if let Err(failure) = check_complete(path, der) {
         return failure;
     }
-    let known = ber::split(der).ok().and_then(|(element, _)| identify(path, element));
+    let known =
+        ber::split_first_element(der).ok().and_then(|(element, _)| diagnose_by_structure(path, element));
     known.unwrap_or_else(|| match label {
         Some(label) => import_error(path, &format!("its {label} is damaged")),
         None if ber::is_well_formed(der) => not_a_key_error(path, "well-formed DER of an unknown structure"),
@@ -77,7 +79,7 @@ pub fn explain(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
 }
 
 /// Returns the error for a key with an unsupported algorithm or curve.
-pub fn unsupported_key(path: &Path, what: &str) -> Problem {
+pub fn unsupported_key_error(path: &Path, what: &str) -> Problem {
     import_error(path, &format!("it is {what}, which is not supported")).next(SUPPORTED_KEYS_ADVICE)
 }
 
@@ -88,13 +90,16 @@ pub fn multi_prime_error(path: &Path) -> Problem {
 
 /// Returns the name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its KDF and its cipher.
 pub fn algorithm_name(identifier: &[u8]) -> Option<String> {
-    let fields = ber::split(identifier).ok()?.0.children()?;
-    let algorithm = oid(fields.first()?)?;
-    if algorithm.parent() == Some(PKCS5) && algorithm.arcs().last().is_some_and(|arc| arc <= LAST_PBES1) {
+    let fields = ber::split_first_element(identifier).ok()?.0.children()?;
+    let algorithm = parse_oid(fields.first()?)?;
+    if algorithm.parent() == Some(PKCS5_OID)
+        && algorithm.arcs().last().is_some_and(|arc| arc <= LAST_PBES1_OID_ARC)
+    {
         return Some(format!("PBES1 ({algorithm})"));
     }
     let nested = fields.get(1).and_then(Element::children).unwrap_or_default();
-    let nested: Vec<_> = nested.iter().filter_map(|part| oid(part.children()?.first()?)).map(name).collect();
+    let nested: Vec<_> =
+        nested.iter().filter_map(|part| parse_oid(part.children()?.first()?)).map(name).collect();
     Some(if nested.is_empty() { name(algorithm) } else { nested.join(" and ") })
 }
 
@@ -106,7 +111,7 @@ fn damaged_key_error(path: &Path) -> Problem {
     import_error(path, "its key is damaged, or the key's components are inconsistent")
 }
 
-fn oid(element: &Element<'_>) -> Option<ObjectIdentifier> {
+fn parse_oid(element: &Element<'_>) -> Option<ObjectIdentifier> {
     ObjectIdentifier::from_bytes(element.contents).ok().filter(|_| element.tag == OID)
 }
 
@@ -114,38 +119,40 @@ fn name(oid: ObjectIdentifier) -> String {
     DB.by_oid(&oid).map_or_else(|| oid.to_string(), |name| format!("{name} ({oid})"))
 }
 
-fn tags(elements: &[Element<'_>]) -> Vec<u8> {
+fn collect_tags(elements: &[Element<'_>]) -> Vec<u8> {
     elements.iter().map(|element| element.tag).collect()
 }
 
 /// Identifies an ASN.1 structure by the tags of its fields, and returns the matching error.
-fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
+fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Problem> {
     if element.tag == OID {
-        return Some(unsupported_formats::block(path, EC_PARAMETERS));
+        return Some(unsupported_formats::unsupported_pem_block_error(path, EC_PARAMETERS_LABEL));
     }
     let fields = element.children()?;
-    let inner = |index: usize| fields[index].children().map(|inner| tags(&inner));
-    Some(match tags(&fields)[..] {
+    let inner = |index: usize| fields[index].children().map(|inner| collect_tags(&inner));
+    Some(match collect_tags(&fields)[..] {
         // PrivateKeyInfo (RFC 5958), SubjectPublicKeyInfo (RFC 5280), and ECPrivateKey (RFC 5915).
-        [INTEGER, SEQUENCE, OCTET_STRING, ..] => key(path, &fields[1], Some(fields[2].contents))?,
-        [SEQUENCE, BIT_STRING] => key(path, &fields[0], None)?,
-        [INTEGER, OCTET_STRING, CONTEXT_0, ..] => diagnose_curve(path, fields[2].children()?.first(), true),
+        [INTEGER, SEQUENCE, OCTET_STRING, ..] => diagnose_key(path, &fields[1], Some(fields[2].contents))?,
+        [SEQUENCE, BIT_STRING] => diagnose_key(path, &fields[0], None)?,
+        [INTEGER, OCTET_STRING, CONTEXT_TAG_0, ..] => {
+            diagnose_curve(path, fields[2].children()?.first(), true)
+        }
         [INTEGER, OCTET_STRING, ..] => diagnose_curve(path, None, true),
         // This tag sequence is a SpecifiedECDomain: explicit curve parameters (SEC 1 §C.2).
         [INTEGER, SEQUENCE, SEQUENCE, OCTET_STRING, INTEGER, ..] => {
-            unsupported_formats::block(path, EC_PARAMETERS)
+            unsupported_formats::unsupported_pem_block_error(path, EC_PARAMETERS_LABEL)
         }
         [INTEGER, INTEGER, ..] => diagnose_integer_sequence(path, &fields)?,
-        [OID] | [OID, CONTEXT_0] => diagnose_content_info(path, oid(&fields[0])?, fields.get(1)),
+        [OID] | [OID, CONTEXT_TAG_0] => diagnose_content_info(path, parse_oid(&fields[0])?, fields.get(1)),
         [SEQUENCE, SEQUENCE, BIT_STRING, ..] => diagnose_signed_structure(path, &inner(0)?)?,
         [ENUMERATED, ..] => not_a_key_error(path, "an OCSP response"),
-        [SEQUENCE] | [SEQUENCE, CONTEXT_0] if inner(0)?.contains(&SEQUENCE) => {
+        [SEQUENCE] | [SEQUENCE, CONTEXT_TAG_0] if inner(0)?.contains(&SEQUENCE) => {
             not_a_key_error(path, "an OCSP request")
         }
         [INTEGER, SEQUENCE, ..] if inner(1)? == [SEQUENCE, OCTET_STRING] => {
             not_a_key_error(path, "a time-stamp request")
         }
-        [SEQUENCE, SEQUENCE] if inner(0)?.starts_with(&[INTEGER]) && inner(1)? == [OID, CONTEXT_0] => {
+        [SEQUENCE, SEQUENCE] if inner(0)?.starts_with(&[INTEGER]) && inner(1)? == [OID, CONTEXT_TAG_0] => {
             not_a_key_error(path, "a time-stamp response")
         }
         _ => return None,
@@ -153,36 +160,37 @@ fn identify(path: &Path, element: Element<'_>) -> Option<Problem> {
 }
 
 /// Diagnoses a rejected key. `private` is the key inside a PrivateKeyInfo, or `None` for a public key.
-fn key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
+fn diagnose_key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
     let algorithm = algorithm.children()?;
     let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
-    Some(match oid(identifier)? {
-        rfc5912::ID_DSA => unsupported_formats::block(path, DSA),
+    Some(match parse_oid(identifier)? {
+        rfc5912::ID_DSA => unsupported_formats::unsupported_pem_block_error(path, DSA_PRIVATE_KEY_LABEL),
         rfc5912::ID_EC_PUBLIC_KEY => diagnose_curve(path, parameters, private.is_some()),
         rfc5912::RSA_ENCRYPTION | rfc5912::ID_RSASSA_PSS => {
-            let fields = private.and_then(|key| ber::split(key).ok()?.0.children());
+            let fields =
+                private.and_then(|diagnose_key| ber::split_first_element(diagnose_key).ok()?.0.children());
             if fields.is_some_and(|fields| is_multi_prime(&fields)) {
                 multi_prime_error(path)
             } else {
                 damaged_key_error(path)
             }
         }
-        DH => match parameters?.children()?[..] {
+        DH_KEY_AGREEMENT_OID => match parameters?.children()?[..] {
             [prime, base, ..]
                 if dh::Group::new(significant_bytes(&prime), significant_bytes(&base)).is_ok() =>
             {
                 damaged_key_error(path)
             }
-            _ => unsupported_key(path, "a Diffie-Hellman key in a custom group"),
+            _ => unsupported_key_error(path, "a Diffie-Hellman key in a custom group"),
         },
-        rfc5912::DHPUBLICNUMBER => unsupported_key(path, "a Diffie-Hellman key in X9.42 format"),
-        _ if is_supported(identifier.whole) => damaged_key_error(path),
-        other => unsupported_key(path, &format!("a key for the algorithm {}", name(other))),
+        rfc5912::DHPUBLICNUMBER => unsupported_key_error(path, "a Diffie-Hellman key in X9.42 format"),
+        _ if is_supported_algorithm_oid(identifier.whole) => damaged_key_error(path),
+        other => unsupported_key_error(path, &format!("a key for the algorithm {}", name(other))),
     })
 }
 
 /// Whether this OID names a supported algorithm that has no parameters.
-fn is_supported(oid: &[u8]) -> bool {
+fn is_supported_algorithm_oid(oid: &[u8]) -> bool {
     Edwards::from_params(oid).is_some()
         || Montgomery::from_params(oid).is_some()
         || ml_dsa::Set::ALL.iter().any(|set| set.oid_der() == oid)
@@ -191,9 +199,9 @@ fn is_supported(oid: &[u8]) -> bool {
 }
 
 fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
-    match parameters.map(|parameters| (parameters, oid(parameters))) {
+    match parameters.map(|parameters| (parameters, parse_oid(parameters))) {
         Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key_error(path),
-        Some((_, Some(oid))) => unsupported_key(path, &format!("a key on the curve {}", name(oid))),
+        Some((_, Some(oid))) => unsupported_key_error(path, &format!("a key on the curve {}", name(oid))),
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
@@ -223,16 +231,18 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
         _ if is_multi_prime(fields) => multi_prime_error(path),
         [0, _, _, _, _, _, _, _, _] => damaged_key_error(path),
         // OpenSSL's DSA formats: a private key is (version, p, q, g, y, x), and a public key is (y, p, q, g).
-        [0, _, _, _, _, _] => unsupported_formats::block(path, DSA),
+        [0, _, _, _, _, _] => unsupported_formats::unsupported_pem_block_error(path, DSA_PRIVATE_KEY_LABEL),
         [y, p, q, _] if q < y.min(p) && fields[3].tag == INTEGER && lengths[3] > q => {
-            unsupported_formats::block(path, DSA)
+            unsupported_formats::unsupported_pem_block_error(path, DSA_PRIVATE_KEY_LABEL)
         }
         [r, s] if r.max(s) <= MAX_SIGNATURE_INTEGER_LENGTH && s > 1 => {
             not_a_key_error(path, "an ECDSA or DSA signature")
         }
         // DSA parameters are (p, q, g). Diffie-Hellman parameters are (p, g), optionally followed by q or the private
         // key length.
-        [_, q, g] if 1 < q && q < g => unsupported_formats::block(path, DSA_PARAMETERS),
+        [_, q, g] if 1 < q && q < g => {
+            unsupported_formats::unsupported_pem_block_error(path, DSA_PARAMETERS_LABEL)
+        }
         [_, 1] if significant_bytes(&fields[1])[0] % 2 == 1 => {
             let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: the two look the same in \
              DER";
@@ -241,17 +251,19 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
                 quoted(path)
             ))
         }
-        [p, ..] if p >= 32 && fields.len() <= 5 => unsupported_formats::block(path, DH_PARAMETERS),
+        [p, ..] if p >= 32 && fields.len() <= 5 => {
+            unsupported_formats::unsupported_pem_block_error(path, DH_PARAMETERS_LABEL)
+        }
         _ => return None,
     })
 }
 
 /// Diagnoses a ContentInfo (RFC 5652 §3) from which no certificate could be read.
 fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
-    let fields = || Some(tags(&content?.children()?.first()?.children()?));
+    let fields = || Some(collect_tags(&content?.children()?.first()?.children()?));
     match kind {
         rfc5911::ID_SIGNED_DATA => match fields() {
-            Some(fields) if fields.ends_with(&[ber::SET]) && !fields.contains(&CONTEXT_0) => {
+            Some(fields) if fields.ends_with(&[ber::SET]) && !fields.contains(&CONTEXT_TAG_0) => {
                 import_error(path, "it is PKCS#7 (CMS) signed data without certificates")
             }
             _ => import_error(path, "its PKCS#7 (CMS) signed data is damaged"),
@@ -267,15 +279,15 @@ fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&E
 /// Diagnoses a signed structure, such as a certificate, CSR or CRL, from the tags of its signed fields.
 fn diagnose_signed_structure(path: &Path, tags: &[u8]) -> Option<Problem> {
     Some(match tags {
-        [CONTEXT_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {
+        [CONTEXT_TAG_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {
             import_error(path, "its certificate is damaged")
         }
-        [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE, SEQUENCE, CONTEXT_0] => {
-            unsupported_formats::block(path, CSR_LABEL)
+        [INTEGER, SEQUENCE, SEQUENCE] | [INTEGER, SEQUENCE, SEQUENCE, CONTEXT_TAG_0] => {
+            unsupported_formats::unsupported_pem_block_error(path, CSR_LABEL)
         }
         [INTEGER, SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..]
         | [SEQUENCE, SEQUENCE, UTC_TIME | GENERALIZED_TIME, ..] => {
-            unsupported_formats::block(path, CRL_LABEL)
+            unsupported_formats::unsupported_pem_block_error(path, CRL_LABEL)
         }
         [INTEGER, SEQUENCE, _, SEQUENCE, INTEGER, ..] => {
             import_error(path, "it is an attribute certificate, which has no public key")

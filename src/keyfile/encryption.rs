@@ -13,21 +13,21 @@ use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
 use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
 
 /// The maximum KDF iteration count. The count comes from an untrusted file, so it must be limited.
-const MAX_ITERATIONS: u32 = if cfg!(fuzzing) { 8 } else { 10_000_000 };
+const MAX_KDF_ITERATIONS: u32 = if cfg!(fuzzing) { 8 } else { 10_000_000 };
 /// The maximum memory for scrypt, in bytes.
 const MAX_SCRYPT_MEMORY: u128 = if cfg!(fuzzing) { 1 << 16 } else { 1 << 30 };
 
 /// The OID prefix pkcs-12PbeIds (RFC 7292 §C). One more arc selects the cipher.
-const PBE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
+const PKCS12_PBE_OID_PREFIX: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x01];
 const PBE_TRIPLE_DES: u8 = 3;
 const PBE_RC2_128: u8 = 5;
 const PBE_RC2_40: u8 = 6;
 /// The DER encoding of the OID id-PBMAC1 (RFC 9579).
-const PBMAC1: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
+const PBMAC1_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
 /// The OID prefix digestAlgorithm (RFC 8018 §B.1). One more arc selects the HMAC: arc 7 corresponds to the first entry
 /// of `SUPPORTED_MAC_HASHES`.
-const HMAC: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
-const HASHES: [Hash; 7] =
+const HMAC_OID_PREFIX: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
+const SUPPORTED_MAC_HASHES: [Hash; 7] =
     [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512, Hash::Sha512_224, Hash::Sha512_256];
 
 /// The reason why password-based decryption or MAC verification failed.
@@ -69,19 +69,19 @@ impl<'a> PbeScheme<'a> {
     pub fn read(der: &'a [u8]) -> Result<PbeScheme<'a>, DecryptionError> {
         let parse_pkcs12 = || {
             let mut scheme = Reader::new(der).sequence()?;
-            let &[cipher] = scheme.take_tlv(OID)?.strip_prefix(PBE)? else { return None };
+            let &[cipher] = scheme.take_tlv(OID)?.strip_prefix(PKCS12_PBE_OID_PREFIX)? else { return None };
             let mut parameters = scheme.sequence()?;
             let salt = parameters.take(OCTET_STRING)?;
-            Some(PbeScheme::Pkcs12 { cipher, salt, iterations: number(&mut parameters)? })
+            Some(PbeScheme::Pkcs12 { cipher, salt, iterations: read_u32(&mut parameters)? })
         };
         let scheme = match pkcs5::EncryptionScheme::try_from(der) {
             Ok(pkcs5::EncryptionScheme::Pbes2(parameters)) => PbeScheme::Pbes2(Box::new(parameters)),
             _ => parse_pkcs12().ok_or(DecryptionError::Unsupported)?,
         };
         let is_affordable = match &scheme {
-            PbeScheme::Pkcs12 { iterations, .. } => *iterations <= MAX_ITERATIONS,
+            PbeScheme::Pkcs12 { iterations, .. } => *iterations <= MAX_KDF_ITERATIONS,
             PbeScheme::Pbes2(parameters) => match &parameters.kdf {
-                Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MAX_ITERATIONS,
+                Kdf::Pbkdf2(kdf) => kdf.iteration_count <= MAX_KDF_ITERATIONS,
                 Kdf::Scrypt(kdf) => {
                     let memory = u128::from(kdf.cost_parameter) * u128::from(kdf.block_size) * 128;
                     memory <= MAX_SCRYPT_MEMORY && kdf.parallelization <= 16
@@ -110,8 +110,8 @@ impl<'a> PbeScheme<'a> {
                             .and_then(|mut cipher| cipher.update(ciphertext, &mut plain))
                             .map_err(|_| DecryptionError::WrongPassword)?;
                     }
-                    PBE_RC2_128 => rc2_cbc(&derive(KdfPurpose::Key, 16), &iv, &mut plain),
-                    PBE_RC2_40 => rc2_cbc(&derive(KdfPurpose::Key, 5), &iv, &mut plain),
+                    PBE_RC2_128 => decrypt_rc2_cbc(&derive(KdfPurpose::Key, 16), &iv, &mut plain),
+                    PBE_RC2_40 => decrypt_rc2_cbc(&derive(KdfPurpose::Key, 5), &iv, &mut plain),
                     _ => return Err(DecryptionError::Unsupported),
                 }
                 remove_padding(plain, triple_des::BLOCK).ok_or(DecryptionError::WrongPassword)
@@ -120,7 +120,7 @@ impl<'a> PbeScheme<'a> {
     }
 }
 
-fn rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
+fn decrypt_rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
     let cipher = Rc2::new_with_eff_key_len(key, 8 * key.len());
     let mut previous = iv.to_vec();
     for block in text.as_chunks_mut::<8>().0 {
@@ -142,9 +142,9 @@ pub fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
 }
 
 /// Reads an unsigned INTEGER. Returns `None` if it does not fit into a `u32`.
-fn number(reader: &mut Reader<'_>) -> Option<u32> {
+fn read_u32(reader: &mut Reader<'_>) -> Option<u32> {
     let digits = reader.unsigned()?;
-    (digits.len() <= 4).then(|| digits.iter().fold(0, |number, digit| number << 8 | u32::from(*digit)))
+    (digits.len() <= 4).then(|| digits.iter().fold(0, |read_u32, digit| read_u32 << 8 | u32::from(*digit)))
 }
 
 /// What the PKCS#12 KDF derives. The values are the ID bytes of RFC 7292 §B.3.
@@ -205,16 +205,17 @@ pub fn verify_mac(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Resul
         let mut info = mac.sequence()?;
         let (algorithm, expected) = (info.sequence()?, info.take(OCTET_STRING)?);
         let salt = mac.take(OCTET_STRING)?;
-        Some((algorithm, expected, salt, if mac.is_empty() { 1 } else { number(&mut mac)? }))
+        Some((algorithm, expected, salt, if mac.is_empty() { 1 } else { read_u32(&mut mac)? }))
     };
     let (mut algorithm, expected, salt, iterations) = read().ok_or(DecryptionError::Unsupported)?;
     let name = algorithm.take_tlv(OID).ok_or(DecryptionError::Unsupported)?;
-    let (hash, key) = if name == PBMAC1 {
-        pbmac1(algorithm, password)?
+    let (hash, key) = if name == PBMAC1_OID {
+        derive_pbmac1_key(algorithm, password)?
     } else {
-        let hash = HASHES.into_iter().find(|hash| hash.digest_info_prefix()[4..].starts_with(name));
+        let hash =
+            SUPPORTED_MAC_HASHES.into_iter().find(|hash| hash.digest_info_prefix()[4..].starts_with(name));
         let hash = hash.ok_or(DecryptionError::Unsupported)?;
-        if iterations > MAX_ITERATIONS {
+        if iterations > MAX_KDF_ITERATIONS {
             return Err(DecryptionError::KdfTooExpensive);
         }
         (hash, pkcs12_kdf(hash, KdfPurpose::Mac, password, salt, iterations, hash.length()))
@@ -226,25 +227,25 @@ pub fn verify_mac(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Resul
 }
 
 /// Parses PBMAC1 parameters (RFC 9579 §4), and returns the HMAC's hash function and the derived key.
-fn pbmac1(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), DecryptionError> {
-    fn hmac(mut algorithm: Reader<'_>) -> Option<Hash> {
-        let &[number] = algorithm.take_tlv(OID)?.strip_prefix(HMAC)? else { return None };
-        HASHES.get(usize::from(number).checked_sub(7)?).copied()
+fn derive_pbmac1_key(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), DecryptionError> {
+    fn parse_hmac_hash(mut algorithm: Reader<'_>) -> Option<Hash> {
+        let &[number] = algorithm.take_tlv(OID)?.strip_prefix(HMAC_OID_PREFIX)? else { return None };
+        SUPPORTED_MAC_HASHES.get(usize::from(number).checked_sub(7)?).copied()
     }
     let mut read = || {
         let mut parameters = algorithm.sequence()?;
         let mut derivation = parameters.sequence()?;
         derivation.take_tlv(OID)?;
         let mut derivation = derivation.sequence()?;
-        let (salt, iterations) = (derivation.take(OCTET_STRING)?, number(&mut derivation)?);
-        let length = if derivation.peek() == Some(INTEGER) { number(&mut derivation) } else { None };
-        let inner = if derivation.is_empty() { Hash::Sha1 } else { hmac(derivation.sequence()?)? };
-        let hash = hmac(parameters.sequence()?)?;
+        let (salt, iterations) = (derivation.take(OCTET_STRING)?, read_u32(&mut derivation)?);
+        let length = if derivation.peek() == Some(INTEGER) { read_u32(&mut derivation) } else { None };
+        let inner = if derivation.is_empty() { Hash::Sha1 } else { parse_hmac_hash(derivation.sequence()?)? };
+        let hash = parse_hmac_hash(parameters.sequence()?)?;
         let length = length.map_or(hash.length(), |length| length as usize);
         (length <= 1024).then_some((hash, inner, salt, iterations, length))
     };
     let (hash, inner, salt, iterations, length) = read().ok_or(DecryptionError::Unsupported)?;
-    if iterations > MAX_ITERATIONS {
+    if iterations > MAX_KDF_ITERATIONS {
         return Err(DecryptionError::KdfTooExpensive);
     }
     let key = derive::pbkdf2(inner, password, salt, iterations, length)
@@ -261,12 +262,12 @@ mod tests {
     /// was computed with Python.
     #[test]
     fn pbmac1_matches_reference_value() {
-        let hmac = |number| element(SEQUENCE, &[HMAC, &[number], &[5, 0]]);
+        let hmac = |number| element(SEQUENCE, &[HMAC_OID_PREFIX, &[number], &[5, 0]]);
         let salt = element(OCTET_STRING, &[&[0, 1, 2, 3, 4, 5, 6, 7]]);
         let pbkdf2 = [0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0c];
         let derivation = element(SEQUENCE, &[&salt, &integer(&[3, 0xe8]), &integer(&[32]), &hmac(11)]);
         let derivation = element(SEQUENCE, &[&pbkdf2, &derivation]);
-        let algorithm = element(SEQUENCE, &[PBMAC1, &element(SEQUENCE, &[&derivation, &hmac(9)])]);
+        let algorithm = element(SEQUENCE, &[PBMAC1_OID, &element(SEQUENCE, &[&derivation, &hmac(9)])]);
         let expected = strongroom_base::format::from_hex(
             "bfe7ef3c59394fdbac67b7e19038b872ac8b54c7ca8a7f6563c0ba58fc3af782",
         );

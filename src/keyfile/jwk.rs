@@ -1,6 +1,6 @@
 //! Parses JSON Web Keys: a single key, an array of keys, or a JWK Set (RFC 7517, RFC 7518, RFC 8037).
 
-use crate::diagnosis::{multi_prime_error, unsupported_key};
+use crate::diagnosis::{multi_prime_error, unsupported_key_error};
 use crate::read::{KeyFileContent, KeyFileItem, SUPPORTED_KEYS_ADVICE, import_error};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -47,7 +47,7 @@ enum JwkFile<'a> {
 }
 
 /// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
-pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
+pub fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
     let keys = match serde_json::from_str(text).ok()? {
         JwkFile::Set { keys } | JwkFile::List(keys) => keys,
         JwkFile::One(key) => vec![key],
@@ -57,12 +57,14 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem
             let what = format!("it is a JSON Web Key of the type {:?}, which is not supported", key.kty);
             return Err(import_error(path, &what).next(SUPPORTED_KEYS_ADVICE));
         }
-        if let Some(curve) = key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported(curve)) {
-            return Err(unsupported_key(path, &format!("a JSON Web Key on the curve {curve:?}")));
+        if let Some(curve) =
+            key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported_curve(curve))
+        {
+            return Err(unsupported_key_error(path, &format!("a JSON Web Key on the curve {curve:?}")));
         }
         let certificates =
             key.x5c.iter().map(|text| STANDARD.decode(&**text).ok().map(KeyFileContent::Certificate));
-        let kinds: Option<Vec<_>> = std::iter::once(kind(key)).chain(certificates).collect();
+        let kinds: Option<Vec<_>> = std::iter::once(convert_jwk(key)).chain(certificates).collect();
         let kinds = kinds.ok_or_else(|| match key.oth {
             Some(_) => multi_prime_error(path),
             None => {
@@ -72,11 +74,11 @@ pub fn items(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem
         let name = key.kid.as_ref().map(|name| name.to_string());
         Ok(kinds.into_iter().map(move |kind| KeyFileItem { kind, name: name.clone() }))
     };
-    let items: Result<Vec<_>, _> = keys.iter().map(read).collect();
-    Some(items.map(|items| items.into_iter().flatten().collect()))
+    let parse_jwk_file: Result<Vec<_>, _> = keys.iter().map(read).collect();
+    Some(parse_jwk_file.map(|parse_jwk_file| parse_jwk_file.into_iter().flatten().collect()))
 }
 
-fn is_supported(curve: &str) -> bool {
+fn is_supported_curve(curve: &str) -> bool {
     let name = element(PRINTABLE_STRING, &[curve.as_bytes()]);
     Curve::from_params(&name).is_some()
         || Edwards::from_params(&name).is_some()
@@ -88,11 +90,11 @@ fn decode_base64url(text: &str) -> Option<Secret> {
 }
 
 /// Decodes a base64url integer and strips its leading zeros.
-fn number(text: &str) -> Option<Vec<u8>> {
+fn decode_unsigned_integer(text: &str) -> Option<Vec<u8>> {
     Some(decode_base64url(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
 }
 
-fn kind(key: &Key<'_>) -> Option<KeyFileContent> {
+fn convert_jwk(key: &Key<'_>) -> Option<KeyFileContent> {
     let private = match key.d {
         Some(text) => Some(decode_base64url(text)?),
         None => None,
@@ -100,7 +102,10 @@ fn kind(key: &Key<'_>) -> Option<KeyFileContent> {
     let curve = element(PRINTABLE_STRING, &[key.crv.unwrap_or_default().as_bytes()]);
     match key.kty {
         "RSA" => {
-            let public = RsaPublic { modulus: number(key.n?)?, public_exponent: number(key.e?)? };
+            let public = RsaPublic {
+                modulus: decode_unsigned_integer(key.n?)?,
+                public_exponent: decode_unsigned_integer(key.e?)?,
+            };
             Some(match private {
                 Some(exponent) => KeyFileContent::Private(PrivateKey::Rsa(
                     rsa::PrivateKey::complete(&public, &exponent).ok()?,
@@ -112,7 +117,7 @@ fn kind(key: &Key<'_>) -> Option<KeyFileContent> {
             let curve = Curve::from_params(&curve)?;
             let mut point = vec![4];
             for text in [key.x?, key.y?] {
-                let number = number(text)?;
+                let number = decode_unsigned_integer(text)?;
                 point.resize(point.len() + curve.field_length().checked_sub(number.len())?, 0);
                 point.extend(number);
             }
@@ -167,37 +172,43 @@ fn kind(key: &Key<'_>) -> Option<KeyFileContent> {
 mod tests {
     use super::*;
 
-    fn kinds(text: &str) -> Option<Result<Vec<KeyFileContent>, String>> {
-        let read = items(Path::new("key.json"), text)?;
-        Some(read.map(|items| items.into_iter().map(|item| item.kind).collect()).map_err(|_| text.to_owned()))
+    fn parse_key_contents(text: &str) -> Option<Result<Vec<KeyFileContent>, String>> {
+        let read = parse_jwk_file(Path::new("key.json"), text)?;
+        Some(
+            read.map(|parse_jwk_file| parse_jwk_file.into_iter().map(|item| item.kind).collect())
+                .map_err(|_| text.to_owned()),
+        )
     }
 
     /// The Ed25519 example key from RFC 8037, appendix A.
-    const ED25519: &str = r#"{"kty":"OKP","crv":"Ed25519","d":"nWGxne_9WmC6hEr0kuwsxERJxWl7MmkZcDusAxyuf2A",
+    const ED25519_TEST_JWK: &str = r#"{"kty":"OKP","crv":"Ed25519","d":"nWGxne_9WmC6hEr0kuwsxERJxWl7MmkZcDusAxyuf2A",
         "x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}"#;
 
     #[test]
     fn corrupt_private_key_is_rejected_not_read_as_public() {
         assert!(
-            matches!(&kinds(ED25519), Some(Ok(kinds)) if matches!(kinds[..], [KeyFileContent::Private(_)]))
+            matches!(&parse_key_contents(ED25519_TEST_JWK), Some(Ok(kinds)) if matches!(kinds[..], [KeyFileContent::Private(_)]))
         );
         for (from, to) in
             [("nWGx", "nW x"), ("nWGx", "mWGx"), ("11qY", "12qY"), ("Ed25519", "Ed999"), ("9WmC6", "")]
         {
-            assert!(matches!(kinds(&ED25519.replace(from, to)), Some(Err(_))), "{from} {to}");
+            assert!(
+                matches!(parse_key_contents(&ED25519_TEST_JWK.replace(from, to)), Some(Err(_))),
+                "{from} {to}"
+            );
         }
-        assert!(kinds(&ED25519.replace("kty", "kind")).is_none());
-        assert!(kinds(&ED25519[..60]).is_none());
+        assert!(parse_key_contents(&ED25519_TEST_JWK.replace("kty", "kind")).is_none());
+        assert!(parse_key_contents(&ED25519_TEST_JWK[..60]).is_none());
     }
 
     /// Parses a JWK Set with an Ed25519 key and the symmetric keys of RFC 7517, appendix A.3.
     #[test]
     fn jwk_set_can_mix_key_types() {
         let set = format!(
-            r#"{{"keys":[{ED25519},{{"kty":"oct","alg":"A128KW","k":"GawgguFyGrWKav7AX4VKUg"}},
+            r#"{{"keys":[{ED25519_TEST_JWK},{{"kty":"oct","alg":"A128KW","k":"GawgguFyGrWKav7AX4VKUg"}},
                {{"kty":"oct","k":"AyM1SysPpbyDfgZld3umj1qzKObwVMkoqQ"}}]}}"#
         );
-        let Some(Ok(kinds)) = kinds(&set) else { panic!("{set}") };
+        let Some(Ok(kinds)) = parse_key_contents(&set) else { panic!("{set}") };
         let [
             KeyFileContent::Private(_),
             KeyFileContent::Secret(CKK_AES, aes),

@@ -11,15 +11,15 @@ use strongroom_base::format::parse_hex;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::{Direction, Mode, Secret, aes, triple_des};
 
-const AES_BLOCK: usize = 16;
+const AES_BLOCK_SIZE: usize = 16;
 /// The length of the salt, in bytes. The salt is a prefix of the IV.
 const SALT_LENGTH: usize = 8;
 
 /// Each cipher's name, key length and block length, in bytes.
-const CIPHERS: [(&str, usize, usize); 6] = [
-    ("AES-128-CBC", 16, AES_BLOCK),
-    ("AES-192-CBC", 24, AES_BLOCK),
-    ("AES-256-CBC", 32, AES_BLOCK),
+const SUPPORTED_CIPHERS: [(&str, usize, usize); 6] = [
+    ("AES-128-CBC", 16, AES_BLOCK_SIZE),
+    ("AES-192-CBC", 24, AES_BLOCK_SIZE),
+    ("AES-256-CBC", 32, AES_BLOCK_SIZE),
     ("DES-EDE3-CBC", 24, triple_des::BLOCK),
     ("DES-EDE-CBC", 16, triple_des::BLOCK),
     ("DES-CBC", 8, triple_des::BLOCK),
@@ -34,7 +34,8 @@ pub fn decrypt(
 ) -> Result<Secret, Problem> {
     let (name, iv) = header.split_once(',').unwrap_or((header, ""));
     let name = name.trim();
-    let Some(&(_, key_length, block)) = CIPHERS.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))
+    let Some(&(_, key_length, block)) =
+        SUPPORTED_CIPHERS.iter().find(|(known, ..)| known.eq_ignore_ascii_case(name))
     else {
         let what = format!("it is encrypted with {name}, which is not supported");
         return Err(unsupported_formats::unsupported_encryption_error(path, &what));
@@ -63,7 +64,7 @@ fn derive_key(password: &[u8], salt: &[u8], length: usize) -> Secret {
 
 fn decrypt_cbc(key: &[u8], iv: &[u8], ciphertext: &[u8]) -> Result<Secret, Error> {
     let mut plaintext = Secret::zeroed(ciphertext.len());
-    if iv.len() == AES_BLOCK {
+    if iv.len() == AES_BLOCK_SIZE {
         aes::BlockCipher::new(Mode::Cbc, Direction::Decrypt, key, iv)?.update(ciphertext, &mut plaintext)?;
     } else {
         // Single DES is triple DES with the keys K, K, K; two-key triple DES has K1, K2, K1.

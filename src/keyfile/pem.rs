@@ -10,16 +10,16 @@ use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_crypto::{Edwards, Secret};
 use strongroom_model::config;
 
-pub const BEGIN: &str = "-----BEGIN ";
-pub const END: &str = "-----END ";
-const DASHES: &str = "-----";
+pub const BEGIN_MARKER: &str = "-----BEGIN ";
+pub const END_MARKER: &str = "-----END ";
+const MARKER_DASHES: &str = "-----";
 
 /// Returns the normalised text of a file, or `None` if it contains no PEM. Strips whitespace around lines and e-mail
 /// quote markers, which are added by copying from a terminal, a YAML file or an e-mail. Converts JSON's `\n` escapes to
 /// newlines.
 pub fn text(bytes: &[u8]) -> Option<Secret> {
     let text = config::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
-    let text = if text.contains(BEGIN) { text } else { extract_base64_pem(&text)? };
+    let text = if text.contains(BEGIN_MARKER) { text } else { extract_base64_pem(&text)? };
     let text = if text.contains("-----\\n") { text.replace("\\r", "").replace("\\n", "\n") } else { text };
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let (mut lines, mut is_header) = (String::with_capacity(text.len()), false);
@@ -33,7 +33,7 @@ pub fn text(bytes: &[u8]) -> Option<Secret> {
         }
         lines += line;
         lines.push('\n');
-        is_header = line.contains(':') && !line.contains(BEGIN);
+        is_header = line.contains(':') && !line.contains(BEGIN_MARKER);
     }
     Some(Secret::from(lines.into_bytes()))
 }
@@ -49,35 +49,37 @@ fn extract_base64_pem(text: &str) -> Option<String> {
         }
         joined += line;
     }
-    let begin = STANDARD_NO_PAD.encode(&BEGIN[..9]);
-    let long = joined.split(|c| !is_digit(c)).filter(|digits| digits.len() > BEGIN.len());
+    let begin = STANDARD_NO_PAD.encode(&BEGIN_MARKER[..9]);
+    let long = joined.split(|c| !is_digit(c)).filter(|digits| digits.len() > BEGIN_MARKER.len());
     let texts = long.filter_map(|digits| match STANDARD_NO_PAD.decode(digits) {
         Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
         // Truncated base64: return a block without an END line, so that it is reported as truncated.
-        Err(_) => digits.starts_with(&begin).then(|| format!("{BEGIN}?")),
+        Err(_) => digits.starts_with(&begin).then(|| format!("{BEGIN_MARKER}?")),
     });
-    let found: Vec<_> = texts.filter(|text| text.contains(BEGIN)).collect();
+    let found: Vec<_> = texts.filter(|text| text.contains(BEGIN_MARKER)).collect();
     (!found.is_empty()).then(|| found.join("\n"))
 }
 
 /// Parses all PEM blocks of a file. Returns `None` if there are none, or if any is corrupt or truncated.
 pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
     let text = text(bytes)?;
-    let begin_count = text.windows(BEGIN.len()).filter(|window| *window == BEGIN.as_bytes()).count();
-    let is_whole = !ends_within_begin(std::str::from_utf8(&text).ok()?);
+    let begin_count =
+        text.windows(BEGIN_MARKER.len()).filter(|window| *window == BEGIN_MARKER.as_bytes()).count();
+    let is_whole = !ends_within_begin_marker(std::str::from_utf8(&text).ok()?);
     pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begin_count)
 }
 
 /// Whether a block of this text lacks its END line, or a part of that line.
 pub fn is_truncated(text: &str) -> bool {
-    let has_end = |block: &str| block.split_once(END).is_some_and(|(_, label)| label.contains(DASHES));
-    ends_within_begin(text) || !text.split(BEGIN).skip(1).all(has_end)
+    let has_end =
+        |block: &str| block.split_once(END_MARKER).is_some_and(|(_, label)| label.contains(MARKER_DASHES));
+    ends_within_begin_marker(text) || !text.split(BEGIN_MARKER).skip(1).all(has_end)
 }
 
 /// Checks whether the text ends in the middle of a BEGIN marker. Dashes alone do not count, because they can also end
 /// an e-mail or a YAML document.
-fn ends_within_begin(text: &str) -> bool {
-    text.lines().last().is_some_and(|line| line.len() > DASHES.len() && BEGIN.starts_with(line))
+fn ends_within_begin_marker(text: &str) -> bool {
+    text.lines().last().is_some_and(|line| line.len() > MARKER_DASHES.len() && BEGIN_MARKER.starts_with(line))
 }
 
 pub fn encode(tag: &str, der: Vec<u8>) -> String {

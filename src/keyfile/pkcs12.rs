@@ -4,7 +4,7 @@
 use crate::certificate::Certificate;
 use crate::encryption::{DecryptionError, PbeScheme, verify_mac};
 use crate::read::{self, KeyFileContent, KeyFileItem, import_error};
-use crate::validation::{material, public_info, public_key};
+use crate::validation::{extract_public_key_info, validate_private_key, validate_public_key};
 use crate::{ber, diagnosis};
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
@@ -107,7 +107,7 @@ fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12E
                 data.unsigned()?;
                 let mut info = data.sequence()?;
                 info.take_tlv(OID)?;
-                Some((info.take_tlv(SEQUENCE)?, ber::implicit_octet_string(info)?))
+                Some((info.take_tlv(SEQUENCE)?, ber::read_implicit_octet_string(info)?))
             };
             let (scheme, ciphertext) = required(parts())?;
             PbeScheme::read(scheme)?.decrypt(&ciphertext, password)?
@@ -211,13 +211,15 @@ fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem>
 
 /// Checks that the certificate which the file assigns to a key has the same public key.
 fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
-    // An unparsable key is rejected later by `read::private`, and an invalid one here by `material`.
+    // An unparsable key is rejected later by `read::private`, and an invalid one here by `validate_private_key`.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
-    let info =
-        public_info(&material(&private).map_err(|failure| failure.about(&path.display().to_string()))?);
+    let info = extract_public_key_info(
+        &validate_private_key(&private).map_err(|failure| failure.about(&path.display().to_string()))?,
+    );
     for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE_BAG && bag.key_id.as_ref() == Some(id)) {
         let certificate = Certificate::parse_prefix(&bag.value);
-        let certified_key = certificate.and_then(|certificate| public_key(&certificate.public_key_info).ok());
+        let certified_key =
+            certificate.and_then(|certificate| validate_public_key(&certificate.public_key_info).ok());
         if certified_key.is_none_or(|certified_key| certified_key.info != info) {
             return Err(import_error(
                 path,
@@ -236,7 +238,8 @@ pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileI
         let kind = match &bag.kind[..] {
             KEY_BAG | SHROUDED_KEY_BAG => {
                 check_certificate_matches_key(path, bag, &bags)?;
-                read::private(&bag.value).ok_or_else(|| diagnosis::explain(path, &bag.value, Some("key")))?
+                read::private(&bag.value)
+                    .ok_or_else(|| diagnosis::diagnose_rejected_der(path, &bag.value, Some("key")))?
             }
             CERTIFICATE_BAG => KeyFileContent::Certificate(bag.value.to_vec()),
             SECRET_BAG => parse_secret_key(path, &bag.value)?,

@@ -3,7 +3,7 @@
 
 use crate::certificate::Certificate;
 use crate::encryption::PbeScheme;
-use crate::validation::pss_public;
+use crate::validation::parse_rsa_pss_public_key;
 use crate::{ber, diagnosis, jwk, legacy_pem, pem, pkcs12, ssh, unsupported_formats};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
@@ -213,11 +213,12 @@ fn parse_pem(
     let mut items = Vec::new();
     // `openssl ecparam -genkey` writes an EC PARAMETERS block before the key. Skip it, because the key also names its
     // curve.
-    for block in
-        blocks.iter().filter(|block| block.tag() != unsupported_formats::EC_PARAMETERS || blocks.len() == 1)
+    for block in blocks
+        .iter()
+        .filter(|block| block.tag() != unsupported_formats::EC_PARAMETERS_LABEL || blocks.len() == 1)
     {
         let der = match block.headers().get("DEK-Info") {
-            Some(header) if block.tag() != unsupported_formats::DSA => {
+            Some(header) if block.tag() != unsupported_formats::DSA_PRIVATE_KEY_LABEL => {
                 legacy_pem::decrypt(path, header, block.contents(), passwords)?
             }
             _ => Secret::from(block.contents()),
@@ -240,7 +241,7 @@ fn parse_pem_block(
             parse_public_key_info(der).or_else(|| parse_pkcs1_public(der)).map(unnamed_item)
         }
         "ENCRYPTED PRIVATE KEY" => Some(unnamed_item(decrypt_private_key(path, der, passwords)?)),
-        "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::private(path, der, passwords)?)),
+        "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::parse_openssh_private_key(path, der, passwords)?)),
         // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
         "CERTIFICATE" | "X509 CERTIFICATE" => {
             parse_certificate(der).map(unnamed_item).or_else(|| parse_pkcs7(der))
@@ -251,9 +252,9 @@ fn parse_pem_block(
         }
         "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => parse_pkcs7(der),
         "PKCS12" => return parse_pkcs12(path, der, passwords),
-        other => return Err(unsupported_formats::block(path, other)),
+        other => return Err(unsupported_formats::unsupported_pem_block_error(path, other)),
     };
-    items.ok_or_else(|| diagnosis::explain(path, der, Some(tag)))
+    items.ok_or_else(|| diagnosis::diagnose_rejected_der(path, der, Some(tag)))
 }
 
 /// Parses a private key in PKCS#8, PKCS#1 or SEC 1 format.
@@ -265,7 +266,7 @@ fn parse_any_private_key(der: &[u8]) -> Option<KeyFileContent> {
 
 /// Parses a SubjectPublicKeyInfo of a supported algorithm.
 fn parse_public_key_info(der: &[u8]) -> Option<KeyFileContent> {
-    (pkcs8::decode_public(der).is_some() || pss_public(der).is_some())
+    (pkcs8::decode_public(der).is_some() || parse_rsa_pss_public_key(der).is_some())
         .then(|| KeyFileContent::Public(der.to_vec()))
 }
 
@@ -302,7 +303,7 @@ fn parse_unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
 /// Extracts the certificates from PKCS#7 signed data (RFC 5652 §5.1) in BER or DER. Returns `None` if it has none.
 fn parse_pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     const CERTIFICATES: u8 = 0xa0;
-    let [kind, content] = ber::split(bytes).ok()?.0.children()?[..] else { return None };
+    let [kind, content] = ber::split_first_element(bytes).ok()?.0.children()?[..] else { return None };
     if kind.whole.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
         return None;
     }
@@ -320,7 +321,7 @@ fn parse_pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
 
 /// Parses concatenated DER certificates.
 fn parse_certificate_chain(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
-    ber::parse_all(bytes)?
+    ber::parse_all_elements(bytes)?
         .iter()
         .map(|found| Some(KeyFileItem { kind: parse_certificate(found.whole)?, name: None }))
         .collect()
@@ -348,7 +349,7 @@ fn parse_der(
     }
     parse_pkcs7(bytes)
         .or_else(|| parse_certificate_chain(bytes))
-        .ok_or_else(|| diagnosis::explain(path, bytes, None))
+        .ok_or_else(|| diagnosis::diagnose_rejected_der(path, bytes, None))
 }
 
 fn parse_pkcs12(
@@ -375,20 +376,20 @@ fn parse_text(
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Problem> {
     if bytes.starts_with(b"openssh-key-v1\0") {
-        return ssh::private(path, bytes, passwords).map(unnamed_item);
+        return ssh::parse_openssh_private_key(path, bytes, passwords).map(unnamed_item);
     }
     let text = Secret::from(config::text(bytes).unwrap_or_default().into_bytes());
     let text = std::str::from_utf8(&text).unwrap_or_default().trim();
-    if let Some(items) = jwk::items(path, text) {
+    if let Some(items) = jwk::parse_jwk_file(path, text) {
         return items;
     }
     if let Some(failure) = unsupported_formats::detect_format(path, bytes, text) {
         return Err(failure);
     }
     if text.starts_with("PuTTY-User-Key-File-") {
-        return ssh::putty(path, text, passwords).map(unnamed_item);
+        return ssh::parse_putty_private_key(path, text, passwords).map(unnamed_item);
     }
-    if let Some(keys) = ssh::public(path, text) {
+    if let Some(keys) = ssh::parse_public_keys(path, text) {
         return Ok(keys?.into_iter().flat_map(unnamed_item).collect());
     }
     let compact = Secret::from(text.split_whitespace().collect::<String>().into_bytes());
@@ -396,7 +397,7 @@ fn parse_text(
         Ok(der) if der.first() == Some(&SEQUENCE) => parse_der(path, &der, passwords),
         // In base64, a SEQUENCE of more than 127 bytes starts with `MI`.
         Err(_) if compact.starts_with(b"MI") && compact.len() % 4 != 0 && is_text(bytes) => {
-            Err(diagnosis::truncated(path, "its base64 is incomplete"))
+            Err(diagnosis::truncated_file_error(path, "its base64 is incomplete"))
         }
         _ => Err(unsupported_formats::unknown_format_error(path, bytes)),
     }
@@ -416,21 +417,21 @@ fn decrypt_private_key(
     passwords: &mut PasswordSource<'_>,
 ) -> Result<KeyFileContent, Problem> {
     let (scheme, ciphertext) = split_encrypted_key_info(der)
-        .ok_or_else(|| diagnosis::explain(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
+        .ok_or_else(|| diagnosis::diagnose_rejected_der(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
     let unsupported = || match diagnosis::algorithm_name(scheme) {
         Some(name) => unsupported_formats::unsupported_encryption_error(
             path,
             &format!("it is encrypted in a way that is not supported: {name}"),
         )
         .because("supported: PBES2 with PBKDF2 or scrypt, and AES or triple DES"),
-        None => diagnosis::explain(path, der, None),
+        None => diagnosis::diagnose_rejected_der(path, der, None),
     };
     let scheme = PbeScheme::read(scheme).map_err(|error| error.into_problem(path, unsupported))?;
     let plaintext = scheme
         .decrypt(ciphertext, &passwords.password_for(path)?)
         .map_err(|error| error.into_problem(path, unsupported))?;
     private(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
-        true => diagnosis::explain(path, &plaintext, Some("key")),
+        true => diagnosis::diagnose_rejected_der(path, &plaintext, Some("key")),
         false => wrong_password(path),
     })
 }

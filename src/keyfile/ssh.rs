@@ -1,6 +1,6 @@
 //! Parses OpenSSH and PuTTY keys, using the `ssh-key` crate.
 
-use crate::diagnosis::{truncated, unsupported_key};
+use crate::diagnosis::{truncated_file_error, unsupported_key_error};
 use crate::read::{KeyFileContent, PasswordSource, import_error, wrong_password};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,7 @@ use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
 /// Parses the contents of an `OPENSSH PRIVATE KEY` block, and decrypts the key if necessary.
-pub fn private(
+pub fn parse_openssh_private_key(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
@@ -47,8 +47,10 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
         Some([cipher, take_string(&mut public)?].map(String::from_utf8_lossy))
     };
     match names() {
-        None => truncated(path, "its OpenSSH key is incomplete"),
-        Some([_, algorithm]) if !is_supported(&algorithm) => unsupported_algorithm_error(path, &algorithm),
+        None => truncated_file_error(path, "its OpenSSH key is incomplete"),
+        Some([_, algorithm]) if !is_supported_algorithm(&algorithm) => {
+            unsupported_algorithm_error(path, &algorithm)
+        }
         Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
             import_error(path, &format!("it is encrypted with {cipher}, which is not supported"))
                 .next("`ssh-keygen -p -Z aes256-ctr -f FILE` re-encrypts it.")
@@ -61,7 +63,7 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
 fn diagnose_public_key(path: &Path, line: &str) -> Problem {
     let mut fields = line.split_whitespace();
     let (algorithm, text) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
-    if !text.is_empty() && !is_supported(algorithm) {
+    if !text.is_empty() && !is_supported_algorithm(algorithm) {
         return unsupported_algorithm_error(path, algorithm);
     }
     let strings = if algorithm == "ssh-ed25519" { 2 } else { 3 };
@@ -70,27 +72,31 @@ fn diagnose_public_key(path: &Path, line: &str) -> Problem {
         (0..strings).any(|_| take_string(&mut rest).is_none())
     };
     match !text.len().is_multiple_of(4) || STANDARD.decode(text).is_ok_and(is_incomplete) {
-        true => truncated(path, "the line with its SSH key is incomplete"),
+        true => truncated_file_error(path, "the line with its SSH key is incomplete"),
         false => import_error(path, "its key is damaged"),
     }
 }
 
-fn is_supported(algorithm: &str) -> bool {
+fn is_supported_algorithm(algorithm: &str) -> bool {
     let curve = algorithm.strip_prefix("ecdsa-sha2-nistp");
     matches!(algorithm, "ssh-rsa" | "ssh-ed25519") || matches!(curve, Some("256" | "384" | "521"))
 }
 
 /// Parses a PuTTY private key file (`.ppk`).
-pub fn putty(path: &Path, text: &str, passwords: &mut PasswordSource<'_>) -> Result<KeyFileContent, Problem> {
+pub fn parse_putty_private_key(
+    path: &Path,
+    text: &str,
+    passwords: &mut PasswordSource<'_>,
+) -> Result<KeyFileContent, Problem> {
     // The last line holds a MAC in hex: SHA-256 in version 3, and SHA-1 in earlier versions.
     let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
     let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
     if mac.is_none_or(|(_, mac)| mac.trim().len() < mac_length) {
-        return Err(truncated(path, "its PuTTY key does not end with a complete MAC"));
+        return Err(truncated_file_error(path, "its PuTTY key does not end with a complete MAC"));
     }
     let mut lines = text.lines().map(str::trim);
     let algorithm = lines.next().and_then(|line| Some(line.split_once(": ")?.1)).unwrap_or_default();
-    if !is_supported(algorithm) {
+    if !is_supported_algorithm(algorithm) {
         return Err(unsupported_algorithm_error(path, algorithm));
     }
     let is_encrypted = !lines.any(|line| line == "Encryption: none");
@@ -106,8 +112,8 @@ pub fn putty(path: &Path, text: &str, passwords: &mut PasswordSource<'_>) -> Res
 
 fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {
     let failure = match algorithm {
-        "ssh-dss" => unsupported_key(path, "a DSA key (ssh-dss)"),
-        other => unsupported_key(path, &format!("a key for {other}")),
+        "ssh-dss" => unsupported_key_error(path, "a DSA key (ssh-dss)"),
+        other => unsupported_key_error(path, &format!("a key for {other}")),
     };
     match algorithm.starts_with("sk-") {
         true => {
@@ -158,22 +164,22 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
     Ok(KeyFileContent::Private(key))
 }
 
-/// Parses the public keys in a `.pub` file, an `authorized_keys` file or an RFC 4716 file. Returns `None` if there are
+/// Parses the public keys in a `.pub` file, an `authorized_keys_file_is_imported` file or an RFC 4716 file. Returns `None` if there are
 /// none.
-pub fn public(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
+pub fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
         return Some(
             parse_rfc_4716(&lines)
                 .ok_or_else(|| match text.contains("---- END") {
                     true => import_error(path, "its key is damaged"),
-                    false => truncated(path, "its SSH key has no END line"),
+                    false => truncated_file_error(path, "its SSH key has no END line"),
                 })
                 .and_then(|key| convert_public_key(path, &key).map(|kind| vec![kind])),
         );
     }
     let keys: Vec<_> = lines.into_iter().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
-    let keys: Option<Vec<_>> = keys.into_iter().map(without_options).collect();
+    let keys: Option<Vec<_>> = keys.into_iter().map(strip_authorized_keys_options).collect();
     let read = |line| {
         let key = ssh_key::PublicKey::from_openssh(line).map_err(|_| diagnose_public_key(path, line))?;
         convert_public_key(path, &key)
@@ -181,9 +187,9 @@ pub fn public(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Pro
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
 }
 
-/// Strips the leading options from a line of `authorized_keys` (sshd(8)). Relies on the base64 of every key starting
+/// Strips the leading options from a line of `authorized_keys_file_is_imported` (sshd(8)). Relies on the base64 of every key starting
 /// with `AAAA`.
-fn without_options(line: &str) -> Option<&str> {
+fn strip_authorized_keys_options(line: &str) -> Option<&str> {
     let is_key = |key: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| key.starts_with(start));
     let kind = line.find(" AAAA").and_then(|end| line[..end].rfind([' ', '\t'])).map_or(0, |space| space + 1);
     [line, &line[kind..]].into_iter().find(|key| is_key(key))

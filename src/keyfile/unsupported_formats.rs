@@ -1,7 +1,7 @@
 //! Recognises file formats that `key import` does not support, so that the error can name the format and a command that
-//! converts it. To add a format, add a row to `FORMATS`.
+//! converts it. To add a format, add a row to `UNSUPPORTED_FORMATS`.
 
-use crate::diagnosis::truncated;
+use crate::diagnosis::truncated_file_error;
 use crate::pem;
 use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, is_text};
 use std::path::Path;
@@ -9,7 +9,7 @@ use strongroom_base::path::quoted;
 use strongroom_base::problem::Problem;
 
 /// How a file format is detected.
-enum Detector {
+enum FormatDetector {
     /// The file starts with these bytes.
     Prefix(&'static [u8]),
     /// A predicate on the file's bytes, for formats without one fixed prefix.
@@ -20,183 +20,214 @@ enum Detector {
     PemLabel(&'static str),
 }
 
-use Detector::{PemLabel, Predicate, Prefix, Substring};
+use FormatDetector::{PemLabel, Predicate, Prefix, Substring};
 
 struct UnsupportedFormat {
-    detector: Detector,
+    detector: FormatDetector,
     description: &'static str,
     /// Advice for the user. `FILE` is replaced by the file's path.
     advice: &'static str,
 }
 
-const fn form(detector: Detector, what: &'static str, next: &'static str) -> UnsupportedFormat {
+const fn describe_format(
+    detector: FormatDetector,
+    what: &'static str,
+    next: &'static str,
+) -> UnsupportedFormat {
     UnsupportedFormat { detector, description: what, advice: next }
 }
 
 pub const CSR_LABEL: &str = "CERTIFICATE REQUEST";
 pub const CRL_LABEL: &str = "X509 CRL";
-pub const DSA: &str = "DSA PRIVATE KEY";
-pub const DH_PARAMETERS: &str = "DH PARAMETERS";
-pub const DSA_PARAMETERS: &str = "DSA PARAMETERS";
-pub const EC_PARAMETERS: &str = "EC PARAMETERS";
+pub const DSA_PRIVATE_KEY_LABEL: &str = "DSA PRIVATE KEY";
+pub const DH_PARAMETERS_LABEL: &str = "DH PARAMETERS";
+pub const DSA_PARAMETERS_LABEL: &str = "DSA PARAMETERS";
+pub const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
 const CSR_DESCRIPTION: &str = "a certificate request, not a key";
 const CSR_ADVICE: &str = "import the certificate that the CA issues for it.";
-const DH_GROUP: &str = "Diffie-Hellman parameters, not a key";
+const DH_PARAMETERS_DESCRIPTION: &str = "Diffie-Hellman parameters, not a key";
 const IMPORT_KEY_ADVICE: &str = "import the key itself.";
-const OPENPGP: &str = "an OpenPGP key";
+const OPENPGP_DESCRIPTION: &str = "an OpenPGP key";
 const GNUPG_ADVICE: &str = "leave it in GnuPG; generate a new key in Strongroom.";
-const NEBULA: &str = "a Nebula key or certificate";
-const COSIGN: &str = "a cosign key";
+const NEBULA_DESCRIPTION: &str = "a Nebula key or certificate";
+const COSIGN_DESCRIPTION: &str = "a cosign key";
 const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
-const AGE: &str = "encrypted by age";
+const AGE_DESCRIPTION: &str = "encrypted by age";
 const AGE_ADVICE: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
 const NEW_KEY_ADVICE: &str = "it cannot be exported; generate a new key in Strongroom.";
 
-const FORMATS: &[UnsupportedFormat] = &[
-    form(
+const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
+    describe_format(
         Prefix(b"\xfe\xed\xfe\xed"),
         "a Java key store (JKS)",
         "`keytool -importkeystore -srckeystore FILE -destkeystore new.p12 -deststoretype PKCS12` converts it.",
     ),
-    form(
+    describe_format(
         Prefix(b"\xce\xce\xce\xce"),
         "a Java key store (JCEKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore new.p12 -deststoretype PKCS12` \
          converts it.",
     ),
-    form(
+    describe_format(
         // A BKS file starts with the format version, followed by the salt length.
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
         "a Bouncy Castle key store (BKS)",
         "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
          -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath bcprov.jar` converts it.",
     ),
-    form(
+    describe_format(
         Prefix(b"SQLite format 3\0"),
         "an SQLite database, possibly from another token",
         "`strongroom key import pkcs11 MODULE` imports a token's keys through its PKCS#11 library.",
     ),
-    form(
+    describe_format(
         Prefix(b"\x1e\xf1\xb5\xb0"),
         "a Windows private key (PVK)",
         "`openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem` converts it.",
     ),
-    form(
+    describe_format(
         Prefix(b"\x07\x02\0\0"),
         "a Windows private key (a key blob)",
         "`openssl rsa -inform MSBLOB -in FILE -out new.pem` converts it.",
     ),
-    form(
+    describe_format(
         Prefix(b"\x06\x02\0\0"),
         "a Windows public key (a key blob)",
         "`openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem` converts it.",
     ),
-    form(
+    describe_format(
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 7 | 11 | 19, b's' | b'e', b's' | b'c', b'h' | b'd', ..])),
         "a Dropbear key",
         "`dropbearconvert dropbear openssh FILE new` converts it.",
     ),
     // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
-    form(
+    describe_format(
         Predicate(|bytes| matches!(bytes, [0x94 | 0x98, _, 4, ..] | [0x95 | 0x99, _, _, 4, ..])),
-        OPENPGP,
+        OPENPGP_DESCRIPTION,
         GNUPG_ADVICE,
     ),
     // This file cannot be converted to UTF-8 and then parsed: its MAC covers the comment, whose encoding depends on the
     // Windows system that wrote the file.
-    form(
+    describe_format(
         Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a PuTTY key whose comment is not in UTF-8",
         "`puttygen FILE -O private-openssh -o new` converts it.",
     ),
-    form(Prefix(b"== ed25519v1-secret"), "a Tor key", NEW_KEY_ADVICE),
-    form(
+    describe_format(Prefix(b"== ed25519v1-secret"), "a Tor key", NEW_KEY_ADVICE),
+    describe_format(
         Prefix(b"$ANSIBLE_VAULT;"),
         "encrypted by Ansible",
         "`ansible-vault decrypt --output new.pem FILE` decrypts it.",
     ),
-    form(Prefix(b"age-encryption.org/"), AGE, AGE_ADVICE),
-    form(Substring("AGE-SECRET-KEY-"), "an age key", NEW_KEY_ADVICE),
-    form(Substring("untrusted comment: minisign"), "a minisign key", NEW_KEY_ADVICE),
-    form(Substring("untrusted comment: signify"), "a signify key", NEW_KEY_ADVICE),
-    form(Substring("[Interface]"), "a WireGuard configuration file", NEW_KEY_ADVICE),
-    form(
+    describe_format(Prefix(b"age-encryption.org/"), AGE_DESCRIPTION, AGE_ADVICE),
+    describe_format(Substring("AGE-SECRET-KEY-"), "an age key", NEW_KEY_ADVICE),
+    describe_format(Substring("untrusted comment: minisign"), "a minisign key", NEW_KEY_ADVICE),
+    describe_format(Substring("untrusted comment: signify"), "a signify key", NEW_KEY_ADVICE),
+    describe_format(Substring("[Interface]"), "a WireGuard configuration file", NEW_KEY_ADVICE),
+    describe_format(
         Substring("<RSAKeyValue>"),
         "a .NET key (RSAKeyValue)",
         "in PowerShell, `$key = [Security.Cryptography.RSA]::Create(); $key.FromXmlString((Get-Content -Raw FILE)); \
          $key.ExportPkcs8PrivateKeyPem() > new.pem` converts it.",
     ),
-    form(
+    describe_format(
         Substring("Private-key-format: v1"),
         "a BIND DNSSEC key",
         "generate a new key in Strongroom; BIND can sign with it through PKCS#11.",
     ),
-    form(Substring("-cert-v01@openssh.com "), "an OpenSSH certificate, not a key", IMPORT_KEY_ADVICE),
-    form(
+    describe_format(
+        Substring("-cert-v01@openssh.com "),
+        "an OpenSSH certificate, not a key",
+        IMPORT_KEY_ADVICE,
+    ),
+    describe_format(
         Substring("\"encrypted_key\""),
         "an encrypted JSON Web Key",
         "`step crypto jwe decrypt < FILE > new.json` decrypts it.",
     ),
-    form(Prefix(b"{"), "JSON without a valid JSON Web Key", "export the key as PEM from its source."),
-    form(
+    describe_format(
+        Prefix(b"{"),
+        "JSON without a valid JSON Web Key",
+        "export the key as PEM from its source.",
+    ),
+    describe_format(
         Substring("pkcs7-signature"),
         "a signed S/MIME message",
         "`openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its certificates.",
     ),
-    form(
+    describe_format(
         Substring("pkcs7-mime"),
         "an S/MIME message",
         "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its \
          certificates.",
     ),
-    form(
+    describe_format(
         Substring("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
         "an SSH.com private key",
         "`puttygen FILE -O private-openssh -o new` converts it.",
     ),
-    form(
+    describe_format(
         Prefix(b"SSH PRIVATE KEY FILE FORMAT 1"),
         "an SSH version 1 key",
         "generate a new key in Strongroom.",
     ),
-    form(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
-    form(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
-    form(
+    describe_format(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
+    describe_format(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
+    describe_format(
         PemLabel(CRL_LABEL),
         "a certificate revocation list, not a key",
         "a CRL is not stored in the token; keep it as a file for the programs that read it.",
     ),
-    form(PemLabel(DH_PARAMETERS), DH_GROUP, IMPORT_KEY_ADVICE),
-    form(PemLabel("X9.42 DH PARAMETERS"), DH_GROUP, IMPORT_KEY_ADVICE),
-    form(PemLabel(DSA_PARAMETERS), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
-    form(PemLabel(EC_PARAMETERS), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
-    form(PemLabel(DSA), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
-    form(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
-    form(PemLabel("PGP SIGN"), "an OpenPGP signature, not a key", "`gpg --verify FILE` checks it."),
-    form(PemLabel("SSH SIGNATURE"), "an OpenSSH signature, not a key", "`ssh-keygen -Y verify` checks it."),
-    form(PemLabel("OpenVPN"), "an OpenVPN static key", NEW_KEY_ADVICE),
-    form(PemLabel("TSS2"), "a key that is bound to a TPM", NEW_KEY_ADVICE),
-    form(PemLabel("PGP PRIVATE KEY"), OPENPGP, GNUPG_ADVICE),
-    form(PemLabel("PGP PUBLIC KEY"), OPENPGP, "keep the public key in your GnuPG keyring."),
-    form(
+    describe_format(PemLabel(DH_PARAMETERS_LABEL), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
+    describe_format(PemLabel("X9.42 DH PARAMETERS"), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
+    describe_format(PemLabel(DSA_PARAMETERS_LABEL), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
+    describe_format(PemLabel(EC_PARAMETERS_LABEL), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
+    describe_format(
+        PemLabel(DSA_PRIVATE_KEY_LABEL),
+        "a DSA key, which is not supported",
+        SUPPORTED_KEYS_ADVICE,
+    ),
+    describe_format(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
+    describe_format(
+        PemLabel("PGP SIGN"),
+        "an OpenPGP signature, not a key",
+        "`gpg --verify FILE` checks it.",
+    ),
+    describe_format(
+        PemLabel("SSH SIGNATURE"),
+        "an OpenSSH signature, not a key",
+        "`ssh-keygen -Y verify` checks it.",
+    ),
+    describe_format(PemLabel("OpenVPN"), "an OpenVPN static key", NEW_KEY_ADVICE),
+    describe_format(PemLabel("TSS2"), "a key that is bound to a TPM", NEW_KEY_ADVICE),
+    describe_format(PemLabel("PGP PRIVATE KEY"), OPENPGP_DESCRIPTION, GNUPG_ADVICE),
+    describe_format(
+        PemLabel("PGP PUBLIC KEY"),
+        OPENPGP_DESCRIPTION,
+        "keep the public key in your GnuPG keyring.",
+    ),
+    describe_format(
         PemLabel("PGP MESSAGE"),
         "encrypted by OpenPGP",
         "`gpg --output new.pem --decrypt FILE` decrypts it.",
     ),
-    form(PemLabel("AGE ENCRYPTED FILE"), AGE, AGE_ADVICE),
-    form(PemLabel("ENCRYPTED COSIGN"), COSIGN, COSIGN_ADVICE),
-    form(PemLabel("ENCRYPTED SIGSTORE"), COSIGN, COSIGN_ADVICE),
-    form(PemLabel("NEBULA"), NEBULA, NEW_KEY_ADVICE),
+    describe_format(PemLabel("AGE ENCRYPTED FILE"), AGE_DESCRIPTION, AGE_ADVICE),
+    describe_format(PemLabel("ENCRYPTED COSIGN"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
+    describe_format(PemLabel("ENCRYPTED SIGSTORE"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
+    describe_format(PemLabel("NEBULA"), NEBULA_DESCRIPTION, NEW_KEY_ADVICE),
 ];
 
-fn format_error(path: &Path, form: &UnsupportedFormat) -> Problem {
+fn unsupported_format_error(path: &Path, form: &UnsupportedFormat) -> Problem {
     import_error(path, &format!("it is {}", form.description))
         .next(form.advice.replace("FILE", &quoted(path)))
 }
 
-fn known(path: &Path, is_match: impl Fn(&Detector) -> bool) -> Option<Problem> {
-    FORMATS.iter().find(|form| is_match(&form.detector)).map(|form| format_error(path, form))
+fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) -> Option<Problem> {
+    UNSUPPORTED_FORMATS
+        .iter()
+        .find(|form| is_match(&form.detector))
+        .map(|form| unsupported_format_error(path, form))
 }
 
 /// Returns the error for a file in a known but unsupported format, or `None` if the format is not recognised. `text` is
@@ -205,9 +236,9 @@ pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
     let is_incomplete =
         || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
     if text.starts_with(['{', '[']) && is_incomplete() {
-        return Some(truncated(path, "its JSON is incomplete"));
+        return Some(truncated_file_error(path, "its JSON is incomplete"));
     }
-    known(path, |detector| match detector {
+    find_format_error(path, |detector| match detector {
         Prefix(start) => bytes.starts_with(start),
         Predicate(is_like) => is_like(bytes),
         Substring(needle) => text.contains(needle),
@@ -217,10 +248,10 @@ pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
 
 /// Returns the error for a file whose format is not recognised at all.
 pub fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
-    if !bytes.trim_ascii().is_empty() && pem::BEGIN.as_bytes().starts_with(bytes.trim_ascii()) {
-        return truncated(path, "it ends within its first line");
-    } else if bytes.windows(pem::END.len()).any(|window| window == pem::END.as_bytes()) {
-        return truncated(path, "its PEM has no BEGIN line");
+    if !bytes.trim_ascii().is_empty() && pem::BEGIN_MARKER.as_bytes().starts_with(bytes.trim_ascii()) {
+        return truncated_file_error(path, "it ends within its first line");
+    } else if bytes.windows(pem::END_MARKER.len()).any(|window| window == pem::END_MARKER.as_bytes()) {
+        return truncated_file_error(path, "its PEM has no BEGIN line");
     }
     let failure = import_error(path, "this is neither PEM nor DER");
     match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
@@ -233,8 +264,11 @@ pub fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
 }
 
 /// Returns the error for a PEM block that cannot be imported.
-pub fn block(path: &Path, tag: &str) -> Problem {
-    let known = known(path, |detector| matches!(detector, PemLabel(block) if tag.starts_with(block)));
+pub fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
+    let known = find_format_error(
+        path,
+        |detector| matches!(detector, PemLabel(unsupported_pem_block_error) if tag.starts_with(unsupported_pem_block_error)),
+    );
     known.unwrap_or_else(|| {
         import_error(path, &format!("it holds a PEM block {tag:?}, which is not supported"))
     })
@@ -245,9 +279,9 @@ pub fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
     let text = pem::text(text).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     if pem::is_truncated(&text) {
-        return truncated(path, "a PEM block has no END line");
+        return truncated_file_error(path, "a PEM block has no END line");
     }
-    let known = known(
+    let known = find_format_error(
         path,
         |detector| matches!(detector, PemLabel(block) if text.contains(&format!("-----BEGIN {block}"))),
     );

@@ -10,14 +10,14 @@ use strongroom_crypto::der::{OCTET_STRING, OID, Reader, element};
 use strongroom_crypto::pkcs8::{self, PrivateKey, PublicKey};
 use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
 use strongroom_model::mechanism::{self, KeyMaterial, import};
-use strongroom_model::object::{Assignment, Value};
+use strongroom_model::object::{AttributeEntry, Value};
 
 /// A public key that has passed validation.
 pub struct ValidatedPublicKey {
     pub key_type: u64,
-    pub attributes: Vec<Assignment>,
+    pub attributes: Vec<AttributeEntry>,
     /// The attribute to search for to find both the public and the private key in the token.
-    pub search_attribute: Assignment,
+    pub search_attribute: AttributeEntry,
     pub info: Vec<u8>,
     /// The key identifier: the SHA-1 hash of the subjectPublicKey bits (RFC 5280 §4.2.1.2).
     pub id: Vec<u8>,
@@ -44,29 +44,29 @@ fn bit_length(number: &[u8]) -> u64 {
 }
 
 /// Parses the key in an RSA-PSS SubjectPublicKeyInfo (RFC 4055 §1.2), with or without parameters.
-pub fn pss_public(info: &[u8]) -> Option<RsaPublic> {
+pub fn parse_rsa_pss_public_key(info: &[u8]) -> Option<RsaPublic> {
     let mut whole = Reader::new(info);
     let algorithm = whole.sequence()?.sequence()?.take_tlv(OID)?;
     pkcs8::decode_pkcs1_public(pkcs8::public_bits(info)?).filter(|_| algorithm == PSS_OID && whole.is_empty())
 }
 
-/// Like [`public_key`], but for a key that is to be certified: also rejects a weak RSA exponent (FIPS 186-5 §A.1.1).
-pub fn certifiable_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
-    let half = public_key(info)?;
-    match pkcs8::decode_public(&half.info) {
+/// Like [`validate_public_key`], but for a key that is to be certified: also rejects a weak RSA exponent (FIPS 186-5 §A.1.1).
+pub fn validate_public_key_for_certificate(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
+    let validated = validate_public_key(info)?;
+    match pkcs8::decode_public(&validated.info) {
         Some(PublicKey::Rsa(rsa)) if bit_length(&rsa.public_exponent) < 17 => {
             Err(Problem::new("Its public exponent is weak: less than 65537.")
                 .next("ask the requester to generate a new key."))
         }
-        _ => Ok(half),
+        _ => Ok(validated),
     }
 }
 
 /// Parses and validates the public key in a SubjectPublicKeyInfo.
-pub fn public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
+pub fn validate_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
     let unknown =
         || invalid_key_error("Its public key is invalid, or its algorithm or curve is not supported.");
-    let key = pkcs8::decode_public(info).or_else(|| pss_public(info).map(PublicKey::Rsa));
+    let key = pkcs8::decode_public(info).or_else(|| parse_rsa_pss_public_key(info).map(PublicKey::Rsa));
     let bytes = |kind, bytes: &[u8]| (kind, Value::Bytes(bytes.to_vec()));
     let not_on_curve = |_| invalid_key_error("Its public key is invalid: the point is not on the curve.");
     let (key_type, parts, search_attribute, info, description) = match key.ok_or_else(unknown)? {
@@ -133,7 +133,7 @@ pub fn public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
             slh_dsa::PublicKey::new(set, &public).map_err(|_| unknown())?;
             let info = pkcs8::public_info(&[&set.oid_der()], &public);
             let parts = vec![
-                (CKA_PARAMETER_SET, Value::Ulong(mechanism::slh_dsa::number(set))),
+                (CKA_PARAMETER_SET, Value::Ulong(mechanism::slh_dsa::parameter_set_constant(set))),
                 bytes(CKA_VALUE, &public),
             ];
             let description = format!("SLH-DSA-{}", slh_dsa_name(set).to_uppercase());
@@ -167,14 +167,14 @@ fn key_type(key: &PrivateKey) -> u64 {
 }
 
 /// Checks that a private key's components are consistent, and returns its PKCS#11 attributes.
-pub fn material(key: &PrivateKey) -> Result<KeyMaterial, Problem> {
+pub fn validate_private_key(key: &PrivateKey) -> Result<KeyMaterial, Problem> {
     if let PrivateKey::Rsa(parts) = key
         && let Some(reason) =
             rsa_rejection_reason(bit_length(&parts.public.modulus), &parts.public.public_exponent)
     {
         return Err(invalid_key_error(reason));
     }
-    import::from_bytes(CKO_PRIVATE_KEY, key_type(key), &pkcs8::encode(key)?).map_err(|_| {
+    import::parse_key_material(CKO_PRIVATE_KEY, key_type(key), &pkcs8::encode(key)?).map_err(|_| {
         invalid_key_error(
             "Its components are inconsistent: the public key, a prime or an exponent belongs to a different key.",
         )
@@ -182,7 +182,7 @@ pub fn material(key: &PrivateKey) -> Result<KeyMaterial, Problem> {
 }
 
 /// Returns CKA_PUBLIC_KEY_INFO from a private key's attributes, or an empty vector if it is absent.
-pub fn public_info(material: &KeyMaterial) -> Vec<u8> {
+pub fn extract_public_key_info(material: &KeyMaterial) -> Vec<u8> {
     let info = material.iter().find(|(kind, _)| *kind == CKA_PUBLIC_KEY_INFO);
     info.and_then(|(_, value)| value.bytes()).unwrap_or_default().to_vec()
 }

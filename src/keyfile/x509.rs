@@ -1,7 +1,7 @@
 //! Builds X.509 certificates (RFC 5280) for an external signer, and decides whether a new certificate is a renewal of
 //! an existing one.
 
-use crate::x509_names::rfc4514;
+use crate::x509_names::format_rfc4514;
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
@@ -72,7 +72,7 @@ impl CertificateFields {
 }
 
 impl SignedStructure {
-    pub fn der(
+    pub fn encode_der(
         to_be_signed: &[u8],
         algorithm: AlgorithmIdentifierOwned,
         signature: &[u8],
@@ -90,17 +90,17 @@ impl SignedStructure {
 ///
 /// A CA certificate is renewed only by another CA certificate from the same issuer. If the issuers differ, one of the
 /// two is a cross-certificate or a root that others trust, so both are still needed.
-pub fn can_replace(old: &[u8], new: &[u8]) -> bool {
-    !is_ca(old) || (is_ca(new) && issuer(old) == issuer(new))
+pub fn can_replace_certificate(old: &[u8], new: &[u8]) -> bool {
+    !is_ca(old) || (is_ca(new) && format_issuer(old) == format_issuer(new))
 }
 
 /// Returns the issuer as text, because programs encode the same name in different ways.
-fn issuer(der: &[u8]) -> Option<String> {
+fn format_issuer(der: &[u8]) -> Option<String> {
     const VERSION: u8 = 0xa0;
     let mut content = Reader::new(der).sequence()?.sequence()?;
     if content.rest().first() == Some(&VERSION) {
         content.take(VERSION)?;
     }
     content.take(INTEGER).and(content.take(SEQUENCE))?;
-    content.take_tlv(SEQUENCE).map(rfc4514)
+    content.take_tlv(SEQUENCE).map(format_rfc4514)
 }

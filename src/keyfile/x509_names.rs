@@ -1,4 +1,4 @@
-//! Parses and formats X.509 distinguished names and host names. [`subject`] round-trips the output of [`rfc4514`].
+//! Parses and formats X.509 distinguished names and host names. [`subject`] round-trips the output of [`format_rfc4514`].
 
 use der::asn1::Any;
 use der::oid::ObjectIdentifier;
@@ -12,22 +12,22 @@ use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::name::{Name, RdnSequence, RelativeDistinguishedName};
 
-const COMMON_NAME: &str = "2.5.4.3";
-const COUNTRY: &str = "2.5.4.6";
-const ORGANIZATIONAL_UNIT: &str = "2.5.4.11";
+const COMMON_NAME_OID: &str = "2.5.4.3";
+const COUNTRY_OID: &str = "2.5.4.6";
+const ORGANIZATIONAL_UNIT_OID: &str = "2.5.4.11";
 
 /// Attribute types that are printed by name: those of RFC 4514 §3, and others that CAs commonly use. If an OID has
 /// several names, all are accepted as input and the first is used for output.
 const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
-    ("CN", COMMON_NAME),
+    ("CN", COMMON_NAME_OID),
     ("SN", "2.5.4.4"),
     ("serialNumber", "2.5.4.5"),
-    ("C", COUNTRY),
+    ("C", COUNTRY_OID),
     ("L", "2.5.4.7"),
     ("ST", "2.5.4.8"),
     ("STREET", "2.5.4.9"),
     ("O", "2.5.4.10"),
-    ("OU", ORGANIZATIONAL_UNIT),
+    ("OU", ORGANIZATIONAL_UNIT_OID),
     ("title", "2.5.4.12"),
     ("description", "2.5.4.13"),
     ("businessCategory", "2.5.4.15"),
@@ -50,7 +50,7 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
 
 /// Formats the DER of a distinguished name as an RFC 4514 string, with the last RDN first. Unknown attribute types and
 /// non-text values are written in hex (§2.4). A name that cannot be parsed is written entirely in hex.
-pub fn rfc4514(der: &[u8]) -> String {
+pub fn format_rfc4514(der: &[u8]) -> String {
     const SET: u8 = 0x31;
     let text = || {
         let (mut sequence, mut rdns) = (Reader::new(der).sequence()?, Vec::new());
@@ -69,10 +69,10 @@ pub fn rfc4514(der: &[u8]) -> String {
     text().unwrap_or_else(|| format!("#{}", hex(der)))
 }
 
-/// Formats a parsed name with [`rfc4514`]. Two names with the same text are equal, even if their ASN.1 string types
+/// Formats a parsed name with [`format_rfc4514`]. Two names with the same text are equal, even if their ASN.1 string types
 /// differ.
 pub fn format_name(name: &Name) -> String {
-    rfc4514(&name.to_der().unwrap_or_default())
+    format_rfc4514(&name.to_der().unwrap_or_default())
 }
 
 /// Formats one `TYPE=value`. `value` is DER.
@@ -81,7 +81,7 @@ fn format_attribute(oid: &str, value: &[u8]) -> String {
     let as_text = name.zip(decode_string(value)).and_then(|(name, text)| {
         // Use the first form that can be parsed again. The dotted OID form is exempt from the length checks, so it also
         // works for an overlong common name.
-        let forms = [name, oid].map(|kind| format!("{kind}={}", escape(&text)));
+        let forms = [name, oid].map(|kind| format!("{kind}={}", escape_attribute_value(&text)));
         let fits = |parsed: AttributeTypeAndValue| text.is_ascii() || parsed.value.tag() == Tag::Utf8String;
         forms.into_iter().find(|form| parse_attribute(form).is_ok_and(fits))
     });
@@ -107,7 +107,7 @@ fn decode_string(der: &[u8]) -> Option<String> {
 }
 
 /// Escapes a value (RFC 4514 §2.4). Invisible and control characters are written in hex.
-fn escape(value: &str) -> String {
+fn escape_attribute_value(value: &str) -> String {
     let mut text = String::new();
     for (at, c) in value.char_indices() {
         match c {
@@ -125,26 +125,29 @@ fn escape(value: &str) -> String {
 
 /// The name's first common name, if it has one.
 pub fn common_name(name: &Name) -> Option<String> {
-    let attribute = name.iter().find(|attribute| attribute.oid.to_string() == COMMON_NAME)?;
+    let attribute = name.iter().find(|attribute| attribute.oid.to_string() == COMMON_NAME_OID)?;
     decode_string(&attribute.value.to_der().ok()?)
 }
 
 /// Builds the default subject of a request for a host: `CN=HOST,OU=LABEL`. The key's label cannot be the common name,
-/// because CAs check the common name against the host names. It is stored in the OU instead, where [`label_in`] finds
+/// because CAs check the common name against the host names. It is stored in the OU instead, where [`extract_label_from_subject`] finds
 /// it when the certificate is imported.
-pub fn host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
-    let common_name = (host.len() <= MAX_COMMON_NAME_LENGTH).then(|| format!("CN={}", escape(host)));
-    let unit = label.filter(|label| *label != host).map(|label| format!("OU={}", escape(label)));
+pub fn build_host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
+    let common_name =
+        (host.len() <= MAX_COMMON_NAME_LENGTH).then(|| format!("CN={}", escape_attribute_value(host)));
+    let unit =
+        label.filter(|label| *label != host).map(|label| format!("OU={}", escape_attribute_value(label)));
     let parts: Vec<_> = [common_name, unit].into_iter().flatten().collect();
-    if parts.is_empty() { Ok(Name::default()) } else { subject(&parts.join(",")) }
+    if parts.is_empty() { Ok(Name::default()) } else { parse_subject(&parts.join(",")) }
 }
 
 /// Extracts the key's label from a DER-encoded subject. Returns `None` unless the subject has a default form:
-/// `CN=LABEL`, or the form that [`host_subject`] builds.
-pub fn label_in(subject: &[u8]) -> Option<String> {
+/// `CN=LABEL`, or the form that [`build_host_subject`] builds.
+pub fn extract_label_from_subject(subject: &[u8]) -> Option<String> {
     let name = Name::from_der(subject).ok()?;
     let types: Vec<_> = name.iter().map(|attribute| attribute.oid.to_string()).collect();
-    let forms: [&[&str]; 3] = [&[ORGANIZATIONAL_UNIT, COMMON_NAME], &[ORGANIZATIONAL_UNIT], &[COMMON_NAME]];
+    let forms: [&[&str]; 3] =
+        [&[ORGANIZATIONAL_UNIT_OID, COMMON_NAME_OID], &[ORGANIZATIONAL_UNIT_OID], &[COMMON_NAME_OID]];
     let first = name.iter().next().filter(|_| forms.iter().any(|form| types == *form))?;
     decode_string(&first.value.to_der().ok()?)
 }
@@ -180,9 +183,9 @@ pub fn format_address(bytes: &[u8]) -> String {
 }
 
 /// Parses a name in RFC 4514 or `openssl req -subj` form. Text without `=` is a common name.
-pub fn subject(text: &str) -> Result<Name, String> {
+pub fn parse_subject(text: &str) -> Result<Name, String> {
     let text = match text.strip_prefix('/') {
-        Some(parts) => from_slash_form(parts)?,
+        Some(parts) => convert_openssl_slash_form(parts)?,
         None if !text.contains('=') => format!("CN={}", text.chars().map(escape_char).collect::<String>()),
         None => text.to_owned(),
     };
@@ -208,7 +211,7 @@ fn escape_char(c: char) -> String {
 /// Converts a name in OpenSSL's `/TYPE=value/…` form to RFC 4514. `rest` is the text after the first slash. A backslash
 /// escapes the next character. A `+` starts another attribute of the same RDN only if `TYPE=` follows, so `CN=C++ team`
 /// needs no escapes.
-fn from_slash_form(mut rest: &str) -> Result<String, String> {
+fn convert_openssl_slash_form(mut rest: &str) -> Result<String, String> {
     let is_attribute = |text: &str| {
         text.split_once('=').is_some_and(|(kind, _)| parse_attribute(&format!("{kind}=XX")).is_ok())
     };
@@ -280,10 +283,10 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
     let text = String::from_utf8_lossy(parsed.value.value());
     match oid {
         _ if value.is_empty() => Err(format!("{part} has no value")),
-        Some(COUNTRY) if text.len() != 2 => {
+        Some(COUNTRY_OID) if text.len() != 2 => {
             Err("C must be a country code of two letters, such as C=DE".into())
         }
-        Some(COMMON_NAME) if text.chars().count() > MAX_COMMON_NAME_LENGTH => {
+        Some(COMMON_NAME_OID) if text.chars().count() > MAX_COMMON_NAME_LENGTH => {
             Err(format!("CN is limited to {MAX_COMMON_NAME_LENGTH} characters; use --host for longer names"))
         }
         _ => Ok(parsed),
@@ -291,7 +294,7 @@ fn parse_attribute(part: &str) -> Result<AttributeTypeAndValue, String> {
 }
 
 /// Validates a DNS name or IP address. A wildcard must be the entire leftmost label (RFC 9525 §6.3).
-pub fn host(text: &str) -> Result<String, String> {
+pub fn validate_host(text: &str) -> Result<String, String> {
     let is_part = |part: &str| {
         !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
     };
@@ -319,13 +322,13 @@ mod tests {
             (r"O=Foo\, CN=a", r"O=Foo\, CN=a"),
             (r"O=Foo\ ,CN=a", r"O=Foo\ ,CN=a"),
         ] {
-            assert_eq!(subject(text), Ok(Name::from_str(name).unwrap()), "{text}");
+            assert_eq!(parse_subject(text), Ok(Name::from_str(name).unwrap()), "{text}");
         }
         let long = "n".repeat(MAX_COMMON_NAME_LENGTH);
-        assert!(subject(&long).is_ok());
+        assert!(parse_subject(&long).is_ok());
         for wrong in ["", "CN=", "C=Germany", "O=Example+C=Germany", "CN=a,foo=b", "CN=a,,O=b", &(long + "n")]
         {
-            assert!(subject(wrong).is_err(), "{wrong}");
+            assert!(parse_subject(wrong).is_err(), "{wrong}");
         }
     }
 
@@ -334,12 +337,12 @@ mod tests {
         for good in
             ["localhost", "www.example.org", "*.example.org", "192.0.2.7", "2001:db8::1", "_a.example"]
         {
-            assert!(host(good).is_ok(), "{good}");
+            assert!(validate_host(good).is_ok(), "{good}");
         }
         for wrong in
             ["*", "f*o.example", "www.*.example", "*.*.example", "*.192.0.2.7:1", "a..b", "", "*.", "ü"]
         {
-            assert!(host(wrong).is_err(), "{wrong}");
+            assert!(validate_host(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub mod windows;
 
 pub use address::parse_listen_address;
 pub use allow::{AllowSwitch, AllowedSwitches};
-pub use kms::{KmsAccessRule, KmsConfig, KmsUser, may_use};
+pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
 pub use password::{parse_password_file, trim_line_endings};
 pub use paths::{base_directory, distrust_environment, variable};
 pub use remote_slot::{Address, MAX_HOSTS, RemoteSlot};
@@ -180,7 +180,7 @@ pub enum ResetPolicy {
 
 impl ResetPolicy {
     /// The valid range for the number of officers that the `quorum` reset policy requires.
-    pub const THRESHOLDS: std::ops::RangeInclusive<u32> = 2..=8;
+    pub const QUORUM_THRESHOLD_RANGE: std::ops::RangeInclusive<u32> = 2..=8;
 }
 
 impl ClusterConfig {

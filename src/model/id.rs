@@ -11,8 +11,8 @@ const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Id(pub [u8; 16]);
 
-/// The per-process random prefix of [`Id::in_memory`]; 0 until first used.
-static PROCESS_PREFIX: AtomicU64 = AtomicU64::new(0);
+/// The per-process random prefix of [`Id::generate_for_memory_object`]; 0 until first used.
+static PROCESS_ID_PREFIX: AtomicU64 = AtomicU64::new(0);
 
 impl Id {
     /// The all-zero ID, used as the owner of public records, which belong to no user.
@@ -31,14 +31,14 @@ impl Id {
 
     /// Generates an ID for an object that exists only in this process's memory, from a random per-process prefix and a
     /// counter. This avoids drawing 16 random bytes, which would take longer than the rest of creating a session key.
-    pub fn in_memory() -> Result<Id> {
+    pub fn generate_for_memory_object() -> Result<Id> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
-        let mut own = PROCESS_PREFIX.load(Ordering::Relaxed);
+        let mut own = PROCESS_ID_PREFIX.load(Ordering::Relaxed);
         if own == 0 {
             let fresh = Id::random()?.0;
             let fresh =
                 u64::from_be_bytes([fresh[0], fresh[1], fresh[2], fresh[3], fresh[4], fresh[5], fresh[6], 1]);
-            own = PROCESS_PREFIX
+            own = PROCESS_ID_PREFIX
                 .compare_exchange(0, fresh, Ordering::Relaxed, Ordering::Relaxed)
                 .map_or_else(|other| other, |_| fresh);
         }
@@ -49,8 +49,8 @@ impl Id {
     }
 
     /// Resets the per-process prefix, so that a forked child generates a different one.
-    pub fn after_fork() {
-        PROCESS_PREFIX.store(0, Ordering::Relaxed);
+    pub fn reset_prefix_after_fork() {
+        PROCESS_ID_PREFIX.store(0, Ordering::Relaxed);
     }
 
     /// Generates a random ID with storage locality: up to 32 consecutive IDs of a process share their first two bytes.

@@ -8,7 +8,7 @@ use strongroom_base::error::Error;
 use strongroom_base::format::clamp_to_printable_time;
 
 /// Returns the UTC date `days` days from now, in CK_DATE format.
-pub fn date_in_days(days: u32) -> [u8; 8] {
+pub fn date_days_from_now(days: u32) -> [u8; 8] {
     let at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
     let text = humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string().replace('-', "");
     let mut day = *b"00000000";
@@ -21,13 +21,13 @@ pub const STATE_ATTRIBUTES: [AttributeType; 4] =
     [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
 
 /// The state of a key that is currently valid, and neither suspended nor retired.
-pub const IN_USE: &str = "in use";
-/// Shown in place of [`IN_USE`] for a pending version. Scripts read this value.
-pub const PENDING: &str = "waits";
+pub const STATE_IN_USE: &str = "in use";
+/// Shown in place of [`STATE_IN_USE`] for a pending version. Scripts read this value.
+pub const STATE_PENDING: &str = "waits";
 
 /// Returns a key's state on the date `today`. If several states apply, returns the most restrictive. `values` holds the
 /// values of [`STATE_ATTRIBUTES`], in the same order.
-pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
+pub fn compute_key_state(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
     let is_true = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
     let date = |at: usize| match values.get(at) {
         Some(Ok(Value::Date(date))) => *date,
@@ -38,6 +38,6 @@ pub fn state_of(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str
         (Some(first), _) if first > today => "not yet valid",
         _ if is_true(1) => "replaced",
         (_, Some(last)) if last < today => "expired",
-        _ => IN_USE,
+        _ => STATE_IN_USE,
     }
 }

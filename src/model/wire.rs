@@ -57,7 +57,7 @@ macro_rules! variants {
                     $($word => $type::$variant { $($field: fields.take($wire)?),* },)+
                     _ => return Err(DecodeError::Unknown(kind)),
                 };
-                fields.end()?;
+                fields.check_fully_consumed()?;
                 Ok(read)
             }
         }

@@ -2,8 +2,8 @@
 //! rejects CKF_ASYNC_SESSION. These functions therefore never find a pending call.
 
 use super::c_functions;
-use super::memory::string;
-use super::{non_null, trace};
+use super::memory::read_c_string;
+use super::{require_non_null, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
@@ -19,10 +19,10 @@ unsafe fn check_arguments(
 ) -> Result<()> {
     // Read the name before any check, so that it is recorded for a remote call.
     // SAFETY: the pointer is NULL or points to a C string.
-    let name = unsafe { string(function, MAX_FUNCTION_NAME_LENGTH) };
+    let name = unsafe { read_c_string(function, MAX_FUNCTION_NAME_LENGTH) };
     library.session_info(session)?;
     let name = name?.ok_or(Error::ArgumentsBad)?;
-    trace::note(function, || format!("{name:?}"));
+    trace::annotate_input(function, || format!("{name:?}"));
     Ok(())
 }
 
@@ -34,7 +34,7 @@ c_functions! {
 
     fn C_AsyncGetID(hSession: CK_SESSION_HANDLE, pFunctionName: *mut CK_UTF8CHAR, pulID: *mut CK_ULONG) |library| {
         check_arguments(library, hSession, pFunctionName)?;
-        non_null(pulID)?;
+        require_non_null(pulID)?;
         Err(Error::OperationNotInitialized)
     }
 

@@ -33,7 +33,7 @@ pub enum TemplatePurpose {
 ///
 /// # Safety
 /// `list` is NULL or points to `count` attributes. Each `pValue` is NULL or points to `ulValueLen` bytes.
-pub unsafe fn template(
+pub unsafe fn read_template(
     list: *const CK_ATTRIBUTE,
     count: CK_ULONG,
     purpose: TemplatePurpose,
@@ -61,7 +61,7 @@ unsafe fn read_template_at_depth(
             TemplatePurpose::Search => error,
         });
         // The trace entry is keyed by the address of `list`, so a nested attribute appears under its own template.
-        trace::note(list, || describe::attribute(raw_attribute.type_, &value));
+        trace::annotate_input(list, || describe::format_attribute(raw_attribute.type_, &value));
         Ok((raw_attribute.type_, value?))
     };
     let mut template = Template::with_capacity(MIN_TEMPLATE_CAPACITY.max(count as usize));
@@ -82,7 +82,7 @@ unsafe fn read_template_at_depth(
 }
 
 unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, depth: usize) -> Result<Value> {
-    const ENTRY_SIZE: CK_ULONG = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
+    const ATTRIBUTE_STRUCT_SIZE: CK_ULONG = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
     if raw_attribute.ulValueLen > MAX_VALUE_LENGTH
         || (raw_attribute.pValue.is_null() && raw_attribute.ulValueLen > 0)
     {
@@ -91,12 +91,14 @@ unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, dep
     // SAFETY: the caller guarantees that `pValue` points to `ulValueLen` bytes.
     unsafe {
         match attribute::shape(raw_attribute.type_) {
-            Some(AttributeShape::Template) if !raw_attribute.ulValueLen.is_multiple_of(ENTRY_SIZE) => {
+            Some(AttributeShape::Template)
+                if !raw_attribute.ulValueLen.is_multiple_of(ATTRIBUTE_STRUCT_SIZE) =>
+            {
                 Err(Error::AttributeValueInvalid)
             }
             Some(AttributeShape::Template) => read_template_at_depth(
                 raw_attribute.pValue.cast(),
-                raw_attribute.ulValueLen / ENTRY_SIZE,
+                raw_attribute.ulValueLen / ATTRIBUTE_STRUCT_SIZE,
                 purpose,
                 depth + 1,
             )
@@ -114,14 +116,14 @@ unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, dep
 ///
 /// # Safety
 /// As for [`template`].
-pub unsafe fn requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u64>> {
+pub unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u64>> {
     if list.is_null() || count > MAX_ATTRIBUTES {
         return Err(Error::ArgumentsBad);
     }
     let read_type = |index| {
         // SAFETY: the caller guarantees that `list` has `count` attributes.
         let raw_attribute = unsafe { read(list.wrapping_add(index)) }?;
-        trace::note(list, || describe::attribute_request(&raw_attribute));
+        trace::annotate_input(list, || describe::format_attribute_request(&raw_attribute));
         if is_recording() {
             // SAFETY: the caller guarantees that the attribute and its value are valid.
             unsafe { declare_value_outputs(list.wrapping_add(index), &raw_attribute, 0)? };
@@ -185,7 +187,7 @@ pub unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value
             }
         };
         // SAFETY: the caller guarantees that `entry` is a valid attribute, and its type has already been read once.
-        trace::note_result(list, || unsafe { describe_result(entry, &written.and(value)) });
+        trace::annotate_output(list, || unsafe { describe_result(entry, &written.and(value)) });
         result = result.and(written);
     }
     result
@@ -194,8 +196,10 @@ pub unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value
 /// Describes an attribute that was returned, for the trace.
 unsafe fn describe_result(entry: *const CK_ATTRIBUTE, value: &Result<Value>) -> String {
     // SAFETY: the caller guarantees that `entry` points to an attribute.
-    unsafe { read(entry) }
-        .map_or_else(|e| e.to_string(), |raw_attribute| describe::attribute(raw_attribute.type_, value))
+    unsafe { read(entry) }.map_or_else(
+        |e| e.to_string(),
+        |raw_attribute| describe::format_attribute(raw_attribute.type_, value),
+    )
 }
 
 unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()> {

@@ -35,16 +35,16 @@ macro_rules! names {
     };
 }
 
-pub fn user(kind: CK_USER_TYPE) -> String {
+pub fn format_user_type(kind: CK_USER_TYPE) -> String {
     names!(kind; CKU_SO CKU_USER CKU_CONTEXT_SPECIFIC)
 }
 
-fn class(number: CK_OBJECT_CLASS) -> String {
+fn format_object_class(number: CK_OBJECT_CLASS) -> String {
     names!(number; CKO_DATA CKO_CERTIFICATE CKO_PUBLIC_KEY CKO_PRIVATE_KEY CKO_SECRET_KEY CKO_HW_FEATURE
         CKO_DOMAIN_PARAMETERS CKO_MECHANISM CKO_OTP_KEY CKO_PROFILE CKO_VALIDATION CKO_TRUST)
 }
 
-fn key_type(number: CK_KEY_TYPE) -> String {
+fn format_key_type(number: CK_KEY_TYPE) -> String {
     names!(number; CKK_RSA CKK_DSA CKK_DH CKK_EC CKK_EC_EDWARDS CKK_EC_MONTGOMERY CKK_GENERIC_SECRET CKK_AES
         CKK_DES3 CKK_CHACHA20 CKK_HKDF CKK_SHA_1_HMAC CKK_SHA224_HMAC CKK_SHA256_HMAC CKK_SHA384_HMAC
         CKK_SHA512_HMAC CKK_ML_KEM CKK_ML_DSA CKK_SLH_DSA CKK_HSS)
@@ -55,16 +55,16 @@ pub fn mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
 }
 
 /// Formats a mechanism with its parameter, or with the error from parsing the parameter.
-pub fn mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
+pub fn format_mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
     let name = mechanism_name(input.mechanism);
     match params {
         Ok(Params::None) => name,
-        Ok(params) => format!("{name} ({})", parameter(params)),
+        Ok(params) => format!("{name} ({})", format_params(params)),
         Err(error) => format!("{name} ({} bytes: {})", input.ulParameterLen, error.name()),
     }
 }
 
-fn parameter(params: &Params) -> String {
+fn format_params(params: &Params) -> String {
     match params {
         Params::None => String::new(),
         Params::Iv(iv) => format!("IV {} bytes", iv.len()),
@@ -126,13 +126,13 @@ fn attribute_name(kind: CK_ATTRIBUTE_TYPE) -> String {
 }
 
 /// Formats a requested attribute with its buffer size, or with NULL for a length query.
-pub fn attribute_request(input: &CK_ATTRIBUTE) -> String {
+pub fn format_attribute_request(input: &CK_ATTRIBUTE) -> String {
     let name = attribute_name(input.type_);
     if input.pValue.is_null() { format!("{name} NULL") } else { format!("{name} {}", input.ulValueLen) }
 }
 
 /// Formats an attribute with its value, or with the error from reading it.
-pub fn attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
+pub fn format_attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
     let name = attribute_name(kind);
     match value {
         Ok(value) => format!("{name}={}", format_value(kind, value)),
@@ -144,8 +144,8 @@ fn format_value(kind: CK_ATTRIBUTE_TYPE, value: &Value) -> String {
     match value {
         Value::Bool(value) => value.to_string(),
         Value::Ulong(number) => match kind {
-            CKA_CLASS => class(*number),
-            CKA_KEY_TYPE => key_type(*number),
+            CKA_CLASS => format_object_class(*number),
+            CKA_KEY_TYPE => format_key_type(*number),
             CKA_KEY_GEN_MECHANISM => mechanism_name(*number),
             _ if *number == CK_UNAVAILABLE_INFORMATION => "-1".into(),
             _ => number.to_string(),
@@ -154,18 +154,18 @@ fn format_value(kind: CK_ATTRIBUTE_TYPE, value: &Value) -> String {
         Value::Bytes(bytes) => format!("{} bytes", bytes.len()),
         Value::Secret(secret) => format!("{} bytes", secret.len()),
         Value::Date(date) => date.map_or_else(|| "none".into(), |date| format_bytes(&date)),
-        Value::Mechanisms(list) => list_of(list.iter().map(|kind| mechanism_name(*kind))),
-        Value::Template(inner) => template(inner),
+        Value::Mechanisms(list) => format_list(list.iter().map(|kind| mechanism_name(*kind))),
+        Value::Template(inner) => format_template(inner),
     }
 }
 
-fn template(inner: &Template) -> String {
-    list_of(
+fn format_template(inner: &Template) -> String {
+    format_list(
         inner.iter().map(|(kind, value)| format!("{}={}", attribute_name(*kind), format_value(*kind, value))),
     )
 }
 
-fn list_of(texts: impl Iterator<Item = String>) -> String {
+fn format_list(texts: impl Iterator<Item = String>) -> String {
     format!("[{}]", texts.collect::<Vec<_>>().join(", "))
 }
 
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn trace_shows_identifiers_but_hides_secret_values() {
-        let shown = |kind, value| attribute(kind, &Ok(value));
+        let shown = |kind, value| format_attribute(kind, &Ok(value));
         assert_eq!(shown(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)), "CKA_CLASS=CKO_SECRET_KEY");
         assert_eq!(shown(CKA_LABEL, Value::Bytes(b"a \"b\"".to_vec())), "CKA_LABEL=\"a \\\"b\\\"\"");
         assert_eq!(shown(CKA_LABEL, Value::Bytes(b"a\n1 fake".to_vec())), "CKA_LABEL=610a312066616b65");
@@ -201,7 +201,7 @@ mod tests {
         let nested = Value::Template(vec![(CKA_VALUE, Value::Secret(Secret::from(&b"key"[..])))]);
         assert_eq!(shown(CKA_UNWRAP_TEMPLATE, nested), "CKA_UNWRAP_TEMPLATE=[CKA_VALUE=3 bytes]");
         assert_eq!(
-            attribute(0x8000_0001, &Err(Error::AttributeTypeInvalid)),
+            format_attribute(0x8000_0001, &Err(Error::AttributeTypeInvalid)),
             "0x80000001: CKR_ATTRIBUTE_TYPE_INVALID"
         );
         let long = shown(CKA_LABEL, Value::Bytes(vec![b'x'; 1000]));

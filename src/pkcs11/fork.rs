@@ -13,24 +13,26 @@ fn run_fork_handler(name: &str, handler: fn()) {
     });
 }
 
-extern "C" fn prepare() {
+extern "C" fn on_fork_prepare() {
     run_fork_handler("before fork", super::remote::before_fork);
     run_fork_handler("before fork", Library::before_fork);
 }
 
-extern "C" fn parent() {
+extern "C" fn on_fork_parent() {
     run_fork_handler("after fork in the parent", Library::after_fork_in_parent);
     run_fork_handler("after fork in the parent", super::remote::after_fork);
 }
 
-extern "C" fn child() {
+extern "C" fn on_fork_child() {
     super::remote::record_fork();
-    run_fork_handler("after fork in the child", || Library::after_fork_in_child().iter().for_each(close));
+    run_fork_handler("after fork in the child", || {
+        Library::after_fork_in_child().iter().for_each(close_inherited_descriptor)
+    });
     run_fork_handler("after fork in the child", super::remote::after_fork);
 }
 
 /// Closes a descriptor that the child inherited from the parent's background thread. The parent's copy stays open.
-fn close(inherited: &Descriptor) {
+fn close_inherited_descriptor(inherited: &Descriptor) {
     let mut file_status = std::mem::MaybeUninit::<libc::stat>::uninit();
     // SAFETY: fstat takes any descriptor number and a valid buffer, which is read only if the call succeeds.
     unsafe {
@@ -46,11 +48,12 @@ fn close(inherited: &Descriptor) {
     }
 }
 
-pub fn register() {
+pub fn register_fork_handlers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // SAFETY: the handlers are functions of this library, which is never unloaded.
-        let code = unsafe { libc::pthread_atfork(Some(prepare), Some(parent), Some(child)) };
+        let code =
+            unsafe { libc::pthread_atfork(Some(on_fork_prepare), Some(on_fork_parent), Some(on_fork_child)) };
         if code != 0 {
             log::error!("pthread_atfork failed with error {code}; a forked child cannot use the token");
         }

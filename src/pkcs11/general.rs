@@ -1,6 +1,6 @@
 //! The general-purpose functions, such as C_Initialize and C_Finalize (PKCS#11 3.2 §5.4).
 
-use super::memory::{padded, read_if_mapped, string, write};
+use super::memory::{pad_with_spaces, read_c_string, read_if_mapped, write};
 use super::{c_functions, early_c_functions, fork, intercept_traced_calls, remote, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -31,8 +31,8 @@ unsafe fn read_initialize_args(pointer: *const CK_C_INITIALIZE_ARGS) -> Result<(
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: callers pass either NULL or a NUL-terminated configuration string in `pReserved`.
-    let text = unsafe { string(args.pReserved.cast(), MAX_CONFIG_LENGTH)? };
-    trace::note(pointer, || {
+    let text = unsafe { read_c_string(args.pReserved.cast(), MAX_CONFIG_LENGTH)? };
+    trace::annotate_input(pointer, || {
         let mutexes = if callbacks[0] { ", mutex functions" } else { "" };
         format!("flags {:#x}{mutexes}, {text:?}", args.flags)
     });
@@ -42,7 +42,7 @@ unsafe fn read_initialize_args(pointer: *const CK_C_INITIALIZE_ARGS) -> Result<(
 early_c_functions! {
     fn C_Initialize(pInitArgs: CK_VOID_PTR) {
         let (config, threads) = read_initialize_args(pInitArgs.cast())?;
-        fork::register();
+        fork::register_fork_handlers();
         let initialized = Library::initialize(config.as_deref(), threads);
         intercept_traced_calls();
         initialized?;
@@ -64,9 +64,9 @@ c_functions! {
     fn C_GetInfo(pInfo: *mut CK_INFO) |_| {
         let info = CK_INFO {
             cryptokiVersion: CK_VERSION { major: 3, minor: 2 },
-            manufacturerID: padded(MANUFACTURER),
+            manufacturerID: pad_with_spaces(MANUFACTURER),
             flags: 0,
-            libraryDescription: padded("Strongroom software HSM"),
+            libraryDescription: pad_with_spaces("Strongroom software HSM"),
             libraryVersion: CK_VERSION {
                 major: env!("CARGO_PKG_VERSION_MAJOR").parse().unwrap_or_default(),
                 minor: env!("CARGO_PKG_VERSION_MINOR").parse().unwrap_or_default(),

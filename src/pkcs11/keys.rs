@@ -1,12 +1,13 @@
 //! Key management (PKCS#11 3.2 §5.18).
 
-use super::attributes::{TemplatePurpose, template};
+use super::attributes::{TemplatePurpose, read_template};
 use super::memory::{bytes, with_output, write};
 use super::params::{
-    expect_iv, mechanism, message_mechanism, read_wrap_params, write_additional_key_handles,
-    write_derivation_outputs, write_iv, write_wrap_nonce, write_wrap_nonce_and_tag,
+    declare_iv_output, read_mechanism, read_message_mechanism, read_wrap_params,
+    write_additional_key_handles, write_derivation_outputs, write_iv, write_wrap_nonce,
+    write_wrap_nonce_and_tag,
 };
-use super::{c_functions, non_null};
+use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_model::mechanism::ParamShape;
@@ -20,9 +21,9 @@ c_functions! {
         ulCount: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = non_null(phKey)?;
-        let (row, params) = mechanism(pMechanism)?;
-        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        let phKey = require_non_null(phKey)?;
+        let (row, params) = read_mechanism(pMechanism)?;
+        let template = read_template(pTemplate, ulCount, TemplatePurpose::Object)?;
         write(phKey, library.generate_key(hSession, row, params, template)?)
     }
 
@@ -36,10 +37,10 @@ c_functions! {
         phPublicKey: *mut CK_OBJECT_HANDLE,
         phPrivateKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let (phPublicKey, phPrivateKey) = (non_null(phPublicKey)?, non_null(phPrivateKey)?);
-        let (row, params) = mechanism(pMechanism)?;
-        let public = template(pPublicTemplate, ulPublicCount, TemplatePurpose::Object)?;
-        let private = template(pPrivateTemplate, ulPrivateCount, TemplatePurpose::Object)?;
+        let (phPublicKey, phPrivateKey) = (require_non_null(phPublicKey)?, require_non_null(phPrivateKey)?);
+        let (row, params) = read_mechanism(pMechanism)?;
+        let public = read_template(pPublicTemplate, ulPublicCount, TemplatePurpose::Object)?;
+        let private = read_template(pPrivateTemplate, ulPrivateCount, TemplatePurpose::Object)?;
         let (public, private) = library.generate_key_pair(hSession, row, params, public, private)?;
         write(phPublicKey, public)?;
         write(phPrivateKey, private)
@@ -61,8 +62,8 @@ c_functions! {
             })?;
             return if done { write_wrap_nonce(&message, pMechanism) } else { Ok(()) };
         }
-        let (row, params) = mechanism(pMechanism)?;
-        expect_iv(pMechanism, &params)?;
+        let (row, params) = read_mechanism(pMechanism)?;
+        declare_iv_output(pMechanism, &params)?;
         let (wrapping, mut generated_iv) = (KeyToWrap { mechanism: row, wrapping_key: hWrappingKey, key: hKey }, None);
         with_output((null(), 0), pWrappedKey, pulWrappedKeyLen, |_, output| {
             generated_iv = library.wrap_key(hSession, wrapping, params, output)?;
@@ -81,13 +82,13 @@ c_functions! {
         ulCount: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = non_null(phKey)?;
+        let phKey = require_non_null(phKey)?;
         let (mechanism, params) = match read_wrap_params(pMechanism, false)? {
             Some((row, message, aad)) => (row, message.params(aad)?),
-            None => mechanism(pMechanism)?,
+            None => read_mechanism(pMechanism)?,
         };
         let wrapped = bytes(pWrappedKey, ulWrappedKeyLen)?;
-        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        let template = read_template(pTemplate, ulCount, TemplatePurpose::Object)?;
         write(phKey, library.unwrap_key(hSession, NewKeyRequest { mechanism, params, template }, hUnwrappingKey, wrapped)?)
     }
 
@@ -101,7 +102,7 @@ c_functions! {
         pWrappedKey: *mut CK_BYTE,
         pulWrappedKeyLen: *mut CK_ULONG,
     ) |library| {
-        let (row, mut message) = message_mechanism(pMechanism, true)?;
+        let (row, mut message) = read_message_mechanism(pMechanism, true)?;
         let (wrapping, mut done) = (KeyToWrap { mechanism: row, wrapping_key: hWrappingKey, key: hKey }, false);
         let associated = (pAssociatedData.cast_const(), ulAssociatedDataLen);
         with_output(associated, pWrappedKey, pulWrappedKeyLen, |aad, output| {
@@ -123,12 +124,12 @@ c_functions! {
         ulAssociatedDataLen: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = non_null(phKey)?;
-        let (mechanism, message) = message_mechanism(pMechanism, false)?;
+        let phKey = require_non_null(phKey)?;
+        let (mechanism, message) = read_message_mechanism(pMechanism, false)?;
         // Append the tag to the wrapped key, because `unwrap_key` expects the format that C_WrapKey outputs.
         let wrapped = [bytes(pWrappedKey, ulWrappedKeyLen)?, &message.tag].concat();
         let params = message.params(bytes(pAssociatedData, ulAssociatedDataLen)?.to_vec())?;
-        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        let template = read_template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
         write(phKey, library.unwrap_key(hSession, NewKeyRequest { mechanism, params, template }, hUnwrappingKey, &wrapped)?)
     }
 
@@ -143,10 +144,10 @@ c_functions! {
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
         if !pCiphertext.is_null() {
-            non_null(phKey)?;
+            require_non_null(phKey)?;
         }
-        let (mechanism, params) = mechanism(pMechanism)?;
-        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        let (mechanism, params) = read_mechanism(pMechanism)?;
+        let template = read_template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
         let (new, mut key) = (NewKeyRequest { mechanism, params, template }, None);
         with_output((null(), 0), pCiphertext, pulCiphertextLen, |_, output| {
             key = library.encapsulate_key(hSession, new, hPublicKey, output)?;
@@ -165,10 +166,10 @@ c_functions! {
         ulCiphertextLen: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phKey = non_null(phKey)?;
-        let (mechanism, params) = mechanism(pMechanism)?;
+        let phKey = require_non_null(phKey)?;
+        let (mechanism, params) = read_mechanism(pMechanism)?;
         let ciphertext = bytes(pCiphertext, ulCiphertextLen)?;
-        let template = template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
+        let template = read_template(pTemplate, ulAttributeCount, TemplatePurpose::Object)?;
         write(phKey, library.decapsulate_key(hSession, NewKeyRequest { mechanism, params, template }, hPrivateKey, ciphertext)?)
     }
 
@@ -180,11 +181,11 @@ c_functions! {
         ulCount: CK_ULONG,
         phKey: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let (mechanism, params) = mechanism(pMechanism)?;
+        let (mechanism, params) = read_mechanism(pMechanism)?;
         // A TLS 1.2 key block derivation returns its key handles in the mechanism parameter, so `phKey` may be NULL.
         let one = !matches!(mechanism.params, ParamShape::TlsKeys | ParamShape::TlsSafeKeys);
-        let phKey = if one { non_null(phKey)? } else { phKey };
-        let template = template(pTemplate, ulCount, TemplatePurpose::Object)?;
+        let phKey = if one { require_non_null(phKey)? } else { phKey };
+        let template = read_template(pTemplate, ulCount, TemplatePurpose::Object)?;
         let (new, mut offending) = (NewKeyRequest { mechanism, params, template }, None);
         match library.derive_key(hSession, new, hBaseKey, &mut offending) {
             Ok(derived) => {

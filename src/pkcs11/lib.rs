@@ -56,7 +56,7 @@ fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {
 }
 
 /// The functions that are still allowed when memory is low. They free memory, and need almost none themselves.
-const ALLOWED_WHEN_MEMORY_LOW: [&str; 10] = [
+const FUNCTIONS_ALLOWED_WHEN_MEMORY_LOW: [&str; 10] = [
     "C_CloseAllSessions",
     "C_CloseSession",
     "C_DecryptFinal",
@@ -78,7 +78,7 @@ fn call_with_library(
 ) -> CK_RV {
     catch_to_rv(name, || {
         let library = Library::current()?;
-        if !heap::has_reserve() && !ALLOWED_WHEN_MEMORY_LOW.contains(&name) {
+        if !heap::has_reserve() && !FUNCTIONS_ALLOWED_WHEN_MEMORY_LOW.contains(&name) {
             return Err(Error::HostMemory);
         }
         match (f(library), session) {
@@ -132,18 +132,18 @@ macro_rules! early_c_functions {
 }
 use early_c_functions;
 
-static INTERCEPTED: AtomicBool = AtomicBool::new(false);
+static CALLS_ARE_INTERCEPTED: AtomicBool = AtomicBool::new(false);
 
 /// Whether calls may need special handling: they are traced, forwarded to a service, or received from a client. It is a
 /// single flag, so that an ordinary call needs only one check.
 #[inline(always)]
 fn calls_are_intercepted() -> bool {
-    INTERCEPTED.load(Ordering::Relaxed)
+    CALLS_ARE_INTERCEPTED.load(Ordering::Relaxed)
 }
 
 /// Enables the interception of calls, for tracing or forwarding, from now on.
 pub fn intercept_calls() {
-    INTERCEPTED.store(true, Ordering::Relaxed);
+    CALLS_ARE_INTERCEPTED.store(true, Ordering::Relaxed);
 }
 
 /// Defines one C function. If tracing is on, the call goes to the tracer first, which then re-enters the function. A
@@ -199,6 +199,6 @@ fn init_from_environment() {
 }
 
 /// Checks that an output pointer is not NULL.
-fn non_null<T>(pointer: *mut T) -> Result<*mut T> {
+fn require_non_null<T>(pointer: *mut T) -> Result<*mut T> {
     if pointer.is_null() { Err(Error::ArgumentsBad) } else { Ok(pointer) }
 }

@@ -13,7 +13,7 @@
 use super::remote::{
     MemoryAccess, declare_count, declare_output, is_recording, is_serving_client, translate_address,
 };
-use super::{non_null, trace};
+use super::{require_non_null, trace};
 use cryptoki_sys::CK_ULONG;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -45,8 +45,8 @@ pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
 /// Where the system forbids `process_vm_readv`, the same as for [`read`].
 pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     /// No system maps memory below this address (`vm.mmap_min_addr`).
-    const LOWEST_ADDRESS: usize = 4096;
-    if pointer.addr() < LOWEST_ADDRESS {
+    const MIN_MAPPED_ADDRESS: usize = 4096;
+    if pointer.addr() < MIN_MAPPED_ADDRESS {
         return Err(Error::ArgumentsBad);
     }
     if is_serving_client() {
@@ -77,7 +77,7 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
 /// # Safety
 /// `pointer` is NULL or valid for writing a `T`.
 pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
-    let pointer = translate_address(non_null(pointer)?, size_of::<T>(), MemoryAccess::Write)?;
+    let pointer = translate_address(require_non_null(pointer)?, size_of::<T>(), MemoryAccess::Write)?;
     // SAFETY: the pointer is not NULL, so it is valid for a `T`; the write needs no alignment.
     unsafe { pointer.write_unaligned(value) };
     Ok(())
@@ -106,7 +106,7 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
 ///
 /// # Safety
 /// As for [`bytes`].
-pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
+pub unsafe fn read_pin(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
     const MAX_PIN_LENGTH: CK_ULONG = 8192;
     if pointer.is_null() || count > MAX_PIN_LENGTH {
         return Err(Error::ArgumentsBad);
@@ -120,7 +120,7 @@ pub unsafe fn secret(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
 ///
 /// # Safety
 /// As for [`bytes`].
-pub unsafe fn user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
+pub unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
     const MAX_NAME_LENGTH: CK_ULONG = 4096;
     if count == 0 {
         return Ok(None);
@@ -130,7 +130,7 @@ pub unsafe fn user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<St
     }
     // SAFETY: `bytes` has the same requirements as this function.
     let name = unsafe { bytes(pointer, count)? };
-    trace::note(pointer, || format!("{:?}", String::from_utf8_lossy(name)));
+    trace::annotate_input(pointer, || format!("{:?}", String::from_utf8_lossy(name)));
     std::str::from_utf8(name).map(|name| Some(name.to_owned())).map_err(|_| Error::PinIncorrect)
 }
 
@@ -153,7 +153,9 @@ pub unsafe fn with_output(
     unsafe {
         let buffer_size = read(buffer_length)?;
         // In a length query the buffer size is meaningless, so the trace shows `*` instead.
-        trace::note(buffer_length, || if buffer.is_null() { "*".into() } else { buffer_size.to_string() });
+        trace::annotate_input(buffer_length, || {
+            if buffer.is_null() { "*".into() } else { buffer_size.to_string() }
+        });
         let capacity = if buffer.is_null() { 0 } else { length(buffer_size)? };
         declare_count(buffer_length, buffer, buffer_size, 1);
         let data = bytes(input, input_length)?;
@@ -198,7 +200,7 @@ pub unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a
     if count == 0 {
         return Ok(&mut []);
     }
-    let pointer = translate_address(non_null(pointer)?, count, MemoryAccess::Write)?;
+    let pointer = translate_address(require_non_null(pointer)?, count, MemoryAccess::Write)?;
     // SAFETY: the pointer is not NULL, so it is valid for writing `count` bytes.
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
@@ -233,7 +235,7 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
 ///
 /// # Safety
 /// As for [`write_list`].
-pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
+pub unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
     if is_recording() && !list.is_null() {
         // SAFETY: the caller guarantees that `count` is NULL or valid.
         let capacity = unsafe { read(count)? };
@@ -249,15 +251,15 @@ pub unsafe fn expect_list<T>(list: *const T, count: *const CK_ULONG) -> Result<(
 /// # Safety
 /// `pointer` is NULL or points to a NUL-terminated string. Where the system lets the kernel check the memory, it may
 /// also be an arbitrary integer.
-pub unsafe fn string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
-    const SMALLEST_PAGE: usize = 4096;
+pub unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
+    const MIN_PAGE_SIZE: usize = 4096;
     if pointer.is_null() {
         return Ok(None);
     }
     let mut text = Vec::new();
     while text.len() < max_length {
         let address = pointer.wrapping_add(text.len());
-        if text.is_empty() || address.addr().is_multiple_of(SMALLEST_PAGE) {
+        if text.is_empty() || address.addr().is_multiple_of(MIN_PAGE_SIZE) {
             // SAFETY: `read_if_mapped` has the same requirements as this function.
             unsafe { read_if_mapped(address)? };
         }
@@ -276,15 +278,15 @@ pub unsafe fn string(pointer: *const u8, max_length: usize) -> Result<Option<Str
 ///
 /// # Safety
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
-pub unsafe fn field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
-    let pointer = non_null(pointer.cast_mut())?;
+pub unsafe fn read_text_field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
+    let pointer = require_non_null(pointer.cast_mut())?;
     // SAFETY: a byte is read only if no earlier byte was zero.
     let bytes = (0..width).map(|index| unsafe { read(pointer.wrapping_add(index).cast_const()) });
     bytes.take_while(|byte| *byte != Ok(0)).collect()
 }
 
 /// Fits text into a fixed-width field: pads it with spaces, or truncates it at a character boundary.
-pub fn padded<const N: usize>(text: &str) -> [u8; N] {
+pub fn pad_with_spaces<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
     let end = (0..=text.len().min(N)).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     field[..end].copy_from_slice(&text.as_bytes()[..end]);
@@ -307,8 +309,8 @@ mod tests {
 
     #[test]
     fn padded_fields_are_truncated_at_character_boundaries() {
-        assert_eq!(&padded::<4>("ab"), b"ab  ");
-        assert_eq!(&padded::<4>("abcdef"), b"abcd");
-        assert_eq!(&padded::<4>("abc\u{e9}"), b"abc ");
+        assert_eq!(&pad_with_spaces::<4>("ab"), b"ab  ");
+        assert_eq!(&pad_with_spaces::<4>("abcdef"), b"abcd");
+        assert_eq!(&pad_with_spaces::<4>("abc\u{e9}"), b"abc ");
     }
 }

@@ -4,19 +4,19 @@
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
-use super::params::{message, write_nonce_and_tag};
+use super::params::{read_message_params, write_nonce_and_tag};
 use super::remote::is_recording;
 use cryptoki_sys::*;
 use std::os::raw::c_void;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{MessageParams, MessageShape, Params};
+use strongroom_model::mechanism::{MessageParams, MessageParamsType, Params};
 use strongroom_token::session::Library;
 
 /// Implements C_MessageEncryptInit and C_MessageDecryptInit. The mechanism parameter is ignored, because each message
 /// has its own parameter; callers pass either the first message's parameter or none. Message-based signing is
 /// initialised like ordinary signing instead.
-unsafe fn start(
+unsafe fn start_message_cipher(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
@@ -33,29 +33,32 @@ unsafe fn start(
 }
 
 /// Infers the type of a message parameter from its length, for a remote session whose mechanism is not known here.
-fn shape_from_length(length: CK_ULONG) -> Result<MessageShape> {
-    const GCM: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
-    const CCM: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
-    const CHACHA20: usize = size_of::<CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS>();
+fn shape_from_length(length: CK_ULONG) -> Result<MessageParamsType> {
+    const GCM_PARAMS_SIZE: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
+    const CCM_PARAMS_SIZE: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
+    const CHACHA20_PARAMS_SIZE: usize = size_of::<CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS>();
     match length as usize {
-        GCM => Ok(MessageShape::Gcm),
-        CCM => Ok(MessageShape::Ccm),
-        CHACHA20 => Ok(MessageShape::ChaCha20Poly1305),
+        GCM_PARAMS_SIZE => Ok(MessageParamsType::Gcm),
+        CCM_PARAMS_SIZE => Ok(MessageParamsType::Ccm),
+        CHACHA20_PARAMS_SIZE => Ok(MessageParamsType::ChaCha20Poly1305),
         _ => Err(Error::MechanismParamInvalid),
     }
 }
 
-unsafe fn read_message(
+unsafe fn read_session_message_params(
     library: &Library,
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
     parameter: *const c_void,
     length: CK_ULONG,
 ) -> Result<MessageParams> {
-    let shape =
-        if is_recording() { shape_from_length(length)? } else { library.message_shape(session, purpose)? };
+    let shape = if is_recording() {
+        shape_from_length(length)?
+    } else {
+        library.message_parameter_layout(session, purpose)?
+    };
     // SAFETY: the caller guarantees that `parameter` is valid for `length` bytes.
-    unsafe { message(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
+    unsafe { read_message_params(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
 }
 
 /// Processes the next part of a message. An invalid pointer ends the message, like every other error.
@@ -74,7 +77,7 @@ fn run_message_step(
 
 c_functions! {
     fn C_MessageEncryptInit(hSession: CK_SESSION_HANDLE, pMechanism: *mut CK_MECHANISM, hKey: CK_OBJECT_HANDLE) |library| {
-        start(library, hSession, Purpose::MessageEncrypt, pMechanism, hKey)
+        start_message_cipher(library, hSession, Purpose::MessageEncrypt, pMechanism, hKey)
     }
 
     fn C_EncryptMessage(
@@ -88,7 +91,7 @@ c_functions! {
         pCiphertext: *mut CK_BYTE,
         pulCiphertextLen: *mut CK_ULONG,
     ) |library| {
-        let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
+        let mut message = read_session_message_params(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
         let aad = bytes(pAssociatedData, ulAssociatedDataLen)?;
         let mut done = false;
         with_output((pPlaintext, ulPlaintextLen), pCiphertext, pulCiphertextLen, |plain, output| {
@@ -105,9 +108,9 @@ c_functions! {
         pAssociatedData: *mut CK_BYTE,
         ulAssociatedDataLen: CK_ULONG,
     ) |library| {
-        let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
+        let mut message = read_session_message_params(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
         let aad = bytes(pAssociatedData, ulAssociatedDataLen)?;
-        library.begin_cipher(hSession, Purpose::MessageEncrypt, &mut message, aad)?;
+        library.begin_cipher_message(hSession, Purpose::MessageEncrypt, &mut message, aad)?;
         write_nonce_and_tag(&message, pParameter.cast(), ulParameterLen, false)
     }
 
@@ -122,7 +125,7 @@ c_functions! {
         flags: CK_FLAGS,
     ) |library| {
         run_message_step(library, hSession, Purpose::MessageEncrypt, || {
-            let mut message = read_message(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
+            let mut message = read_session_message_params(library, hSession, Purpose::MessageEncrypt, pParameter, ulParameterLen)?;
             // Do not generate a nonce here: it was already generated when the message began.
             message.fixed_bits = None;
             let last = flags & CKF_END_OF_MESSAGE != 0;
@@ -141,7 +144,7 @@ c_functions! {
     }
 
     fn C_MessageDecryptInit(hSession: CK_SESSION_HANDLE, pMechanism: *mut CK_MECHANISM, hKey: CK_OBJECT_HANDLE) |library| {
-        start(library, hSession, Purpose::MessageDecrypt, pMechanism, hKey)
+        start_message_cipher(library, hSession, Purpose::MessageDecrypt, pMechanism, hKey)
     }
 
     fn C_DecryptMessage(
@@ -155,7 +158,7 @@ c_functions! {
         pPlaintext: *mut CK_BYTE,
         pulPlaintextLen: *mut CK_ULONG,
     ) |library| {
-        let message = read_message(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
+        let message = read_session_message_params(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
         let aad = bytes(pAssociatedData, ulAssociatedDataLen)?;
         with_output((pCiphertext, ulCiphertextLen), pPlaintext, pulPlaintextLen, |sealed, output| {
             library.decrypt_message(hSession, &message, aad, sealed, output)
@@ -169,9 +172,9 @@ c_functions! {
         pAssociatedData: *mut CK_BYTE,
         ulAssociatedDataLen: CK_ULONG,
     ) |library| {
-        let mut message = read_message(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
+        let mut message = read_session_message_params(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
         let aad = bytes(pAssociatedData, ulAssociatedDataLen)?;
-        library.begin_cipher(hSession, Purpose::MessageDecrypt, &mut message, aad)
+        library.begin_cipher_message(hSession, Purpose::MessageDecrypt, &mut message, aad)
     }
 
     fn C_DecryptMessageNext(
@@ -185,7 +188,7 @@ c_functions! {
         flags: CK_FLAGS,
     ) |library| {
         run_message_step(library, hSession, Purpose::MessageDecrypt, || {
-            let message = read_message(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
+            let message = read_session_message_params(library, hSession, Purpose::MessageDecrypt, pParameter, ulParameterLen)?;
             let tag = (flags & CKF_END_OF_MESSAGE != 0).then_some(&message.tag[..]);
             with_output((pCiphertextPart, ulCiphertextPartLen), pPlaintextPart, pulPlaintextPartLen, |sealed, output| {
                 library.decrypt_next(hSession, sealed, tag, output)
@@ -216,7 +219,7 @@ c_functions! {
     }
 
     fn C_SignMessageBegin(hSession: CK_SESSION_HANDLE, _pParameter: *mut c_void, _ulParameterLen: CK_ULONG) |library| {
-        library.begin_signature(hSession, Purpose::MessageSign)
+        library.begin_signature_message(hSession, Purpose::MessageSign)
     }
 
     fn C_SignMessageNext(
@@ -259,7 +262,7 @@ c_functions! {
     }
 
     fn C_VerifyMessageBegin(hSession: CK_SESSION_HANDLE, _pParameter: *mut c_void, _ulParameterLen: CK_ULONG) |library| {
-        library.begin_signature(hSession, Purpose::MessageVerify)
+        library.begin_signature_message(hSession, Purpose::MessageVerify)
     }
 
     fn C_VerifyMessageNext(

@@ -1,9 +1,9 @@
 //! The object management functions (PKCS#11 3.2 §5.7).
 
-use super::attributes::{TemplatePurpose, requested_types, template, write_attributes};
+use super::attributes::{TemplatePurpose, read_requested_types, read_template, write_attributes};
 use super::memory::{write, write_list};
 use super::remote::{declare_count, declare_output};
-use super::{c_functions, non_null};
+use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 
 c_functions! {
@@ -13,8 +13,8 @@ c_functions! {
         ulCount: CK_ULONG,
         phObject: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phObject = non_null(phObject)?;
-        write(phObject, library.create_object(hSession, template(pTemplate, ulCount, TemplatePurpose::Object)?)?)
+        let phObject = require_non_null(phObject)?;
+        write(phObject, library.create_object(hSession, read_template(pTemplate, ulCount, TemplatePurpose::Object)?)?)
     }
 
     fn C_CopyObject(
@@ -24,8 +24,8 @@ c_functions! {
         ulCount: CK_ULONG,
         phNewObject: *mut CK_OBJECT_HANDLE,
     ) |library| {
-        let phNewObject = non_null(phNewObject)?;
-        write(phNewObject, library.copy_object(hSession, hObject, template(pTemplate, ulCount, TemplatePurpose::Object)?)?)
+        let phNewObject = require_non_null(phNewObject)?;
+        write(phNewObject, library.copy_object(hSession, hObject, read_template(pTemplate, ulCount, TemplatePurpose::Object)?)?)
     }
 
     fn C_DestroyObject(hSession: CK_SESSION_HANDLE, hObject: CK_OBJECT_HANDLE) |library| {
@@ -33,7 +33,7 @@ c_functions! {
     }
 
     fn C_GetObjectSize(hSession: CK_SESSION_HANDLE, hObject: CK_OBJECT_HANDLE, pulSize: *mut CK_ULONG) |library| {
-        let pulSize = non_null(pulSize)?;
+        let pulSize = require_non_null(pulSize)?;
         write(pulSize, library.object_size(hSession, hObject)? as CK_ULONG)
     }
 
@@ -43,7 +43,7 @@ c_functions! {
         pTemplate: *mut CK_ATTRIBUTE,
         ulCount: CK_ULONG,
     ) |library| {
-        write_attributes(pTemplate, library.attributes(hSession, hObject, &requested_types(pTemplate, ulCount)?)?)
+        write_attributes(pTemplate, library.attributes(hSession, hObject, &read_requested_types(pTemplate, ulCount)?)?)
     }
 
     fn C_SetAttributeValue(
@@ -52,11 +52,11 @@ c_functions! {
         pTemplate: *mut CK_ATTRIBUTE,
         ulCount: CK_ULONG,
     ) |library| {
-        library.set_attributes(hSession, hObject, template(pTemplate, ulCount, TemplatePurpose::Object)?)
+        library.set_attributes(hSession, hObject, read_template(pTemplate, ulCount, TemplatePurpose::Object)?)
     }
 
     fn C_FindObjectsInit(hSession: CK_SESSION_HANDLE, pTemplate: *mut CK_ATTRIBUTE, ulCount: CK_ULONG) |library| {
-        library.find_init(hSession, template(pTemplate, ulCount, TemplatePurpose::Search)?)
+        library.find_init(hSession, read_template(pTemplate, ulCount, TemplatePurpose::Search)?)
     }
 
     fn C_FindObjects(
@@ -65,12 +65,12 @@ c_functions! {
         ulMax: CK_ULONG,
         pulCount: *mut CK_ULONG,
     ) |library| {
-        let pulCount = non_null(pulCount)?;
+        let pulCount = require_non_null(pulCount)?;
         let limit = usize::try_from(ulMax).unwrap_or(usize::MAX);
         declare_output(phObject, limit.saturating_mul(size_of::<CK_OBJECT_HANDLE>()));
         declare_count(pulCount, phObject, ulMax, size_of::<CK_OBJECT_HANDLE>());
         if phObject.is_null() {
-            return write(pulCount, library.count_found(hSession, limit)? as CK_ULONG);
+            return write(pulCount, library.count_remaining_results(hSession, limit)? as CK_ULONG);
         }
         let found = library.find(hSession, limit)?;
         write(pulCount, found.len() as CK_ULONG)?;

@@ -3,7 +3,7 @@
 
 use super::c_functions;
 use super::memory::{bytes, with_output};
-use super::params::{expect_iv, mechanism_into, write_iv};
+use super::params::{declare_iv_output, read_mechanism_into, write_iv};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::{Error, Result};
@@ -24,11 +24,11 @@ pub(super) unsafe fn start(
     }
     let mut params = Params::None;
     // SAFETY: this is the caller's CK_MECHANISM pointer.
-    let row = unsafe { mechanism_into(&mut params, c_mechanism)? };
+    let row = unsafe { read_mechanism_into(&mut params, c_mechanism)? };
     let generated_iv = match key {
         Some(_) if purpose == Purpose::Encrypt => {
             // SAFETY: this is the caller's CK_MECHANISM pointer, which was read above.
-            unsafe { expect_iv(c_mechanism, &params)? };
+            unsafe { declare_iv_output(c_mechanism, &params)? };
             library.generate_iv(session, &mut params)?
         }
         _ => None,
@@ -131,13 +131,13 @@ inits! {
 }
 
 transforms! {
-    Encrypt C_Encrypt one_shot;
+    Encrypt C_Encrypt run_single_part;
     Encrypt C_EncryptUpdate update;
-    Decrypt C_Decrypt one_shot;
+    Decrypt C_Decrypt run_single_part;
     Decrypt C_DecryptUpdate update;
-    Digest C_Digest one_shot;
-    Sign C_Sign one_shot;
-    SignRecover C_SignRecover one_shot;
+    Digest C_Digest run_single_part;
+    Sign C_Sign run_single_part;
+    SignRecover C_SignRecover run_single_part;
 }
 
 absorbers! {
@@ -221,7 +221,7 @@ c_functions! {
             return Err(Error::ArgumentsBad);
         }
         let mut params = Params::None;
-        let row = mechanism_into(&mut params, pMechanism)?;
+        let row = read_mechanism_into(&mut params, pMechanism)?;
         library.start_verify_signature(hSession, row, &mut params, hKey, bytes(pSignature, ulSignatureLen)?)
     }
 
@@ -259,7 +259,7 @@ c_functions! {
     ) |library| {
         run_operation_step(library, hSession, &[Purpose::VerifyRecover], || {
             with_output((pSignature, ulSignatureLen), pData, pulDataLen, |signature, output| {
-                library.one_shot(hSession, Purpose::VerifyRecover, signature, output)
+                library.run_single_part(hSession, Purpose::VerifyRecover, signature, output)
             })
         })
     }

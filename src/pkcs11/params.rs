@@ -9,7 +9,7 @@ mod tls;
 
 pub use kdf::write_additional_key_handles;
 pub use message::{
-    message, message_mechanism, read_wrap_params, write_nonce_and_tag, write_wrap_nonce,
+    read_message_mechanism, read_message_params, read_wrap_params, write_nonce_and_tag, write_wrap_nonce,
     write_wrap_nonce_and_tag,
 };
 pub use tls::write_derivation_outputs;
@@ -37,7 +37,7 @@ struct ShortGcmParams {
 
 /// The PKCS#11 identifiers of a hash: as a mechanism, as an MGF, as an X9.63 KDF, as a one-step KDF, and as an HMAC
 /// mechanism.
-struct HashRow(
+struct HashIdentifiers(
     CK_MECHANISM_TYPE,
     Option<CK_RSA_PKCS_MGF_TYPE>,
     Option<CK_EC_KDF_TYPE>,
@@ -46,8 +46,8 @@ struct HashRow(
     Hash,
 );
 
-const HASHES: &[HashRow] = &[
-    HashRow(
+const HASHES: &[HashIdentifiers] = &[
+    HashIdentifiers(
         CKM_SHA_1,
         Some(CKG_MGF1_SHA1),
         Some(CKD_SHA1_KDF),
@@ -55,7 +55,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA_1_HMAC,
         Hash::Sha1,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA224,
         Some(CKG_MGF1_SHA224),
         Some(CKD_SHA224_KDF),
@@ -63,7 +63,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA224_HMAC,
         Hash::Sha224,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA256,
         Some(CKG_MGF1_SHA256),
         Some(CKD_SHA256_KDF),
@@ -71,7 +71,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA256_HMAC,
         Hash::Sha256,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA384,
         Some(CKG_MGF1_SHA384),
         Some(CKD_SHA384_KDF),
@@ -79,7 +79,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA384_HMAC,
         Hash::Sha384,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA512,
         Some(CKG_MGF1_SHA512),
         Some(CKD_SHA512_KDF),
@@ -87,9 +87,9 @@ const HASHES: &[HashRow] = &[
         CKM_SHA512_HMAC,
         Hash::Sha512,
     ),
-    HashRow(CKM_SHA512_224, None, None, None, CKM_SHA512_224_HMAC, Hash::Sha512_224),
-    HashRow(CKM_SHA512_256, None, None, None, CKM_SHA512_256_HMAC, Hash::Sha512_256),
-    HashRow(
+    HashIdentifiers(CKM_SHA512_224, None, None, None, CKM_SHA512_224_HMAC, Hash::Sha512_224),
+    HashIdentifiers(CKM_SHA512_256, None, None, None, CKM_SHA512_256_HMAC, Hash::Sha512_256),
+    HashIdentifiers(
         CKM_SHA3_224,
         Some(CKG_MGF1_SHA3_224),
         Some(CKD_SHA3_224_KDF),
@@ -97,7 +97,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA3_224_HMAC,
         Hash::Sha3_224,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA3_256,
         Some(CKG_MGF1_SHA3_256),
         Some(CKD_SHA3_256_KDF),
@@ -105,7 +105,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA3_256_HMAC,
         Hash::Sha3_256,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA3_384,
         Some(CKG_MGF1_SHA3_384),
         Some(CKD_SHA3_384_KDF),
@@ -113,7 +113,7 @@ const HASHES: &[HashRow] = &[
         CKM_SHA3_384_HMAC,
         Hash::Sha3_384,
     ),
-    HashRow(
+    HashIdentifiers(
         CKM_SHA3_512,
         Some(CKG_MGF1_SHA3_512),
         Some(CKD_SHA3_512_KDF),
@@ -121,30 +121,58 @@ const HASHES: &[HashRow] = &[
         CKM_SHA3_512_HMAC,
         Hash::Sha3_512,
     ),
-    HashRow(CKM_BLAKE2B_160, None, None, Some(CKD_BLAKE2B_160_KDF), CKM_BLAKE2B_160_HMAC, Hash::Blake2b160),
-    HashRow(CKM_BLAKE2B_256, None, None, Some(CKD_BLAKE2B_256_KDF), CKM_BLAKE2B_256_HMAC, Hash::Blake2b256),
-    HashRow(CKM_BLAKE2B_384, None, None, Some(CKD_BLAKE2B_384_KDF), CKM_BLAKE2B_384_HMAC, Hash::Blake2b384),
-    HashRow(CKM_BLAKE2B_512, None, None, Some(CKD_BLAKE2B_512_KDF), CKM_BLAKE2B_512_HMAC, Hash::Blake2b512),
+    HashIdentifiers(
+        CKM_BLAKE2B_160,
+        None,
+        None,
+        Some(CKD_BLAKE2B_160_KDF),
+        CKM_BLAKE2B_160_HMAC,
+        Hash::Blake2b160,
+    ),
+    HashIdentifiers(
+        CKM_BLAKE2B_256,
+        None,
+        None,
+        Some(CKD_BLAKE2B_256_KDF),
+        CKM_BLAKE2B_256_HMAC,
+        Hash::Blake2b256,
+    ),
+    HashIdentifiers(
+        CKM_BLAKE2B_384,
+        None,
+        None,
+        Some(CKD_BLAKE2B_384_KDF),
+        CKM_BLAKE2B_384_HMAC,
+        Hash::Blake2b384,
+    ),
+    HashIdentifiers(
+        CKM_BLAKE2B_512,
+        None,
+        None,
+        Some(CKD_BLAKE2B_512_KDF),
+        CKM_BLAKE2B_512_HMAC,
+        Hash::Blake2b512,
+    ),
 ];
 
-fn find_hash(fits: impl Fn(&HashRow) -> bool) -> Result<Hash> {
+fn find_hash(fits: impl Fn(&HashIdentifiers) -> bool) -> Result<Hash> {
     HASHES.iter().find(|row| fits(row)).map(|row| row.5).ok_or(Error::MechanismParamInvalid)
 }
 
-fn hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
+fn hash_from_mechanism(id: CK_MECHANISM_TYPE) -> Result<Hash> {
     find_hash(|row| row.0 == id)
 }
 
-fn mgf(id: CK_RSA_PKCS_MGF_TYPE) -> Result<Hash> {
+fn hash_from_mgf(id: CK_RSA_PKCS_MGF_TYPE) -> Result<Hash> {
     find_hash(|row| row.1 == Some(id))
 }
 
 /// Maps a MAC mechanism to its pseudo-random function.
-fn prf(id: CK_MECHANISM_TYPE) -> Result<Prf> {
+fn prf_from_mechanism(id: CK_MECHANISM_TYPE) -> Result<Prf> {
     if id == CKM_AES_CMAC { Ok(Prf::AesCmac) } else { find_hash(|row| row.4 == id).map(Prf::Hmac) }
 }
 
-fn ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<AgreementKdf>> {
+fn parse_ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<AgreementKdf>> {
     if id == CKD_NULL {
         return Ok(None);
     }
@@ -156,10 +184,10 @@ fn ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<AgreementKdf>> {
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for `ulParameterLen` bytes.
-pub unsafe fn mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
+pub unsafe fn read_mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
     let mut params = Params::None;
-    // SAFETY: `mechanism_into` has the same requirements as this function.
-    let row = unsafe { mechanism_into(&mut params, input)? };
+    // SAFETY: `read_mechanism_into` has the same requirements as this function.
+    let row = unsafe { read_mechanism_into(&mut params, input)? };
     Ok((row, params))
 }
 
@@ -168,7 +196,10 @@ pub unsafe fn mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanis
 ///
 /// # Safety
 /// As for [`mechanism()`].
-pub unsafe fn mechanism_into(params: &mut Params, input: *const CK_MECHANISM) -> Result<&'static Mechanism> {
+pub unsafe fn read_mechanism_into(
+    params: &mut Params,
+    input: *const CK_MECHANISM,
+) -> Result<&'static Mechanism> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
         let address = input;
@@ -177,7 +208,7 @@ pub unsafe fn mechanism_into(params: &mut Params, input: *const CK_MECHANISM) ->
         let row = row.and_then(|row| {
             read_params_into(params, row.params, input.pParameter.cast(), input.ulParameterLen).map(|()| row)
         });
-        trace::note(address, || describe::mechanism(&input, row.map(|_| &*params)));
+        trace::annotate_input(address, || describe::format_mechanism(&input, row.map(|_| &*params)));
         row
     }
 }
@@ -221,14 +252,14 @@ unsafe fn read_params_into(
                 *out = Params::None;
             }
             _ if pointer.is_null() && length > 0 => return Err(Error::ArgumentsBad),
-            ParamShape::Gcm => gcm(out, pointer, length)?,
-            _ => *out = params(shape, pointer, length)?,
+            ParamShape::Gcm => read_gcm_params_into(out, pointer, length)?,
+            _ => *out = read_params(shape, pointer, length)?,
         }
     }
     Ok(())
 }
 
-unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.
     unsafe {
@@ -245,19 +276,19 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             ParamShape::Pss => {
                 let input: CK_RSA_PKCS_PSS_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::Pss {
-                    hash: hash(input.hashAlg)?,
-                    mgf: mgf(input.mgf)?,
+                    hash: hash_from_mechanism(input.hashAlg)?,
+                    mgf: hash_from_mgf(input.mgf)?,
                     salt_length: bounded_usize(input.sLen)?,
                 })
             }
             ParamShape::Oaep => {
-                let (hash, mgf, label) = oaep(read_struct(pointer, length)?)?;
+                let (hash, mgf, label) = read_oaep_params(read_struct(pointer, length)?)?;
                 Ok(Params::Oaep { hash, mgf, label })
             }
             ParamShape::RsaAes => {
                 let input: CK_RSA_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
                 let inner = read(input.pOAEPParams).map_err(|_| Error::MechanismParamInvalid)?;
-                let (hash, mgf, label) = oaep(inner)?;
+                let (hash, mgf, label) = read_oaep_params(inner)?;
                 Ok(Params::RsaAes { key_bits: bounded_usize(input.ulAESKeyBits)?, hash, mgf, label })
             }
             ParamShape::Ctr => {
@@ -270,7 +301,7 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             }
             ParamShape::Ecdh => {
                 let input: CK_ECDH1_DERIVE_PARAMS = read_struct(pointer, length)?;
-                let kdf = ecdh_kdf(input.kdf)?;
+                let kdf = parse_ecdh_kdf(input.kdf)?;
                 Ok(Params::Ecdh {
                     kdf,
                     shared: read_shared_data(kdf, input.pSharedData, input.ulSharedDataLen)?,
@@ -279,7 +310,7 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             }
             ParamShape::EcdhAes => {
                 let input: CK_ECDH_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
-                let kdf = ecdh_kdf(input.kdf)?;
+                let kdf = parse_ecdh_kdf(input.kdf)?;
                 Ok(Params::EcdhAes {
                     key_bits: bounded_usize(input.ulAESKeyBits)?,
                     kdf,
@@ -297,7 +328,7 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
                     tag_length: bounded_usize(input.ulMACLen)?,
                 })
             }
-            ParamShape::ChaCha20 => chacha20(read_struct(pointer, length)?),
+            ParamShape::ChaCha20 => read_chacha20_params(read_struct(pointer, length)?),
             ParamShape::ChaCha20Poly1305 => {
                 let input: CK_SALSA20_CHACHA20_POLY1305_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::ChaCha20Poly1305 {
@@ -310,9 +341,9 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
                 let context = copy_bytes(input.pContextData, input.ulContextDataLen)?;
                 Ok(Params::Eddsa { prehash: input.phFlag != 0, context })
             }
-            ParamShape::Hkdf => kdf::hkdf(read_struct(pointer, length)?),
-            ParamShape::Kdf | ParamShape::FeedbackKdf => kdf::sp800_108(shape, pointer, length),
-            ParamShape::CloudHsmKdf => cloudhsm::kdf(read_struct(pointer, length)?),
+            ParamShape::Hkdf => kdf::read_hkdf_params(read_struct(pointer, length)?),
+            ParamShape::Kdf | ParamShape::FeedbackKdf => kdf::read_sp800_108_params(shape, pointer, length),
+            ParamShape::CloudHsmKdf => cloudhsm::read_kdf_params(read_struct(pointer, length)?),
             ParamShape::KeyHandle => Ok(Params::Other(BytesOrKey::Key(read_struct(pointer, length)?))),
             ParamShape::StringData => {
                 let input: CK_KEY_DERIVATION_STRING_DATA = read_struct(pointer, length)?;
@@ -335,20 +366,20 @@ unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Res
             | ParamShape::TlsKeys
             | ParamShape::TlsSafeKeys
             | ParamShape::TlsKdf
-            | ParamShape::TlsMac => tls::params(shape, pointer, length),
+            | ParamShape::TlsMac => tls::read_tls_params(shape, pointer, length),
             ParamShape::IkePrf | ParamShape::Ike1Prf | ParamShape::Ike1Extended | ParamShape::Ike2PrfPlus => {
-                ike::params(shape, pointer, length)
+                ike::read_ike_params(shape, pointer, length)
             }
-            ParamShape::Pbkdf2 => kdf::pbkdf2(read_struct(pointer, length)?),
+            ParamShape::Pbkdf2 => kdf::read_pbkdf2_params(read_struct(pointer, length)?),
             ParamShape::SignContext => {
                 let input: CK_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
-                sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, None)
+                read_sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, None)
             }
             ParamShape::HashSignContext => {
                 let input: CK_HASH_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
-                let hash = hash(input.hash).ok().filter(|hash| hash.is_nist());
+                let hash = hash_from_mechanism(input.hash).ok().filter(|hash| hash.is_nist());
                 let hash = hash.ok_or(Error::MechanismParamInvalid)?;
-                sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, Some(hash))
+                read_sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, Some(hash))
             }
             _ => Err(Error::MechanismParamInvalid),
         }
@@ -370,7 +401,7 @@ unsafe fn read_shared_data(
 
 /// Reads CK_CHACHA20_PARAMS: a little-endian block counter of 4 or 8 bytes, and a nonce. The structure gives both
 /// lengths in bits.
-unsafe fn chacha20(input: CK_CHACHA20_PARAMS) -> Result<Params> {
+unsafe fn read_chacha20_params(input: CK_CHACHA20_PARAMS) -> Result<Params> {
     if !matches!(input.blockCounterBits, 32 | 64) || !matches!(input.ulNonceBits, 64 | 96 | 192) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -397,7 +428,7 @@ unsafe fn read_chacha20_nonce(pointer: *const u8, length: CK_ULONG) -> Result<[u
 }
 
 /// Builds the signing parameters from the caller's context string and hedging preference.
-unsafe fn sign_context(
+unsafe fn read_sign_context(
     hedge: CK_HEDGE_TYPE,
     context: *const u8,
     length: CK_ULONG,
@@ -412,7 +443,7 @@ unsafe fn sign_context(
 }
 
 /// Reads CK_RSA_PKCS_OAEP_PARAMS. Returns the OAEP hash, the MGF1 hash and the label.
-unsafe fn oaep(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
+unsafe fn read_oaep_params(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> {
     // Several clients express "no label" as a source of 0 with no data, so that is accepted too.
     let labelled = input.source == CKZ_DATA_SPECIFIED;
     if !labelled && (input.source != 0 || input.ulSourceDataLen != 0) {
@@ -420,7 +451,7 @@ unsafe fn oaep(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash, Vec<u8>)> 
     }
     // SAFETY: the caller guarantees that the source data is valid for its length.
     let label = unsafe { copy_bytes(input.pSourceData.cast(), input.ulSourceDataLen)? };
-    Ok((hash(input.hashAlg)?, mgf(input.mgf)?, label))
+    Ok((hash_from_mechanism(input.hashAlg)?, hash_from_mgf(input.mgf)?, label))
 }
 
 /// Returns the pointer to the caller's AES-GCM IV.
@@ -437,7 +468,7 @@ unsafe fn iv_pointer(input: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn expect_iv(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
+pub unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
     if let Params::Gcm { iv, .. } = params
         && is_recording()
         && params.has_zero_iv()
@@ -458,7 +489,7 @@ pub unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> Result<(
     Ok(())
 }
 
-unsafe fn gcm(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
+unsafe fn read_gcm_params_into(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter is valid; its length identifies the layout.
     unsafe {
         let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<ShortGcmParams>() as CK_ULONG

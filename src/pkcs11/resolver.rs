@@ -11,7 +11,7 @@ use std::ptr::null_mut;
 /// The first two fields of `struct __res_state`.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Timeouts {
+struct ResolverTimeouts {
     /// The timeout for each name server, in seconds.
     retrans: c_int,
     /// The number of attempts for each name server.
@@ -19,7 +19,7 @@ struct Timeouts {
 }
 
 unsafe extern "C" {
-    safe fn __res_state() -> *mut Timeouts;
+    safe fn __res_state() -> *mut ResolverTimeouts;
     fn gethostbyname_r(
         name: *const c_char,
         entry: *mut hostent,
@@ -32,11 +32,11 @@ unsafe extern "C" {
 
 /// Runs a lookup that asks each name server once, and waits one second for it.
 pub fn with_short_timeout(lookup: &mut dyn FnMut()) {
-    load_configuration();
+    load_resolv_conf();
     let state = __res_state();
     // SAFETY: `state` points to this thread's resolver state, which begins with these fields and lives as long as the
     // thread.
-    let before = unsafe { state.replace(Timeouts { retrans: 1, retry: 1 }) };
+    let before = unsafe { state.replace(ResolverTimeouts { retrans: 1, retry: 1 }) };
     lookup();
     // SAFETY: `state` still points to this thread's resolver state.
     unsafe { state.write(before) };
@@ -45,7 +45,7 @@ pub fn with_short_timeout(lookup: &mut dyn FnMut()) {
 /// Makes glibc load resolv.conf now if the file is unread or has changed, because glibc skips the reload once `_res`
 /// has been modified. Looking up a numeric address triggers the load without sending a DNS query. Unlike `res_init`,
 /// this keeps the program's own changes to `_res`.
-fn load_configuration() {
+fn load_resolv_conf() {
     let (mut entry, mut buffer) = (MaybeUninit::uninit(), [0usize; 64]);
     let (name, length) = (c"127.0.0.1".as_ptr(), size_of_val(&buffer));
     // SAFETY: `name` is a C string, and the other pointers refer to writable memory of the stated sizes. The results

@@ -1,8 +1,8 @@
 //! Sessions and login (PKCS#11 3.2 §5.6).
 
-use super::memory::{bytes, output_buffer, secret, user_name, with_output, write};
+use super::memory::{bytes, output_buffer, read_pin, read_user_name, with_output, write};
 use super::signals::SignalBlockGuard;
-use super::{c_functions, non_null};
+use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::Error;
@@ -21,7 +21,7 @@ c_functions! {
         _Notify: CK_NOTIFY,
         phSession: *mut CK_SESSION_HANDLE,
     ) |library| {
-        let phSession = non_null(phSession)?;
+        let phSession = require_non_null(phSession)?;
         if flags & CKF_SERIAL_SESSION == 0 {
             return Err(Error::SessionParallelNotSupported);
         }
@@ -54,7 +54,7 @@ c_functions! {
     }
 
     fn C_Login(hSession: CK_SESSION_HANDLE, userType: CK_USER_TYPE, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG) |library| {
-        library.login(hSession, userType, None, &secret(pPin, ulPinLen)?)
+        library.login(hSession, userType, None, &read_pin(pPin, ulPinLen)?)
     }
 
     fn C_LoginUser(
@@ -65,8 +65,8 @@ c_functions! {
         pUsername: *mut CK_UTF8CHAR,
         ulUsernameLen: CK_ULONG,
     ) |library| {
-        let name = user_name(pUsername, ulUsernameLen)?;
-        library.login(hSession, userType, name.as_deref(), &secret(pPin, ulPinLen)?)
+        let name = read_user_name(pUsername, ulUsernameLen)?;
+        library.login(hSession, userType, name.as_deref(), &read_pin(pPin, ulPinLen)?)
     }
 
     fn C_Logout(hSession: CK_SESSION_HANDLE) |library| {

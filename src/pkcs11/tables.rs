@@ -1,9 +1,9 @@
 //! The function lists for PKCS#11 2.40, 3.0 and 3.2, and the interfaces that expose them. No entry is NULL.
 
-use super::memory::{read, string, write, write_list};
+use super::memory::{read, read_c_string, write, write_list};
 use super::{
-    asynchronous::*, early_c_functions, general::*, keys::*, messages::*, non_null, objects::*,
-    operations::*, sessions::*, tokens::*, trace,
+    asynchronous::*, early_c_functions, general::*, keys::*, messages::*, objects::*, operations::*,
+    require_non_null, sessions::*, tokens::*, trace,
 };
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -106,7 +106,7 @@ early_c_functions! {
 
     fn C_GetInterfaceList(pList: *mut CK_INTERFACE, pulCount: *mut CK_ULONG) {
         let list = INTERFACES.0.map(|(interface, _)| interface);
-        write_list(pList, non_null(pulCount)?, &list)
+        write_list(pList, require_non_null(pulCount)?, &list)
     }
 
     fn C_GetInterface(
@@ -128,13 +128,14 @@ unsafe fn find_interface(
     flags: CK_FLAGS,
 ) -> Result<()> {
     // SAFETY: `name` is NULL or points to a C string.
-    let text = unsafe { string(name, 64)? };
-    trace::note(name, || format!("{text:?}"));
+    let text = unsafe { read_c_string(name, 64)? };
+    trace::annotate_input(name, || format!("{text:?}"));
     let named = name.is_null() || text.as_deref() == Some("PKCS 11");
     let entry = version;
     // SAFETY: the pointer is not NULL, so it points to a CK_VERSION.
     let version = if entry.is_null() { None } else { Some(unsafe { read(entry)? }) };
-    version.inspect(|version| trace::note(entry, || format!("{}.{}", version.major, version.minor)));
+    version
+        .inspect(|version| trace::annotate_input(entry, || format!("{}.{}", version.major, version.minor)));
     let fits = |entry: &&(CK_INTERFACE, CK_VERSION)| {
         let (interface, entry_version) = entry;
         let version_matches =

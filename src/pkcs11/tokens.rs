@@ -1,8 +1,8 @@
 //! Slots, tokens and mechanisms (PKCS#11 3.2 §5.5).
 
 use super::general::{HARDWARE_VERSION, MANUFACTURER};
-use super::memory::{expect_list, field, padded, secret, write, write_list};
-use super::{c_functions, non_null, remote, trace};
+use super::memory::{declare_list_output, pad_with_spaces, read_pin, read_text_field, write, write_list};
+use super::{c_functions, remote, require_non_null, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
 use strongroom_model::mechanism;
@@ -11,12 +11,12 @@ use strongroom_token::session::SessionCounts;
 
 const LABEL_LENGTH: usize = 32;
 
-fn token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO {
+fn build_token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO {
     CK_TOKEN_INFO {
-        label: padded(&info.label),
-        manufacturerID: padded(MANUFACTURER),
-        model: padded("Strongroom"),
-        serialNumber: padded(&info.serial),
+        label: pad_with_spaces(&info.label),
+        manufacturerID: pad_with_spaces(MANUFACTURER),
+        model: pad_with_spaces("Strongroom"),
+        serialNumber: pad_with_spaces(&info.serial),
         flags: CKF_RNG | CKF_LOGIN_REQUIRED | CKF_DUAL_CRYPTO_OPERATIONS | info.flags,
         ulMaxSessionCount: CK_EFFECTIVELY_INFINITE,
         ulSessionCount: counts.all,
@@ -38,7 +38,7 @@ c_functions! {
     fn C_GetSlotList(tokenPresent: CK_BBOOL, pSlotList: *mut CK_SLOT_ID, pulCount: *mut CK_ULONG) |library| {
         let mut slots = [library.slots(), remote::slots(tokenPresent != CK_FALSE)].concat();
         slots.sort_unstable();
-        write_list(pSlotList, non_null(pulCount)?, &slots)
+        write_list(pSlotList, require_non_null(pulCount)?, &slots)
     }
 
     fn C_GetSlotInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_SLOT_INFO) |library| {
@@ -46,8 +46,8 @@ c_functions! {
         let local_flags = is_local.then_some(CKF_TOKEN_PRESENT);
         let flags = local_flags.or_else(|| remote::slot_presence_flags(slotID)).ok_or(Error::SlotIdInvalid)?;
         let info = CK_SLOT_INFO {
-            slotDescription: padded(&format!("Strongroom slot {slotID}")),
-            manufacturerID: padded(MANUFACTURER),
+            slotDescription: pad_with_spaces(&format!("Strongroom slot {slotID}")),
+            manufacturerID: pad_with_spaces(MANUFACTURER),
             flags,
             hardwareVersion: HARDWARE_VERSION,
             firmwareVersion: HARDWARE_VERSION,
@@ -56,23 +56,23 @@ c_functions! {
     }
 
     fn C_GetTokenInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_TOKEN_INFO) |library| {
-        let pInfo = non_null(pInfo)?;
+        let pInfo = require_non_null(pInfo)?;
         let (info, counts) = library.token_info(slotID)?;
-        let c_info = token_info(&info, counts);
-        trace::note_result(pInfo, || format!("{:?}, flags {:#x}", info.label, c_info.flags));
+        let c_info = build_token_info(&info, counts);
+        trace::annotate_output(pInfo, || format!("{:?}, flags {:#x}", info.label, c_info.flags));
         write(pInfo, c_info)
     }
 
     fn C_GetMechanismList(slotID: CK_SLOT_ID, pMechanismList: *mut CK_MECHANISM_TYPE, pulCount: *mut CK_ULONG) |library| {
-        expect_list(pMechanismList, pulCount)?;
-        let allowed = library.allowed(slotID)?;
+        declare_list_output(pMechanismList, pulCount)?;
+        let allowed = library.relaxed_rules(slotID)?;
         let available = mechanism::all().filter(|row| row.enabled_flags(allowed) != 0);
         let ids: Vec<CK_MECHANISM_TYPE> = available.map(|row| row.id).collect();
-        write_list(pMechanismList, non_null(pulCount)?, &ids)
+        write_list(pMechanismList, require_non_null(pulCount)?, &ids)
     }
 
     fn C_GetMechanismInfo(slotID: CK_SLOT_ID, kind: CK_MECHANISM_TYPE, pInfo: *mut CK_MECHANISM_INFO) |library| {
-        let allowed = library.allowed(slotID)?;
+        let allowed = library.relaxed_rules(slotID)?;
         let (row, (min_size, max_size)) = mechanism::find(kind).map(|row| (row, row.reported_key_sizes()))?;
         let flags = row.enabled_flags(allowed);
         if flags == 0 {
@@ -82,14 +82,14 @@ c_functions! {
     }
 
     fn C_InitToken(slotID: CK_SLOT_ID, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG, pLabel: *mut CK_UTF8CHAR) |library| {
-        let pin = secret(pPin, ulPinLen)?;
-        let label = String::from_utf8(field(pLabel, LABEL_LENGTH)?).map_err(|_| Error::ArgumentsBad)?;
-        trace::note(pLabel, || format!("{label:?}"));
+        let pin = read_pin(pPin, ulPinLen)?;
+        let label = String::from_utf8(read_text_field(pLabel, LABEL_LENGTH)?).map_err(|_| Error::ArgumentsBad)?;
+        trace::annotate_input(pLabel, || format!("{label:?}"));
         library.init_token(slotID, &pin, label.trim_end_matches(' '))
     }
 
     fn C_InitPIN(hSession: CK_SESSION_HANDLE, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG) |library| {
-        library.init_pin(hSession, &secret(pPin, ulPinLen)?)
+        library.init_pin(hSession, &read_pin(pPin, ulPinLen)?)
     }
 
     fn C_SetPIN(
@@ -99,6 +99,6 @@ c_functions! {
         pNewPin: *mut CK_UTF8CHAR,
         ulNewLen: CK_ULONG,
     ) |library| {
-        library.set_pin(hSession, &secret(pOldPin, ulOldLen)?, &secret(pNewPin, ulNewLen)?)
+        library.set_pin(hSession, &read_pin(pOldPin, ulOldLen)?, &read_pin(pNewPin, ulNewLen)?)
     }
 }

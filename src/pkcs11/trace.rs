@@ -73,7 +73,7 @@ impl Traced for CK_NOTIFY {
     }
 }
 
-struct Note {
+struct TraceAnnotation {
     address: usize,
     result: bool,
     text: String,
@@ -82,7 +82,7 @@ struct Note {
 thread_local! {
     // The trace annotations of the running call. The variable has no destructor, because other libraries may still call
     // into this library while a thread exits.
-    static NOTES: RefCell<ManuallyDrop<Option<Vec<Note>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static TRACE_ANNOTATIONS: RefCell<ManuallyDrop<Option<Vec<TraceAnnotation>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 #[inline(always)]
@@ -92,25 +92,25 @@ pub fn on() -> bool {
 
 /// Records, for the trace, what the call read at an address.
 #[inline(always)]
-pub fn note<T>(pointer: *const T, text: impl FnOnce() -> String) {
+pub fn annotate_input<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
-        add_note(pointer as usize, false, text());
+        add_annotation(pointer as usize, false, text());
     }
 }
 
 /// Records, for the trace, what the call wrote at an address.
 #[inline(always)]
-pub fn note_result<T>(pointer: *const T, text: impl FnOnce() -> String) {
+pub fn annotate_output<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
-        add_note(pointer as usize, true, text());
+        add_annotation(pointer as usize, true, text());
     }
 }
 
 #[cold]
-fn add_note(address: usize, result: bool, text: String) {
-    NOTES.with(|notes| {
+fn add_annotation(address: usize, result: bool, text: String) {
+    TRACE_ANNOTATIONS.with(|notes| {
         if let Some(notes) = notes.borrow_mut().as_mut() {
-            notes.push(Note { address, result, text });
+            notes.push(TraceAnnotation { address, result, text });
         }
     });
 }
@@ -124,7 +124,7 @@ pub fn traced(
     arguments: &[TracedArgument],
     reenter: &dyn Fn() -> CK_RV,
 ) -> Option<CK_RV> {
-    let inside = NOTES.with(|notes| {
+    let inside = TRACE_ANNOTATIONS.with(|notes| {
         let mut notes = notes.borrow_mut();
         let inside = notes.is_some();
         if !inside {
@@ -138,7 +138,7 @@ pub fn traced(
     let start = Instant::now();
     let (code, reasons) = with_reasons(reenter);
     let micros = start.elapsed().as_micros();
-    let notes = NOTES.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
+    let notes = TRACE_ANNOTATIONS.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
     catch_to_rv("call trace", || {
         tracer::write(&format_line(name, arguments, &notes, (code, &reasons), micros));
         Ok(())
@@ -150,7 +150,7 @@ pub fn traced(
 fn format_line(
     name: &str,
     arguments: &[TracedArgument],
-    notes: &[Note],
+    notes: &[TraceAnnotation],
     (code, reasons): (CK_RV, &Reasons),
     micros: u128,
 ) -> String {
@@ -172,7 +172,7 @@ fn format_line(
         let _ = write!(text, " ({})", reasons.join("; "));
     }
     for argument in arguments {
-        if let Some(result) = argument.result(arguments, notes, code) {
+        if let Some(result) = argument.format_output(arguments, notes, code) {
             let _ = write!(text, " {}={result}", argument.display_name());
         }
     }
@@ -184,8 +184,8 @@ fn format_line(
 }
 
 /// Returns the trace annotations that were recorded for an address, if there are any.
-fn notes_at(notes: &[Note], address: usize, result: bool) -> Option<String> {
-    let here = |note: &&Note| note.address == address && note.result == result;
+fn find_annotations(notes: &[TraceAnnotation], address: usize, result: bool) -> Option<String> {
+    let here = |note: &&TraceAnnotation| note.address == address && note.result == result;
     let texts: Vec<&str> = notes.iter().filter(here).map(|note| note.text.as_str()).collect();
     match texts.as_slice() {
         [] => None,
@@ -208,14 +208,14 @@ impl TracedArgument {
         }
     }
 
-    fn format_input(&self, notes: &[Note]) -> String {
+    fn format_input(&self, notes: &[TraceAnnotation]) -> String {
         if let ArgumentValue::Number(number) = self.value {
             return self.number(number);
         }
         match self.address() {
             0 => "NULL".into(),
             // `*` stands for a pointer to something that is not shown.
-            address => notes_at(notes, address, false).unwrap_or_else(|| "*".into()),
+            address => find_annotations(notes, address, false).unwrap_or_else(|| "*".into()),
         }
     }
 
@@ -224,15 +224,20 @@ impl TracedArgument {
             // Hide the length of a PIN, which would help to guess it.
             "ulPinLen" | "ulOldLen" | "ulNewLen" if number > 0 => "*".into(),
             "kind" => describe::mechanism_name(number),
-            "userType" => describe::user(number),
+            "userType" => describe::format_user_type(number),
             "flags" => format!("{number:#x}"),
             _ if number == CK_UNAVAILABLE_INFORMATION => "-1".into(),
             _ => number.to_string(),
         }
     }
 
-    fn result(&self, all: &[TracedArgument], notes: &[Note], code: CK_RV) -> Option<String> {
-        if let Some(text) = notes_at(notes, self.address(), true) {
+    fn format_output(
+        &self,
+        all: &[TracedArgument],
+        notes: &[TraceAnnotation],
+        code: CK_RV,
+    ) -> Option<String> {
+        if let Some(text) = find_annotations(notes, self.address(), true) {
             return Some(text);
         }
         let ArgumentValue::Ulong(pointer) = self.value else { return None };

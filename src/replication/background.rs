@@ -36,7 +36,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This process's replication threads. The mutex is outside the lock ordering (it has no rank), because no ranked lock
 /// is taken while it is held.
-static THREADS: Mutex<ThreadRegistry> =
+static REPLICATION_THREADS: Mutex<ThreadRegistry> =
     Mutex::new(ThreadRegistry { all: Vec::new(), spare_tokens: Vec::new() });
 
 struct ThreadRegistry {
@@ -82,7 +82,7 @@ struct ThreadState {
 /// Starts the replication thread for a slot. It does not access any file, and does not block.
 pub fn start(slot: &SlotConfig) {
     // Hold the lock until the new thread is in the list, so that a fork finds its token there.
-    let mut threads = locked(&THREADS);
+    let mut threads = locked(&REPLICATION_THREADS);
     let spare_index = threads.spare_tokens.iter().position(|token| token.config() == slot);
     let thread = Arc::new(ReplicationThread {
         token: match spare_index {
@@ -104,11 +104,11 @@ pub fn start(slot: &SlotConfig) {
 
 /// Stops all replication threads of this process, and waits for them to exit.
 pub fn stop() {
-    let threads = locked(&THREADS).all.clone();
+    let threads = locked(&REPLICATION_THREADS).all.clone();
     threads.iter().for_each(|thread| thread.update_state(|state| state.stop = true));
     let until = Instant::now() + SHUTDOWN_TIMEOUT;
     for thread in threads {
-        if !thread.wait_for(until, |state| state.ended) {
+        if !thread.wait_for_state(until, |state| state.ended) {
             log::warn!(
                 "cluster: the replication thread of {} has not stopped yet, and will exit later",
                 thread.token.path().display()
@@ -123,7 +123,7 @@ pub fn stop() {
 
 /// Wakes this process's replication thread for the token. Returns whether there is one.
 pub fn wake(token: &Path) -> bool {
-    let threads = locked(&THREADS);
+    let threads = locked(&REPLICATION_THREADS);
     let Some(thread) = threads.all.iter().find(|thread| thread.token.path() == token) else { return false };
     thread.update_state(|state| state.woken = true);
     true
@@ -131,14 +131,14 @@ pub fn wake(token: &Path) -> bool {
 
 /// Prepares for a fork. Returns the tokens of all threads, and a guard that keeps the thread list locked.
 pub fn before_fork() -> (Vec<&'static Token>, Box<dyn Any>) {
-    let threads = locked(&THREADS);
+    let threads = locked(&REPLICATION_THREADS);
     (threads.all.iter().map(|thread| thread.token).collect(), Box::new(threads))
 }
 
 /// In a forked child: forgets the parent's threads. They are not freed, because their locks and handles are still in
 /// the state that they had in the parent.
 pub fn forget_parent_threads() {
-    let mut threads = locked(&THREADS);
+    let mut threads = locked(&REPLICATION_THREADS);
     std::mem::take(&mut threads.all).into_iter().for_each(std::mem::forget);
 }
 
@@ -183,12 +183,12 @@ impl ReplicationThread {
         let (thread, watched) = (Arc::clone(self), Arc::clone(&waker));
         let check = move || {
             if !watched.is_intact() {
-                thread.abandon();
+                thread.abandon_thread();
             }
         };
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.on_thread_park(check.clone()).on_thread_unpark(check);
-        let (canary, runtime) = DescriptorCanary::around(|| canary::build(&mut builder))?;
+        let (canary, runtime) = DescriptorCanary::open_around(|| canary::build(&mut builder))?;
         waker.canary.get_or_init(|| canary);
         locked(&self.state).waker = Arc::downgrade(&waker);
         Ok(runtime)
@@ -196,7 +196,7 @@ impl ReplicationThread {
 
     /// Hands over to a new thread. This one parks forever, because unwinding would close descriptors that now belong to
     /// the program.
-    fn abandon(self: &Arc<Self>) -> ! {
+    fn abandon_thread(self: &Arc<Self>) -> ! {
         log::warn!("cluster: the program closed the file descriptors of the background replication thread");
         // Unregister the file descriptors. The program may have reused them for its own files, which a forked child
         // must not close.
@@ -231,7 +231,7 @@ impl ReplicationThread {
         }
         self.close();
         {
-            let mut threads = locked(&THREADS);
+            let mut threads = locked(&REPLICATION_THREADS);
             threads.all.retain(|thread| !Arc::ptr_eq(thread, self));
             threads.spare_tokens.push(self.token);
         }
@@ -246,7 +246,7 @@ impl ReplicationThread {
     }
 
     /// Waits until the thread's state satisfies `predicate`, or until the deadline. Returns whether it does.
-    fn wait_for(&self, until: Instant, predicate: impl Fn(&ThreadState) -> bool) -> bool {
+    fn wait_for_state(&self, until: Instant, predicate: impl Fn(&ThreadState) -> bool) -> bool {
         let mut state = locked(&self.state);
         loop {
             let left = until.saturating_duration_since(Instant::now());
@@ -260,7 +260,7 @@ impl ReplicationThread {
 
     /// Sleeps for `pause`, or until woken. Returns false if the thread should stop.
     fn sleep_interruptibly(&self, pause: Duration) -> bool {
-        self.wait_for(Instant::now() + pause, |state| state.stop || state.woken);
+        self.wait_for_state(Instant::now() + pause, |state| state.stop || state.woken);
         let mut state = locked(&self.state);
         state.woken = false;
         !state.stop
@@ -277,7 +277,7 @@ impl ReplicationThread {
             self.token.close();
             return Ok(IDLE_POLL_INTERVAL);
         }
-        if self.token.was_removed()? {
+        if self.token.was_removed_from_cluster()? {
             return Ok(IDLE_POLL_INTERVAL);
         }
         let path = self.token.path();
@@ -327,9 +327,9 @@ mod tests {
         let of_slot = |token: &&&'static Token| token.config() == &slot;
         for _ in 0..5 {
             start(&slot);
-            assert_eq!(locked(&THREADS).spare_tokens.iter().filter(of_slot).count(), 0);
+            assert_eq!(locked(&REPLICATION_THREADS).spare_tokens.iter().filter(of_slot).count(), 0);
             stop();
-            assert_eq!(locked(&THREADS).spare_tokens.iter().filter(of_slot).count(), 1);
+            assert_eq!(locked(&REPLICATION_THREADS).spare_tokens.iter().filter(of_slot).count(), 1);
         }
     }
 

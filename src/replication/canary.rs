@@ -25,7 +25,7 @@ pub fn build(builder: &mut Builder) -> Result<Runtime> {
              agent` on this host, or close the descriptors before C_Initialize",
         )),
         None => {
-            let (canary, runtime) = DescriptorCanary::around(build)?;
+            let (canary, runtime) = DescriptorCanary::open_around(build)?;
             // tokio's signal socket pair stays open in a forked child, so its canaries must stay open too.
             canary.0.iter().for_each(|(entry, _)| entry.keep_open_in_children());
             let _ = FIRST_RUNTIME_CANARY.set(canary);
@@ -38,7 +38,7 @@ pub struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
 
 impl DescriptorCanary {
     /// Runs `open` between opening two canary sockets, to guard the descriptors that it creates.
-    pub fn around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
+    pub fn open_around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
         let socket = || {
             let socket = UnixDatagram::unbound()
                 .and_then(|socket| Ok((DescriptorRegistration::register(&socket)?, socket)));

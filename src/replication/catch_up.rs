@@ -4,12 +4,12 @@
 //! A host resends whatever etcd has lost. But an etcd without any member of the token counts as the wrong cluster until
 //! `cluster resync` is run. Otherwise the host would continue there alone, and mistake that for a majority.
 
+use super::error::ReplicationError;
 use super::etcd::{KeyValue, ResponseHeader};
 use super::etcd_client::{EtcdClient, KeyChange};
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
 use super::report;
-use super::stop::ReplicationError;
 use std::collections::HashSet;
 use std::sync::Arc;
 use strongroom_base::error::Result;
@@ -29,13 +29,13 @@ impl Replica<'_> {
     ) -> std::result::Result<(), ReplicationError> {
         // Retry the records that etcd rejected earlier, because it may accept them now.
         self.etcd.unsendable.clear();
-        let first = client.get_prefix(&self.member.etcd_keys.members()).await?;
-        let epochs = client.get_prefix(&self.member.etcd_keys.epochs()).await?;
+        let first = client.get_prefix(&self.member.etcd_keys.members_prefix()).await?;
+        let epochs = client.get_prefix(&self.member.etcd_keys.epochs_prefix()).await?;
         let header = first.header.unwrap_or_default();
         // A former cluster member must not continue alone in an empty etcd. But if the host's own member record has not
         // been sent yet, the cluster is new, and etcd may be empty.
-        let was_member =
-            self.etcd.position.revision > 0 && !self.member.store.is_pending(self.member.signer.id)?;
+        let was_member = self.etcd.position.revision > 0
+            && !self.member.store.is_awaiting_replication(self.member.signer.id)?;
         if first.kvs.is_empty() && was_member && !self.etcd.needs_full_resync {
             return Err(ReplicationError::WrongCluster(client.endpoint.clone()));
         }
@@ -56,7 +56,7 @@ impl Replica<'_> {
         if reason.is_some() {
             self.resend_missing_records(&seen)?;
         } else if self.member.store.digest_summary()?.1
-            > metadata_count + count + self.member.store.pending_count()?
+            > metadata_count + count + self.member.store.count_unreplicated()?
         {
             // Somebody deleted records in etcd while no host was connected.
             self.report.warn("etcd has lost records: comparing all records".into());
@@ -102,10 +102,10 @@ impl Replica<'_> {
         // was restored from a snapshot and has been written to since.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let first_revision = self.etcd.position.revision.min(upto) + 1;
-        let mut pages = Paginator::new(self.member.etcd_keys.records(), PAGE_SIZE)
+        let mut pages = Paginator::new(self.member.etcd_keys.records_prefix(), PAGE_SIZE)
             .at_revision(revision)
-            .since(first_revision);
-        let (mut next, mut count) = (pages.next(client).await?, None);
+            .modified_since(first_revision);
+        let (mut next, mut count) = (pages.next_page(client).await?, None);
         let traffic = Arc::clone(&client.traffic);
         while let Some(page) = next {
             count.get_or_insert(page.total);
@@ -113,7 +113,7 @@ impl Replica<'_> {
             self.member.store.set_bulk_mode(pages.has_more());
             // While this page is applied, etcd sends the next one.
             let take = || self.apply_page(page.values, seen);
-            let (following, taken) = traffic.run_while_waiting(pages.next(client), take).await;
+            let (following, taken) = traffic.run_while_waiting(pages.next_page(client), take).await;
             taken?;
             next = following?;
             if next.is_some() && self.report.condition.connected {
@@ -129,7 +129,7 @@ impl Replica<'_> {
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {
-        for prefix in [self.member.etcd_keys.members(), self.member.etcd_keys.epochs()] {
+        for prefix in [self.member.etcd_keys.members_prefix(), self.member.etcd_keys.epochs_prefix()] {
             let found = client.get_prefix(&prefix).await?;
             self.apply_page(found.kvs, &mut HashSet::new())?;
         }
@@ -137,7 +137,7 @@ impl Replica<'_> {
     }
 
     fn apply_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
-        seen.extend(page.iter().filter_map(|kv| self.member.etcd_keys.id(&kv.key)));
+        seen.extend(page.iter().filter_map(|kv| self.member.etcd_keys.parse_record_id(&kv.key)));
         let page = page.into_iter();
         let page = page.map(|kv| KeyChange { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });
         self.apply_changes(page.collect())

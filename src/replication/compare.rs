@@ -3,12 +3,12 @@
 //! `compare` compares this host's records with etcd one by one, and changes nothing. `resync` reads everything from
 //! etcd again. It delegates to the process that replicates this token, if there is one.
 
+use super::error::ReplicationError;
 use super::etcd::KeyValue;
 use super::etcd_client::EtcdClient;
 use super::membership::Membership;
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::{block_on, status};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
-use strongroom_token::store::merge::{MergeOutcome, resolve};
+use strongroom_token::store::merge::{MergeOutcome, resolve_conflict};
 use strongroom_token::store::sync_lock::{self, SyncLock};
 use strongroom_token::store::{ReadRecords, RecordKind, RecordRow};
 use tokio::time::sleep;
 
 /// How long a difference must persist before it is reported, because records may still be in transit.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+const DIFFERENCE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The interval between rechecks of the differences. They are not rechecked if there are more than
 /// `MAX_RECHECKED_FINDINGS`.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -83,7 +83,7 @@ pub fn compare(
         let start = Instant::now();
         while !comparison.findings.is_empty()
             && comparison.findings.len() <= MAX_RECHECKED_FINDINGS
-            && start.elapsed() < SETTLE_TIME
+            && start.elapsed() < DIFFERENCE_GRACE_PERIOD
         {
             sleep(RECHECK_INTERVAL).await;
             comparison.findings = recheck_findings(&membership, &mut client, comparison.findings).await?;
@@ -97,21 +97,21 @@ async fn compare_all_records(
     client: &mut EtcdClient,
     progress: &mut dyn FnMut(u64, u64),
 ) -> ReplicationResult<Comparison> {
-    let members = client.get_prefix(&membership.etcd_keys.members()).await?;
+    let members = client.get_prefix(&membership.etcd_keys.members_prefix()).await?;
     let revision = members.header.unwrap_or_default().revision;
     let (mut seen, mut findings, mut compared) = (HashSet::new(), Vec::new(), 0);
     let mut compare_page = |page: Vec<KeyValue>| -> Result<()> {
         for kv in page {
             compared += 1;
-            seen.extend(membership.etcd_keys.id(&kv.key));
+            seen.extend(membership.etcd_keys.parse_record_id(&kv.key));
             findings.extend(compare_record(membership, &kv.key, Some(&kv))?);
         }
         Ok(())
     };
     compare_page(members.kvs)?;
-    compare_page(client.get_prefix(&membership.etcd_keys.epochs()).await?.kvs)?;
-    let mut pages = Paginator::new(membership.etcd_keys.records(), PAGE_SIZE).at_revision(revision);
-    while let Some(page) = pages.next(client).await? {
+    compare_page(client.get_prefix(&membership.etcd_keys.epochs_prefix()).await?.kvs)?;
+    let mut pages = Paginator::new(membership.etcd_keys.records_prefix(), PAGE_SIZE).at_revision(revision);
+    while let Some(page) = pages.next_page(client).await? {
         progress(page.read, page.total);
         compare_page(page.values)?;
     }
@@ -147,7 +147,7 @@ fn compare_record(
     etcd_key: &[u8],
     stored: Option<&KeyValue>,
 ) -> Result<Option<ComparisonFinding>> {
-    let Some(id) = membership.etcd_keys.id(etcd_key) else {
+    let Some(id) = membership.etcd_keys.parse_record_id(etcd_key) else {
         let record = String::from_utf8_lossy(etcd_key).into_owned();
         let difference = RecordDifference::Refused("the etcd key is not a Strongroom key name".into());
         let found = stored.map(|_| ComparisonFinding::of(record, etcd_key, difference));
@@ -166,7 +166,7 @@ fn compare_record(
     };
     let Some(stored) = stored else {
         let missing = local.is_some().then(|| versions(named(RecordDifference::MissingInEtcd), None));
-        return missing.map(|finding| with_pending(membership, id, finding)).transpose();
+        return missing.map(|finding| with_pending_flag(membership, id, finding)).transpose();
     };
     let remote = match membership.unpack_record(etcd_key, &stored.value) {
         Ok(remote) => remote,
@@ -176,7 +176,7 @@ fn compare_record(
     };
     let same_version =
         local.as_ref().is_some_and(|local| local.record.header.version == remote.record.header.version);
-    let difference = match resolve(local.as_ref(), &remote) {
+    let difference = match resolve_conflict(local.as_ref(), &remote) {
         MergeOutcome::Identical => return Ok(None),
         MergeOutcome::TakeRemote if local.is_none() => RecordDifference::MissingLocally,
         MergeOutcome::KindMismatch => RecordDifference::Conflicting,
@@ -184,15 +184,15 @@ fn compare_record(
         MergeOutcome::TakeRemote => RecordDifference::NewerInEtcd,
         MergeOutcome::KeepLocal => RecordDifference::NewerLocally,
     };
-    with_pending(membership, id, versions(named(difference), Some(&remote))).map(Some)
+    with_pending_flag(membership, id, versions(named(difference), Some(&remote))).map(Some)
 }
 
-fn with_pending(
+fn with_pending_flag(
     membership: &Membership<'_>,
     id: Id,
     finding: ComparisonFinding,
 ) -> Result<ComparisonFinding> {
-    Ok(ComparisonFinding { pending: membership.store.is_pending(id)?, ..finding })
+    Ok(ComparisonFinding { pending: membership.store.is_awaiting_replication(id)?, ..finding })
 }
 
 impl ComparisonFinding {
@@ -253,9 +253,11 @@ pub fn resync(
         host.request_full_resync("requested by `strongroom cluster resync`");
         host.catch_up(&mut client, progress).await?;
         let lacking = host.member.store.outbox_mark()?;
-        while host.send_outbox(&mut client).await? && host.member.store.pending_count_up_to(lacking)? > 0 {}
-        status::publish(&mut host, &mut client, &mut None, Duration::ZERO).await?;
-        Ok(host.member.store.pending_count_up_to(lacking)?)
+        while host.send_outbox(&mut client).await? && host.member.store.count_unreplicated_up_to(lacking)? > 0
+        {
+        }
+        status::publish_host_status(&mut host, &mut client, &mut None, Duration::ZERO).await?;
+        Ok(host.member.store.count_unreplicated_up_to(lacking)?)
     })?;
     drop(sync_lock);
     let pending = done?;
@@ -285,7 +287,7 @@ fn delegate_resync(
                         now.last_error
                     })
                 };
-                if since.elapsed() >= SETTLE_TIME {
+                if since.elapsed() >= DIFFERENCE_GRACE_PERIOD {
                     return Err(ResyncError::Postponed(reason()));
                 }
             }
@@ -295,10 +297,10 @@ fn delegate_resync(
     let start = Instant::now();
     // Wait for the other process to send the records that etcd lacks. Records that etcd rejects stay in the outbox.
     let lacking = membership.store.outbox_mark()?;
-    let mut pending = membership.store.pending_count_up_to(lacking)?;
-    while pending > 0 && start.elapsed() < SETTLE_TIME {
+    let mut pending = membership.store.count_unreplicated_up_to(lacking)?;
+    while pending > 0 && start.elapsed() < DIFFERENCE_GRACE_PERIOD {
         std::thread::sleep(RECHECK_INTERVAL / 4);
-        pending = membership.store.pending_count_up_to(lacking)?;
+        pending = membership.store.count_unreplicated_up_to(lacking)?;
     }
     Ok(ResyncSummary { by_agent: true, pending, ..ResyncSummary::default() })
 }

@@ -1,7 +1,7 @@
 //! Tests of conflict resolution when a user's keys and passwords change on partitioned hosts, case by case. Nothing may
 //! be lost after the partition heals. (`convergence_tests` tests such changes in arbitrary order.)
 
-use super::test_cluster::{TestCluster, access, key, text};
+use super::test_cluster::{TestCluster, access_for_login, build_aes_key, text};
 use cryptoki_sys::CKA_LABEL;
 use std::sync::Arc;
 use strongroom_base::error::Error;
@@ -11,8 +11,8 @@ use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::store::{ReadRecords, RecordKind};
 use strongroom_token::{Login, Token};
 
-const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
-const POLICIES: [ResetPolicy; 3] = [ResetPolicy::Keeps, QUORUM, ResetPolicy::Destroys];
+const QUORUM_RESET_POLICY: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
+const ALL_RESET_POLICIES: [ResetPolicy; 3] = [ResetPolicy::Keeps, QUORUM_RESET_POLICY, ResetPolicy::Destroys];
 
 fn log_in_user(token: &Token, name: &str, password: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), password.as_bytes()).unwrap()
@@ -24,22 +24,27 @@ fn assert_login_rejected(token: &Token, name: &str, password: &str) {
 }
 
 fn create_key(token: &Token, login: &Arc<Login>, label: &str) {
-    let made = key("apart", label, true);
-    token.insert_all(access(login), vec![made], &|| PendingAuditEntry::of(Event::Generate)).unwrap();
+    let made = build_aes_key("apart", label, true);
+    token
+        .insert_all(access_for_login(login), vec![made], &|| PendingAuditEntry::of(Event::Generate))
+        .unwrap();
 }
 
 /// Replaces a user's temporary password with one that they choose. Returns the login with the new keys.
 fn replace_temporary_password(token: &Token, name: &str, temporary: &str, password: &str) -> Arc<Login> {
     let login = log_in_user(token, name, temporary);
-    token.set_pin(access(&login), temporary.as_bytes(), password.as_bytes()).unwrap().expect("new keys")
+    token
+        .set_pin(access_for_login(&login), temporary.as_bytes(), password.as_bytes())
+        .unwrap()
+        .expect("new keys")
 }
 
 /// Asserts that there is exactly one object for each label, and that it can be decrypted.
 fn assert_decryptable(token: &Token, login: &Arc<Login>, labels: &[&str]) {
     for label in labels {
-        let found = token.find(access(login), &text(CKA_LABEL, label)).unwrap();
+        let found = token.find(access_for_login(login), &text(CKA_LABEL, label)).unwrap();
         assert_eq!(found.len(), 1, "{label} of {}", login.name);
-        assert_eq!(token.object(access(login), found[0]).unwrap().value(), [7; 32], "{label}");
+        assert_eq!(token.object(access_for_login(login), found[0]).unwrap().value(), [7; 32], "{label}");
     }
 }
 
@@ -56,7 +61,7 @@ fn count_decryptable_keys(token: &Token, former: &Login) -> usize {
 
 #[test]
 fn objects_encrypted_for_previous_user_keys_stay_accessible() {
-    for policy in POLICIES {
+    for policy in ALL_RESET_POLICIES {
         let hosts = TestCluster::new(policy);
         let [host_a, host_b, host_c] = &hosts.tokens[..] else { panic!() };
         let temporary = log_in_user(host_a, "alice", "pw-0");
@@ -67,14 +72,14 @@ fn objects_encrypted_for_previous_user_keys_stay_accessible() {
         // with her.
         let alice = log_in_user(host_b, "alice", "pw-0");
         create_key(host_b, &alice, "new");
-        let old = host_b.find(access(&alice), &text(CKA_LABEL, "old")).unwrap()[0];
+        let old = host_b.find(access_for_login(&alice), &text(CKA_LABEL, "old")).unwrap()[0];
         for _ in 0..3 {
-            host_b.modify(access(&alice), old, text(CKA_LABEL, "changed")).unwrap();
+            host_b.modify(access_for_login(&alice), old, text(CKA_LABEL, "changed")).unwrap();
         }
         let bob = log_in_user(host_b, "bob", "pw-0");
         create_key(host_b, &bob, "his");
-        let his = host_b.find(access(&bob), &text(CKA_LABEL, "his")).unwrap()[0];
-        host_b.share(access(&bob), his, &["alice"]).unwrap();
+        let his = host_b.find(access_for_login(&bob), &text(CKA_LABEL, "his")).unwrap()[0];
+        host_b.share(access_for_login(&bob), his, &["alice"]).unwrap();
         hosts.replicate_all();
         assert_eq!(
             count_decryptable_keys(host_c, &temporary),
@@ -107,11 +112,11 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         hosts.replicate_all();
         let alice = replace_temporary_password(host_a, "alice", "pw-0", "hers");
         create_key(host_a, &alice, "here");
-        let officer = hosts.officer(1);
+        let officer = hosts.log_in_officer(1);
         // The password change that also replaced the user's keys wins the conflict, however many resets the other host
         // made.
         for _ in 0..3 {
-            host_b.reset_password(access(&officer), "alice", b"reset").unwrap();
+            host_b.reset_password(access_for_login(&officer), "alice", b"reset").unwrap();
         }
         create_key(host_b, &log_in_user(host_b, "alice", "reset"), "there");
         hosts.replicate_all();
@@ -119,17 +124,19 @@ fn user_chosen_password_wins_over_concurrent_reset() {
             assert_login_rejected(token, "alice", "reset");
             // The first of these calls recovers the objects that were created under the reset password. Later calls
             // have nothing left to recover.
-            let _ =
-                token.link_keys_by_former_password(access(&log_in_user(token, "alice", "hers")), b"reset");
+            let _ = token.link_keys_by_former_password(
+                access_for_login(&log_in_user(token, "alice", "hers")),
+                b"reset",
+            );
             hosts.replicate_all();
             let alice = log_in_user(token, "alice", "hers");
             assert_decryptable(token, &alice, &["here", "there"]);
             // Under the reset policy `destroys`, the object from before the reset can no longer be decrypted.
-            let old = token.find(access(&alice), &text(CKA_LABEL, "old")).unwrap();
+            let old = token.find(access_for_login(&alice), &text(CKA_LABEL, "old")).unwrap();
             assert_eq!(old.len(), usize::from(policy == ResetPolicy::Keeps), "{policy:?}");
         }
         // A reset made after the partition has healed does replace the password that the user chose.
-        host_c.reset_password(access(&hosts.officer(2)), "alice", b"again").unwrap();
+        host_c.reset_password(access_for_login(&hosts.log_in_officer(2)), "alice", b"again").unwrap();
         hosts.replicate_all();
         assert_login_rejected(host_a, "alice", "hers");
         let left = if policy == ResetPolicy::Keeps { &["old", "here", "there"][..] } else { &[] };
@@ -152,14 +159,17 @@ fn set_conflicting_passwords(hosts: &TestCluster, passwords: [&'static str; 2]) 
 
 #[test]
 fn conflicting_password_changes_lose_no_key() {
-    for policy in POLICIES {
+    for policy in ALL_RESET_POLICIES {
         let hosts = TestCluster::new(policy);
         let [winner, other] = set_conflicting_passwords(&hosts, ["first", "second"]);
         // Only the user can link the two sets of user keys, because that needs both passwords.
         let host_c = &hosts.tokens[2];
         assert_login_rejected(host_c, "alice", other);
         host_c
-            .link_keys_by_former_password(access(&log_in_user(host_c, "alice", winner)), other.as_bytes())
+            .link_keys_by_former_password(
+                access_for_login(&log_in_user(host_c, "alice", winner)),
+                other.as_bytes(),
+            )
             .unwrap();
         hosts.replicate_all();
         for token in &hosts.tokens {
@@ -175,10 +185,10 @@ fn same_password_set_on_two_hosts_decrypts_objects_from_both() {
     set_conflicting_passwords(&hosts, ["the same", "the same"]);
     for token in &hosts.tokens {
         let alice = log_in_user(token, "alice", "the same");
-        let found = token.find(access(&alice), &text(CKA_LABEL, "the same")).unwrap();
+        let found = token.find(access_for_login(&alice), &text(CKA_LABEL, "the same")).unwrap();
         assert_eq!(found.len(), 2);
         for handle in found {
-            assert_eq!(token.object(access(&alice), handle).unwrap().value(), [7; 32]);
+            assert_eq!(token.object(access_for_login(&alice), handle).unwrap().value(), [7; 32]);
         }
     }
 }
@@ -187,8 +197,8 @@ fn same_password_set_on_two_hosts_decrypts_objects_from_both() {
 fn password_reset_gives_no_access_to_keys_orphaned_by_conflict() {
     let hosts = TestCluster::new(ResetPolicy::Destroys);
     let [winner, other] = set_conflicting_passwords(&hosts, ["first", "second"]);
-    let officer = hosts.officer(0);
-    hosts.tokens[0].reset_password(access(&officer), "alice", b"given").unwrap();
+    let officer = hosts.log_in_officer(0);
+    hosts.tokens[0].reset_password(access_for_login(&officer), "alice", b"given").unwrap();
     hosts.replicate_all();
     for token in &hosts.tokens {
         for password in [other, winner] {
@@ -201,9 +211,9 @@ fn password_reset_gives_no_access_to_keys_orphaned_by_conflict() {
 
 /// Creates and deletes an officer, which rotates the reset key.
 fn rotate_reset_key(hosts: &TestCluster, host: usize) {
-    let (token, officer) = (&hosts.tokens[host], hosts.officer(host));
-    token.create_user(access(&officer), "late", Role::Officer, b"pw-0").unwrap();
-    token.delete_user(access(&officer), "late", false).unwrap();
+    let (token, officer) = (&hosts.tokens[host], hosts.log_in_officer(host));
+    token.create_user(access_for_login(&officer), "late", Role::Officer, b"pw-0").unwrap();
+    token.delete_user(access_for_login(&officer), "late", false).unwrap();
 }
 
 #[test]
@@ -222,7 +232,7 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
             assert_login_rejected(host_b, "alice", "wrong");
             log_in_user(host_b, "alice", "pw-0");
             assert!(host_b.log_in(Role::Officer, None, b"wrong").is_err());
-            hosts.officer(1);
+            hosts.log_in_officer(1);
         }
         let bob = replace_temporary_password(host_b, "bob", "pw-0", "his-own");
         create_key(host_b, &bob, "his");
@@ -231,7 +241,9 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
         for (host, token) in hosts.tokens.iter().enumerate() {
             for (name, label) in [("alice", "hers"), ("bob", "his")] {
                 let password = format!("reset-{host}");
-                token.reset_password(access(&hosts.officer(host)), name, password.as_bytes()).unwrap();
+                token
+                    .reset_password(access_for_login(&hosts.log_in_officer(host)), name, password.as_bytes())
+                    .unwrap();
                 assert_decryptable(token, &log_in_user(token, name, &password), &[label]);
             }
             hosts.replicate_all();
@@ -243,11 +255,11 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
 fn data_keys_rewrapped_during_partition_stay_decryptable() {
     let hosts = TestCluster::new(ResetPolicy::Destroys);
     let [host_a, host_b, _] = &hosts.tokens[..] else { panic!() };
-    host_a.create_user(access(&hosts.officer(0)), "carol", Role::User, b"pw-0").unwrap();
+    host_a.create_user(access_for_login(&hosts.log_in_officer(0)), "carol", Role::User, b"pw-0").unwrap();
     let carol = log_in_user(host_a, "carol", "pw-0");
     create_key(host_a, &carol, "hers");
-    let hers = host_a.find(access(&carol), &text(CKA_LABEL, "hers")).unwrap()[0];
-    host_a.share(access(&carol), hers, &["alice", "bob"]).unwrap();
+    let hers = host_a.find(access_for_login(&carol), &text(CKA_LABEL, "hers")).unwrap()[0];
+    host_a.share(access_for_login(&carol), hers, &["alice", "bob"]).unwrap();
     hosts.replicate_all();
     let temporary = [log_in_user(host_a, "alice", "pw-0"), log_in_user(host_a, "bob", "pw-0")];
     // Neither password change creates a new version of carol's key object, so conflict resolution keeps one of the two
@@ -273,17 +285,27 @@ fn users_with_conflicting_names_are_distinguished_by_id() {
     let hosts = TestCluster::new(ResetPolicy::Keeps);
     for (host, token) in hosts.tokens[..2].iter().enumerate() {
         let password = format!("pw-{host}");
-        token.create_user(access(&hosts.officer(host)), "dave", Role::User, password.as_bytes()).unwrap();
+        token
+            .create_user(
+                access_for_login(&hosts.log_in_officer(host)),
+                "dave",
+                Role::User,
+                password.as_bytes(),
+            )
+            .unwrap();
         create_key(token, &log_in_user(token, "dave", &password), &password);
     }
     hosts.replicate_all();
     let host_c = &hosts.tokens[2];
-    let officer = hosts.officer(2);
+    let officer = hosts.log_in_officer(2);
     let namesakes: Vec<_> = host_c.users().unwrap().into_iter().filter(|user| user.name == "dave").collect();
     assert_eq!(namesakes.len(), 2);
     let hidden = namesakes.iter().map(|user| user.id).max().unwrap();
-    assert_eq!(host_c.rename_user(access(&officer), &hidden.to_string(), "dave"), Err(Error::ArgumentsBad));
-    host_c.rename_user(access(&officer), &hidden.to_string(), "david").unwrap();
+    assert_eq!(
+        host_c.rename_user(access_for_login(&officer), &hidden.to_string(), "dave"),
+        Err(Error::ArgumentsBad)
+    );
+    host_c.rename_user(access_for_login(&officer), &hidden.to_string(), "david").unwrap();
     hosts.replicate_all();
     for token in &hosts.tokens {
         let mut made = Vec::new();
@@ -299,6 +321,6 @@ fn users_with_conflicting_names_are_distinguished_by_id() {
         assert_eq!(made, ["pw-0", "pw-1"]);
     }
     // An officer may also delete one of the two, by id.
-    host_c.delete_user(access(&officer), &hidden.to_string(), true).unwrap();
+    host_c.delete_user(access_for_login(&officer), &hidden.to_string(), true).unwrap();
     assert!(host_c.user("david").unwrap().is_none() && host_c.user("dave").unwrap().is_some());
 }

@@ -27,10 +27,10 @@ pub struct TrafficCounters {
     bytes_sent: AtomicU64,
 }
 
-/// The maximum number of yields while waiting for a request to be sent. It counts as sent after `IDLE_YIELDS` yields
+/// The maximum number of yields while waiting for a request to be sent. It counts as sent after `IDLE_YIELDS_UNTIL_SENT` yields
 /// without a new byte.
 const MAX_YIELDS: u32 = 64;
-const IDLE_YIELDS: u32 = 4;
+const IDLE_YIELDS_UNTIL_SENT: u32 = 4;
 
 impl TrafficCounters {
     pub fn bytes_received(&self) -> u64 {
@@ -60,7 +60,7 @@ impl TrafficCounters {
             let now = bytes_sent();
             idle_yields = if now == last && now != before { idle_yields + 1 } else { 0 };
             last = now;
-            if idle_yields == IDLE_YIELDS {
+            if idle_yields == IDLE_YIELDS_UNTIL_SENT {
                 break;
             }
         }
@@ -88,7 +88,7 @@ impl EtcdStream {
 }
 
 /// The delay before the next address is tried in parallel: the "Connection Attempt Delay" of RFC 8305 §5.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to whichever address accepts first, with staggered attempts in the given order.
 async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
@@ -98,7 +98,7 @@ async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
         let ended = match addresses.next() {
             Some(address) => {
                 attempts.spawn(TcpStream::connect(address));
-                timeout(ATTEMPT_DELAY, attempts.join_next()).await
+                timeout(CONNECTION_ATTEMPT_DELAY, attempts.join_next()).await
             }
             None => Ok(attempts.join_next().await),
         };
@@ -176,12 +176,12 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     /// A listener whose queue is full: further connections are neither accepted nor refused. The streams keep it full.
-    async fn unresponsive_listener() -> (TcpListener, Vec<TcpStream>) {
+    async fn create_unresponsive_listener() -> (TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let (listener, mut waiting) = (socket.listen(0).unwrap(), Vec::new());
         let address = listener.local_addr().unwrap();
-        while let Ok(stream) = timeout(ATTEMPT_DELAY, TcpStream::connect(address)).await {
+        while let Ok(stream) = timeout(CONNECTION_ATTEMPT_DELAY, TcpStream::connect(address)).await {
             waiting.push(stream.unwrap());
         }
         (listener, waiting)
@@ -191,7 +191,7 @@ mod tests {
     fn unresponsive_or_refusing_address_falls_back_to_the_next() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let (silent, _waiting) = unresponsive_listener().await;
+            let (silent, _waiting) = create_unresponsive_listener().await;
             let good = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let refuses = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
             let (silent, good) = (silent.local_addr().unwrap(), good.local_addr().unwrap());

@@ -11,7 +11,9 @@
 
 use super::etcd_client::KeyChange;
 use super::replica::Replica;
-use super::test_cluster::{HOST_COUNT, OFFICER_PASSWORD, TestCluster, USER_NAMES, access, key, text};
+use super::test_cluster::{
+    HOST_COUNT, OFFICER_PASSWORD, TestCluster, USER_NAMES, access_for_login, build_aes_key, text,
+};
 use super::wire;
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::token::Role;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::reconciliation::may_hold_unique_data;
-use strongroom_token::store::merge::{MergeOutcome, resolve_unreplicated};
+use strongroom_token::store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, ReplicationPosition};
 use strongroom_token::{Login, Token};
 
@@ -68,7 +70,7 @@ impl<'a> Simulation<'a> {
         let token = &self.tokens[host];
         if let Some((login, _)) = self.logins.get(&(host, name)) {
             // Accessing the file ends the login if it has become invalid.
-            let _ = token.find(access(login), &text(CKA_ID, "nothing"));
+            let _ = token.find(access_for_login(login), &text(CKA_ID, "nothing"));
             if !login.has_ended() {
                 return Some(Arc::clone(login));
             }
@@ -84,7 +86,7 @@ impl<'a> Simulation<'a> {
         None
     }
 
-    fn officer(&self, host: usize) -> Arc<Login> {
+    fn log_in_officer(&self, host: usize) -> Arc<Login> {
         self.tokens[host].log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap()
     }
 
@@ -93,10 +95,10 @@ impl<'a> Simulation<'a> {
     fn send_outbox(&mut self, host: usize) {
         let here = &self.hosts[host];
         let (mut sent, mut first) = (Vec::new(), Vec::new());
-        for whole in here.member.store.outgoing(10_000, |_| true).unwrap() {
+        for whole in here.member.store.list_unreplicated_records(10_000, |_| true).unwrap() {
             let id = whole.record.header.id;
             if let Some((index, in_etcd)) = self.in_etcd.get(&id)
-                && resolve_unreplicated(&whole, in_etcd) == MergeOutcome::TakeRemote
+                && resolve_conflict_with_unreplicated(&whole, in_etcd) == MergeOutcome::TakeRemote
             {
                 first.push(*index);
                 continue;
@@ -106,10 +108,10 @@ impl<'a> Simulation<'a> {
             sent.push(whole);
         }
         self.hosts[host].mark_sent(&sent).unwrap();
-        self.deliver(host, &first);
+        self.deliver_messages(host, &first);
     }
 
-    fn deliver(&mut self, host: usize, indices: &[usize]) {
+    fn deliver_messages(&mut self, host: usize, indices: &[usize]) {
         let seen = indices.iter().map(|at| {
             let (key, value) = self.messages[*at].clone();
             self.revision += 1;
@@ -120,9 +122,10 @@ impl<'a> Simulation<'a> {
     }
 
     fn run_random_step(&mut self, history: &str) {
-        let (host, name) = (self.rng.below(HOST_COUNT), USER_NAMES[self.rng.below(USER_NAMES.len())]);
+        let (host, name) =
+            (self.rng.next_below(HOST_COUNT), USER_NAMES[self.rng.next_below(USER_NAMES.len())]);
         let other = USER_NAMES[usize::from(name == USER_NAMES[0])];
-        match self.rng.below(44) {
+        match self.rng.next_below(44) {
             0 => self.try_wrong_passwords(host, name),
             1 => {
                 // The reset may be refused: the user's record may have arrived before the officer's record, and use a
@@ -131,33 +134,33 @@ impl<'a> Simulation<'a> {
                 assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
             }
             2 => {
-                let officer = self.officer(host);
-                self.tokens[host].unlock(access(&officer), name).unwrap();
+                let officer = self.log_in_officer(host);
+                self.tokens[host].unlock_user(access_for_login(&officer), name).unwrap();
             }
             3..12 => self.send_outbox(host),
             12..20 => {
                 if let Some(last) = self.messages.len().checked_sub(1) {
                     let indices: Vec<usize> =
-                        (0..=self.rng.below(6)).map(|_| self.rng.below(last + 1)).collect();
-                    self.deliver(host, &indices);
+                        (0..=self.rng.next_below(6)).map(|_| self.rng.next_below(last + 1)).collect();
+                    self.deliver_messages(host, &indices);
                 }
             }
             20..24 => self.create_key(host, name, history),
             40..43 => self.change_password(host, name),
             43 => self.rotate_reset_key(host),
-            choice => self.change(host, name, other, history, choice),
+            choice => self.change_random_object(host, name, other, history, choice),
         }
     }
 
     fn try_wrong_passwords(&mut self, host: usize, name: &str) {
-        for _ in 0..self.rng.below(7) {
+        for _ in 0..self.rng.next_below(7) {
             let _ = self.tokens[host].log_in(Role::User, Some(name), b"wrong-pw");
         }
     }
 
     fn reset_password_as_officer(&mut self, host: usize, name: &'static str, password: &str) -> Result<()> {
-        let officer = self.officer(host);
-        self.tokens[host].reset_password(access(&officer), name, password.as_bytes())?;
+        let officer = self.log_in_officer(host);
+        self.tokens[host].reset_password(access_for_login(&officer), name, password.as_bytes())?;
         self.passwords.entry(name).or_default().push(password.to_owned());
         Ok(())
     }
@@ -166,7 +169,7 @@ impl<'a> Simulation<'a> {
     fn change_password(&mut self, host: usize, name: &'static str) {
         let Some(login) = self.login(host, name) else { return };
         let (old, new) = (self.logins[&(host, name)].1.clone(), format!("own-{}-{host}", self.revision));
-        match self.tokens[host].set_pin(access(&login), old.as_bytes(), new.as_bytes()) {
+        match self.tokens[host].set_pin(access_for_login(&login), old.as_bytes(), new.as_bytes()) {
             Ok(renewed) => {
                 let login = renewed.unwrap_or(login);
                 self.logins.insert((host, name), (login, new.clone()));
@@ -179,31 +182,38 @@ impl<'a> Simulation<'a> {
     }
 
     fn rotate_reset_key(&mut self, host: usize) {
-        let (officer, name) = (self.officer(host), format!("deputy-{}-{host}", self.messages.len()));
+        let (officer, name) = (self.log_in_officer(host), format!("deputy-{}-{host}", self.messages.len()));
         let token = &self.tokens[host];
-        if token.create_user(access(&officer), &name, Role::Officer, b"pw-0").is_ok() {
+        if token.create_user(access_for_login(&officer), &name, Role::Officer, b"pw-0").is_ok() {
             // The deletion may be refused, because the token record may have arrived before the officer's record.
-            let deleted = token.delete_user(access(&officer), &name, false);
+            let deleted = token.delete_user(access_for_login(&officer), &name, false);
             assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
         }
     }
 
     fn create_key(&mut self, host: usize, name: &'static str, history: &str) {
         let Some(login) = self.login(host, name) else { return };
-        let made = key(history, &format!("made-{}", self.revision), self.rng.below(4) > 0);
+        let made = build_aes_key(history, &format!("made-{}", self.revision), self.rng.next_below(4) > 0);
         self.tokens[host]
-            .insert_all(access(&login), vec![made], &|| PendingAuditEntry::of(Event::Generate))
+            .insert_all(access_for_login(&login), vec![made], &|| PendingAuditEntry::of(Event::Generate))
             .unwrap();
     }
 
-    fn change(&mut self, host: usize, name: &'static str, other: &str, history: &str, choice: usize) {
+    fn change_random_object(
+        &mut self,
+        host: usize,
+        name: &'static str,
+        other: &str,
+        history: &str,
+        choice: usize,
+    ) {
         let Some(login) = self.login(host, name) else { return };
-        let (token, access) = (&self.tokens[host], access(&login));
+        let (token, access) = (&self.tokens[host], access_for_login(&login));
         let found = token.find(access, &text(CKA_ID, history)).unwrap();
         if found.is_empty() {
             return;
         }
-        let handle = found[self.rng.below(found.len())];
+        let handle = found[self.rng.next_below(found.len())];
         let flag = |kind, value| vec![(kind, Value::Bool(value))];
         let result = match choice {
             24..27 => token.modify(access, handle, text(CKA_LABEL, &format!("{choice}-{}", self.revision))),
@@ -231,7 +241,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Delivers everything to every host, in a different order for each.
-    fn settle(&mut self) {
+    fn deliver_until_converged(&mut self) {
         let mut delivered = 0;
         loop {
             (0..HOST_COUNT).for_each(|host| self.send_outbox(host));
@@ -241,9 +251,9 @@ impl<'a> Simulation<'a> {
             for host in 0..HOST_COUNT {
                 let mut indices: Vec<usize> = (delivered..self.messages.len()).collect();
                 for at in (1..indices.len()).rev() {
-                    indices.swap(at, self.rng.below(at + 1));
+                    indices.swap(at, self.rng.next_below(at + 1));
                 }
-                self.deliver(host, &indices);
+                self.deliver_messages(host, &indices);
             }
             delivered = self.messages.len();
         }
@@ -260,11 +270,11 @@ impl<'a> Simulation<'a> {
     }
 
     /// Logs in with the password that is valid after convergence, and forgets all others.
-    fn settled_login(&mut self, host: usize, name: &'static str, seed: u64) -> Arc<Login> {
-        let officer = self.officer(host);
+    fn log_in_after_convergence(&mut self, host: usize, name: &'static str, seed: u64) -> Arc<Login> {
+        let officer = self.log_in_officer(host);
         let all = self.passwords.entry(name).or_default();
         while !all.is_empty() {
-            let _ = self.tokens[host].unlock(access(&officer), name);
+            let _ = self.tokens[host].unlock_user(access_for_login(&officer), name);
             for password in all.iter().rev().take(4) {
                 if let Ok(login) = self.tokens[host].log_in(Role::User, Some(name), password.as_bytes()) {
                     self.logins.insert((host, name), (Arc::clone(&login), password.clone()));
@@ -282,17 +292,18 @@ impl<'a> Simulation<'a> {
     fn recover_orphaned_keys(&mut self, seed: u64) {
         for name in USER_NAMES {
             let all = self.passwords[name].clone();
-            let (login, token) = (self.settled_login(0, name, seed), &self.tokens[0]);
+            let (login, token) = (self.log_in_after_convergence(0, name, seed), &self.tokens[0]);
             let (present, own) = (self.passwords[name][0].clone(), format!("gathered-{seed}"));
-            let renewed = token.set_pin(access(&login), present.as_bytes(), own.as_bytes()).unwrap();
+            let renewed =
+                token.set_pin(access_for_login(&login), present.as_bytes(), own.as_bytes()).unwrap();
             let login = renewed.unwrap_or(login);
             for former in &all {
-                let _ = token.link_keys_by_former_password(access(&login), former.as_bytes());
+                let _ = token.link_keys_by_former_password(access_for_login(&login), former.as_bytes());
             }
             self.logins.insert((0, name), (login, own.clone()));
             self.passwords.insert(name, vec![own]);
         }
-        self.settle();
+        self.deliver_until_converged();
     }
 
     /// Asserts that on every host, each remaining object can be decrypted by its owner.
@@ -300,8 +311,8 @@ impl<'a> Simulation<'a> {
         for host in 0..HOST_COUNT {
             let mut open = 0;
             for name in USER_NAMES {
-                let login = self.settled_login(host, name, seed);
-                let (token, access) = (&self.tokens[host], access(&login));
+                let login = self.log_in_after_convergence(host, name, seed);
+                let (token, access) = (&self.tokens[host], access_for_login(&login));
                 for handle in token.find(access, &text(CKA_ID, history)).unwrap() {
                     let object = token.object(access, handle);
                     assert!(
@@ -337,14 +348,14 @@ impl<'a> Simulation<'a> {
     fn assert_all_decryptable(&mut self) {
         for host in 0..HOST_COUNT {
             for name in USER_NAMES {
-                let login = self.settled_login(host, name, u64::MAX);
-                let (token, access) = (&self.tokens[host], access(&login));
+                let login = self.log_in_after_convergence(host, name, u64::MAX);
+                let (token, access) = (&self.tokens[host], access_for_login(&login));
                 for handle in token.find(access, &Vec::new()).unwrap() {
                     assert!(token.object(access, handle).is_ok(), "{name} on host {host}");
                 }
             }
         }
-        self.settle();
+        self.deliver_until_converged();
     }
 
     fn history(&mut self, seed: u64) {
@@ -352,15 +363,15 @@ impl<'a> Simulation<'a> {
         self.messages.clear();
         self.in_etcd.clear();
         let history = format!("history-{seed}");
-        for _ in 0..5 + self.rng.below(40) {
+        for _ in 0..5 + self.rng.next_below(40) {
             self.run_random_step(&history);
         }
-        self.settle();
+        self.deliver_until_converged();
         self.recover_orphaned_keys(seed);
         let mut objects = BTreeSet::new();
         let keys: BTreeSet<Vec<u8>> = self.messages.iter().map(|(key, _)| key.clone()).collect();
         for key in keys {
-            let id = self.hosts[0].member.etcd_keys.id(&key).unwrap();
+            let id = self.hosts[0].member.etcd_keys.parse_record_id(&key).unwrap();
             let whole = self.assert_converged(id, seed).unwrap();
             let is_counter = strongroom_token::records::client::is_client_record(&whole.record.header);
             let is_object = whole.record.header.kind == RecordKind::Object
@@ -382,15 +393,15 @@ impl<'a> Simulation<'a> {
             assert!(!gone || whole.record.header.kind == RecordKind::Gone, "history {seed}: {id} is back");
         }
         self.assert_owners_can_decrypt(&objects, &history, seed);
-        self.settle();
+        self.deliver_until_converged();
         // A password reset must not lose any key.
-        let host = self.rng.below(HOST_COUNT);
+        let host = self.rng.next_below(HOST_COUNT);
         for name in USER_NAMES {
             self.reset_password_as_officer(host, name, &format!("forgotten-{seed}")).unwrap();
         }
-        self.settle();
+        self.deliver_until_converged();
         self.assert_owners_can_decrypt(&objects, &history, seed);
-        self.settle();
+        self.deliver_until_converged();
         self.earlier_objects.extend(objects);
     }
 }
@@ -400,7 +411,7 @@ impl<'a> Simulation<'a> {
 fn random_histories_converge_on_all_hosts() {
     let hosts = TestCluster::new(ResetPolicy::Keeps);
     let mut simulation = Simulation::new(&hosts.tokens);
-    simulation.settle();
+    simulation.deliver_until_converged();
     let count = std::env::var("HISTORIES").map_or(20, |count| count.parse().unwrap());
     for seed in 0..count {
         simulation.history(seed);
@@ -430,7 +441,7 @@ fn replayed_record_does_not_readmit_removed_member() {
     let row = before.member.store.full_record(out).unwrap().unwrap();
     let (key, value) = before.encode_record(&row).unwrap();
     let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
-    first.remove_member(access(&officer), out).unwrap();
+    first.remove_member(access_for_login(&officer), out).unwrap();
     // The removed host, or etcd's operator, puts back a value that a remaining member had signed.
     let mut here = Replica::new(first, "here/").unwrap();
     here.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
@@ -447,7 +458,8 @@ fn member_record_is_countersigned_unless_another_current_member_signed_it() {
     let (second, out) = (Replica::new(second, "here/").unwrap(), Replica::new(out, "here/").unwrap());
     let row = second.member.store.full_record(second.member.signer.id).unwrap().unwrap();
     let mut here = Replica::new(first, "here/").unwrap();
-    let waits = |here: &Replica<'_>| here.member.store.is_pending(second.member.signer.id).unwrap();
+    let waits =
+        |here: &Replica<'_>| here.member.store.is_awaiting_replication(second.member.signer.id).unwrap();
     let take = |here: &mut Replica<'_>, by: &Replica<'_>, revision| {
         let (key, value) = by.encode_record(&row).unwrap();
         here.apply_changes(vec![KeyChange { key, value: Some(value), revision }]).unwrap();
@@ -457,7 +469,7 @@ fn member_record_is_countersigned_unless_another_current_member_signed_it() {
     take(&mut here, &out, 91);
     assert!(!waits(&here), "by another member");
     let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
-    first.remove_member(access(&officer), out.member.signer.id).unwrap();
+    first.remove_member(access_for_login(&officer), out.member.signer.id).unwrap();
     here.revoke_member(out.member.signer.id).unwrap();
     assert!(waits(&here), "by one who is out");
 }
@@ -469,7 +481,8 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
         (Replica::new(&hosts.tokens[0], "here/").unwrap(), Replica::new(&hosts.tokens[1], "here/").unwrap());
     let row = writer.member.store.full_record(writer.member.signer.id).unwrap().unwrap();
     let (key, _) = writer.encode_record(&row).unwrap();
-    let value = wire::pack(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
+    let value =
+        wire::encrypt_and_sign(&writer.member.store, &writer.member.signer, &key, &[9, 1, 2, 3]).unwrap();
     reader.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
     assert!(reader.report.condition.last_error.contains("in a format that this version does not support"));
     assert_eq!(
@@ -484,6 +497,6 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
     // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.
     let reserve = hosts.tokens[1].path().with_extension("db-reserve");
     let _ = std::fs::remove_file(&reserve);
-    next.resume().unwrap();
+    next.resume_from_previous_process().unwrap();
     assert!(next.etcd.needs_full_resync && reserve.exists());
 }

@@ -5,17 +5,17 @@
 
 use super::background;
 use super::canary::DescriptorCanary;
+use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::name_lookup::LookupMode;
 use super::replica::Replica;
-use super::stop::ReplicationError;
-use super::{recognition, runtime};
+use super::{build_runtime, recognition};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
-use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, no_quorum_error};
+use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
 use strongroom_token::store::sync_lock::{self, SyncLock};
 use strongroom_token::store::{RecordHeader, ReplicationOutcome, Store};
 use tokio::runtime::Runtime;
@@ -35,7 +35,7 @@ const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks that a change can reach a majority of etcd, and returns the write that will send it. Implements
 /// `MajorityWriter::prepare_write`.
-pub fn ready<'a>(
+pub fn prepare_majority_write<'a>(
     token: &'a Token,
     cluster: &'a ClusterConfig,
     until: Instant,
@@ -44,7 +44,7 @@ pub fn ready<'a>(
     loop {
         match majority::quorum_reachability(token.path()) {
             QuorumReachability::Reachable => return Ok(Box::new(DelegatedWrite { token, cluster })),
-            QuorumReachability::Unreachable(reason) => return Err(no_quorum_error(&reason)),
+            QuorumReachability::Unreachable(reason) => return Err(build_no_quorum_error(&reason)),
             QuorumReachability::Connecting => {}
             QuorumReachability::NoAgent
                 if background::wake(token.path()) && is_within_start_timeout(&mut woken_at) => {}
@@ -52,11 +52,13 @@ pub fn ready<'a>(
                 Ok(Some(direct)) => return Ok(Box::new(direct)),
                 Ok(None) => {}
                 Err(ReplicationError::Local(error)) => return Err(error),
-                Err(stop) => return Err(no_quorum_error(&stop.to_string())),
+                Err(stop) => return Err(build_no_quorum_error(&stop.to_string())),
             },
         }
         if Instant::now() >= until {
-            return Err(no_quorum_error("the process that replicates this token did not reach etcd in time"));
+            return Err(build_no_quorum_error(
+                "the process that replicates this token did not reach etcd in time",
+            ));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -87,7 +89,7 @@ impl PendingWrite for DelegatedWrite<'_> {
             let mut abandoned = || {
                 majority::quorum_reachability(path) == QuorumReachability::NoAgent && !background::wake(path)
             };
-            let outcome = majority::wait(store, changed, until, &mut abandoned)?;
+            let outcome = majority::wait_for_replication_outcome(store, changed, until, &mut abandoned)?;
             if outcome != ReplicationOutcome::Pending || Instant::now() >= until {
                 return Ok(outcome);
             }
@@ -101,13 +103,13 @@ impl PendingWrite for DelegatedWrite<'_> {
 }
 
 /// A connection, and the runtime that it needs.
-struct Connection {
+struct EtcdConnectionWithRuntime {
     client: EtcdClient,
     runtime: Runtime,
     canary: DescriptorCanary,
 }
 
-impl Connection {
+impl EtcdConnectionWithRuntime {
     fn close(self) {
         if !self.canary.is_intact() {
             return std::mem::forget(self);
@@ -126,10 +128,10 @@ struct IdleConnection {
     process: u32,
     to: ClusterConfig,
     since: Instant,
-    connection: Connection,
+    connection: EtcdConnectionWithRuntime,
 }
 
-fn idle_connection(to: &ClusterConfig) -> Option<Connection> {
+fn take_idle_connection(to: &ClusterConfig) -> Option<EtcdConnectionWithRuntime> {
     let idle = IDLE_CONNECTION.try_lock().ok()?.take()?;
     if idle.process != std::process::id() {
         std::mem::forget(idle);
@@ -156,7 +158,7 @@ pub fn close_idle_connection() {
 struct DirectWrite<'a> {
     host: Replica<'a>,
     /// The connection to etcd. It is `None` only during `drop`.
-    connection: Option<Connection>,
+    connection: Option<EtcdConnectionWithRuntime>,
     /// Whether etcd responded to every request. Only then is the connection reused.
     is_healthy: bool,
     cluster: &'a ClusterConfig,
@@ -170,7 +172,7 @@ impl<'a> DirectWrite<'a> {
         cluster: &'a ClusterConfig,
         until: Instant,
     ) -> std::result::Result<Option<DirectWrite<'a>>, ReplicationError> {
-        if token.was_removed()? {
+        if token.was_removed_from_cluster()? {
             return Err(ReplicationError::Removed);
         }
         let path = token.path();
@@ -179,9 +181,9 @@ impl<'a> DirectWrite<'a> {
         }
         let Some(sync_lock) = SyncLock::try_acquire(path)? else { return Ok(None) };
         let mut host = Replica::new(token, &cluster.prefix)?;
-        let (client, (canary, runtime)) = match idle_connection(cluster) {
-            Some(Connection { client, runtime, canary }) => (Some(client), (canary, runtime)),
-            None => (None, DescriptorCanary::around(runtime)?),
+        let (client, (canary, runtime)) = match take_idle_connection(cluster) {
+            Some(EtcdConnectionWithRuntime { client, runtime, canary }) => (Some(client), (canary, runtime)),
+            None => (None, DescriptorCanary::open_around(build_runtime)?),
         };
         let client = runtime.block_on(async {
             let late =
@@ -198,7 +200,7 @@ impl<'a> DirectWrite<'a> {
         };
         host.report.condition.connected = true;
         sync_lock.publish_status(&host.report.condition)?;
-        let connection = Some(Connection { client, runtime, canary });
+        let connection = Some(EtcdConnectionWithRuntime { client, runtime, canary });
         Ok(Some(DirectWrite { host, connection, is_healthy: true, cluster, _sync_lock: sync_lock }))
     }
 }
@@ -230,7 +232,7 @@ async fn catch_up_and_verify(
 }
 
 /// Sends the outbox, oldest records first, until the outcome of the change is known.
-async fn send(
+async fn send_until_outcome_known(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     cluster: &ClusterConfig,
@@ -281,8 +283,9 @@ impl PendingWrite for DirectWrite<'_> {
         changed: &[RecordHeader],
         until: Instant,
     ) -> Result<ReplicationOutcome> {
-        let Connection { client, runtime, .. } = self.connection.as_mut().ok_or(Error::GeneralError)?;
-        let sending = send(&mut self.host, client, self.cluster, (store, changed));
+        let EtcdConnectionWithRuntime { client, runtime, .. } =
+            self.connection.as_mut().ok_or(Error::GeneralError)?;
+        let sending = send_until_outcome_known(&mut self.host, client, self.cluster, (store, changed));
         let in_time = async { timeout_at(until.into(), sending).await };
         let settled = runtime.block_on(in_time).unwrap_or(Ok(ReplicationOutcome::Pending));
         self.is_healthy =

@@ -4,12 +4,12 @@
 //! in etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
 //! between other work. A host that is interrupted starts over, and finds most of the work done.
 
+use super::error::ReplicationError;
 use super::etcd_client::EtcdClient;
 use super::membership::Membership;
 use super::pages::Paginator;
-use super::receive::resend;
+use super::receive::queue_record_for_resend;
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
@@ -26,7 +26,7 @@ const REENCRYPT_BATCH_SIZE: usize = 64;
 const SCAN_PAGE_SIZE: i64 = 500;
 /// The minimum time for which both epochs are valid, so that values in transit at the start of the new one are
 /// accepted.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const EPOCH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The member that began the epoch scans etcd first. Each further member waits this much longer, and then checks
 /// whether anything is left.
 const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ const MAX_ROTATE_ATTEMPTS: usize = 16;
 #[derive(Default)]
 pub struct EpochTransition {
     epoch: u32,
-    step: TransitionPhase,
+    phase: TransitionPhase,
 }
 
 #[derive(Default)]
@@ -54,13 +54,13 @@ enum TransitionPhase {
 }
 
 impl TransitionPhase {
-    fn file() -> TransitionPhase {
+    fn start_file_scan() -> TransitionPhase {
         TransitionPhase::ScanFile { mark: ReencryptCursor::default(), found: false }
     }
 
     /// Starts a new scan of etcd after this delay.
     fn start_etcd_scan(host: &Replica<'_>, after: Duration) -> Result<TransitionPhase> {
-        let pages = Paginator::new(host.member.etcd_keys.records(), SCAN_PAGE_SIZE);
+        let pages = Paginator::new(host.member.etcd_keys.records_prefix(), SCAN_PAGE_SIZE);
         let (not_before, sent_before) = (Instant::now() + after, host.member.store.outbox_mark()?);
         Ok(TransitionPhase::ScanEtcd { pages, not_before, sent_before, found: false })
     }
@@ -79,26 +79,26 @@ impl EpochTransition {
         }
         let current = store.ring().current_epoch();
         if std::mem::replace(&mut self.epoch, current) != current {
-            self.step = TransitionPhase::file();
+            self.phase = TransitionPhase::start_file_scan();
         }
-        if let TransitionPhase::ScanEtcd { not_before, sent_before, .. } = &self.step
-            && (*not_before > Instant::now() || store.pending_count_up_to(*sent_before)? > 0)
+        if let TransitionPhase::ScanEtcd { not_before, sent_before, .. } = &self.phase
+            && (*not_before > Instant::now() || store.count_unreplicated_up_to(*sent_before)? > 0)
         {
             return Ok(false);
         }
-        self.step = match std::mem::replace(&mut self.step, TransitionPhase::file()) {
+        self.phase = match std::mem::replace(&mut self.phase, TransitionPhase::start_file_scan()) {
             TransitionPhase::ScanFile { mark, found } => scan_file(host, mark, found)?,
             TransitionPhase::ScanEtcd { pages, found, .. } => scan_etcd(host, client, pages, found).await?,
-            TransitionPhase::Done => TransitionPhase::file(),
+            TransitionPhase::Done => TransitionPhase::start_file_scan(),
         };
-        Ok(!matches!(self.step, TransitionPhase::Done))
+        Ok(!matches!(self.phase, TransitionPhase::Done))
     }
 }
 
 fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<TransitionPhase> {
     match host.member.write(|change| change.reencrypt_batch(mark, REENCRYPT_BATCH_SIZE))? {
         Some(mark) => Ok(TransitionPhase::ScanFile { mark, found: true }),
-        None if found => Ok(TransitionPhase::file()),
+        None if found => Ok(TransitionPhase::start_file_scan()),
         None => {
             let current = host.member.store.ring().current_epoch();
             log::info!("cluster: all records in this file now belong to epoch {current}");
@@ -124,18 +124,18 @@ async fn scan_etcd(
     mut found: bool,
 ) -> std::result::Result<TransitionPhase, ReplicationError> {
     let member = &host.member;
-    let values = pages.next(client).await?.map(|page| page.values).unwrap_or_default();
+    let values = pages.next_page(client).await?.map(|page| page.values).unwrap_or_default();
     let old = values.iter().filter(|kv| !wire::is_current_epoch(&member.store, &kv.key, &kv.value));
     let mut again = Vec::new();
     for kv in old {
-        let Some(id) = member.etcd_keys.id(&kv.key) else { continue };
+        let Some(id) = member.etcd_keys.parse_record_id(&kv.key) else { continue };
         if member.unpack_record(&kv.key, &kv.value).is_ok() || member.store.contains(id)? {
             again.push(id);
         }
     }
     found |= !again.is_empty();
     if !again.is_empty() {
-        member.write(|change| again.iter().try_for_each(|id| resend(change, *id)))?;
+        member.write(|change| again.iter().try_for_each(|id| queue_record_for_resend(change, *id)))?;
     }
     Ok(match found {
         _ if pages.has_more() => TransitionPhase::ScanEtcd {
@@ -144,7 +144,7 @@ async fn scan_etcd(
             sent_before: OutboxMark::default(),
             found,
         },
-        true => TransitionPhase::start_etcd_scan(host, GRACE_PERIOD)?,
+        true => TransitionPhase::start_etcd_scan(host, EPOCH_GRACE_PERIOD)?,
         false => discard_earlier_epochs(host)?,
     })
 }
@@ -160,7 +160,7 @@ fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
     })?;
     if gone.is_empty() {
         // In the meantime, a local process that did not know the new epoch yet has written a record.
-        return Ok(TransitionPhase::file());
+        return Ok(TransitionPhase::start_file_scan());
     }
     host.member.store.refresh()?;
     host.etcd.compaction.schedule(host.etcd.position.revision);
@@ -171,7 +171,7 @@ fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
 
 /// Begins a new epoch and returns its number. If `remove` names a member, first removes it from the cluster. If this is
 /// interrupted, repeating the call completes it.
-pub fn rotate(
+pub fn rotate_epoch(
     token: &Token,
     config: &ClusterConfig,
     access: Access<'_>,
@@ -197,7 +197,7 @@ pub fn rotate(
             {
                 return Ok(host.member.store.ring().current_epoch());
             }
-            let new = token.new_epoch(access)?;
+            let new = token.propose_epoch(access)?;
             let put = host.encode_put(&new.row)?;
             let key = put.key.clone();
             match client.compare_and_swap(vec![put]).await? {

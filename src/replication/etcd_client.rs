@@ -18,10 +18,10 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// How long a request waits without receiving a byte. That time is divided into `TIMEOUT_CHECKS` intervals. A response
+/// How long a request waits without receiving a byte. That time is divided into `IDLE_TIMEOUT_INTERVALS` intervals. A response
 /// may take any time, as long as bytes keep arriving.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-const TIMEOUT_CHECKS: u32 = 8;
+const IDLE_TIMEOUT_INTERVALS: u32 = 8;
 /// How long it may take to connect to a member of etcd, TLS included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of re-logins per request. Several may be needed while etcd's users are being changed.
@@ -65,7 +65,7 @@ pub struct EtcdWatch {
     partial_revision: Vec<KeyChange>,
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+fn read_credential_file(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(|e| EtcdError::Refused(format!("{}: {e}", path.display())))
 }
 
@@ -104,8 +104,11 @@ impl EtcdClient {
         let broken =
             |e: tonic::transport::Error| EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(&e)));
         let tls = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(read(&config.ca)?))
-            .identity(Identity::from_pem(read(&config.certificate)?, read(&config.key)?));
+            .ca_certificate(Certificate::from_pem(read_credential_file(&config.ca)?))
+            .identity(Identity::from_pem(
+                read_credential_file(&config.certificate)?,
+                read_credential_file(&config.key)?,
+            ));
         let reached = Endpoint::from_shared(endpoint.to_owned())
             .and_then(|endpoint| endpoint.tls_config(tls))
             .map_err(broken)?
@@ -132,7 +135,8 @@ impl EtcdClient {
     async fn log_in(&mut self) -> Result<()> {
         self.token = None;
         let Some((name, file)) = &self.user else { return Ok(()) };
-        let password = String::from_utf8_lossy(&parse_password_file(read(file)?)).into_owned();
+        let password =
+            String::from_utf8_lossy(&parse_password_file(read_credential_file(file)?)).into_owned();
         let request = AuthenticateRequest { name: name.clone(), password };
         let response: std::result::Result<AuthenticateResponse, Status> =
             self.call_once("/etcdserverpb.Auth/Authenticate", request).await?;
@@ -157,7 +161,7 @@ impl EtcdClient {
         request
     }
 
-    async fn ready(&mut self) -> Result<()> {
+    async fn wait_until_ready(&mut self) -> Result<()> {
         self.grpc.ready().await.map_err(|e| EtcdError::Unavailable(root_cause(&e)))
     }
 
@@ -193,7 +197,7 @@ impl EtcdClient {
     {
         let (request, traffic) = (self.request(message), Arc::clone(&self.traffic));
         let future = async {
-            self.ready().await?;
+            self.wait_until_ready().await?;
             let codec = ProstCodec::<Q, A>::default();
             let response = self.grpc.unary(request, PathAndQuery::from_static(path), codec).await;
             Ok(response.map(tonic::Response::into_inner))
@@ -223,7 +227,7 @@ impl EtcdClient {
 
     /// Reads up to `limit` keys with this prefix as of `revision`, in key order starting at `from`. Only includes keys
     /// modified at revision `since` or later.
-    pub async fn range(
+    pub async fn get_range(
         &mut self,
         (prefix, from): (&[u8], &[u8]),
         limit: i64,
@@ -242,7 +246,7 @@ impl EtcdClient {
     }
 
     /// Reads one key as of a revision.
-    pub async fn get_at(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+    pub async fn get_at_revision(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: key.to_vec(), revision, ..RangeRequest::default() };
         let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
         Ok(response.kvs.into_iter().next())
@@ -250,7 +254,7 @@ impl EtcdClient {
 
     /// Reads the current value of one key.
     pub async fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
-        self.get_at(key, 0).await
+        self.get_at_revision(key, 0).await
     }
 
     /// Writes a value unconditionally.
@@ -321,7 +325,7 @@ impl EtcdClient {
         let orders = tokio_stream::iter([order]).chain(tokio_stream::pending());
         let mut request = self.request(orders);
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        self.ready().await?;
+        self.wait_until_ready().await?;
         let codec = ProstCodec::<WatchRequest, WatchResponse>::default();
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let opened = tokio::time::timeout(IDLE_TIMEOUT, self.grpc.streaming(request, path, codec)).await;
@@ -379,8 +383,9 @@ async fn with_idle_timeout<T>(
 ) -> Result<T> {
     let mut response = std::pin::pin!(response);
     let (mut received, mut silent) = (traffic.bytes_received(), 0);
-    while silent < TIMEOUT_CHECKS {
-        if let Ok(response) = tokio::time::timeout(IDLE_TIMEOUT / TIMEOUT_CHECKS, &mut response).await {
+    while silent < IDLE_TIMEOUT_INTERVALS {
+        if let Ok(response) = tokio::time::timeout(IDLE_TIMEOUT / IDLE_TIMEOUT_INTERVALS, &mut response).await
+        {
             return response;
         }
         let now = traffic.bytes_received();

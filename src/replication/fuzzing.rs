@@ -85,7 +85,7 @@ fn pack(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
         Some(row) => member.etcd_keys.key_for_record(&row),
         None => member.etcd_keys.key_for(RecordKind::Object, member.signer.id),
     };
-    let value = wire::pack(&member.store, &member.signer, &key, plaintext).unwrap();
+    let value = wire::encrypt_and_sign(&member.store, &member.signer, &key, plaintext).unwrap();
     (key, value)
 }
 
@@ -103,8 +103,8 @@ fn encrypt_body(member: &Membership<'_>, record: &[u8]) -> Option<RecordRow> {
 }
 
 fn read_status(member: &Membership<'_>, status: &[u8]) {
-    let key = member.etcd_keys.status(member.signer.id);
-    let value = wire::pack(&member.store, &member.signer, &key, status).unwrap();
+    let key = member.etcd_keys.status_key(member.signer.id);
+    let value = wire::encrypt_and_sign(&member.store, &member.signer, &key, status).unwrap();
     let values = [KeyValue { key, value, ..KeyValue::default() }];
     if let Some((_, status)) = HostStatus::find_published(member, &values, member.signer.id) {
         let _ = status.matches_audit_log(&member.store);

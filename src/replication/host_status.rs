@@ -10,7 +10,7 @@ use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_token::Token;
-use strongroom_token::audit::{self, time};
+use strongroom_token::audit::{self, format_audit_timestamp};
 use strongroom_token::store::Store;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,14 +51,14 @@ impl HostStatus {
         let (digest, records) = store.digest_summary()?;
         let log = store.audit_log_end()?.tip;
         Ok(HostStatus {
-            time: time(SystemTime::now()),
+            time: format_audit_timestamp(SystemTime::now()),
             revision: store.position()?.revision,
             records,
             digest: hex(&digest[..8]),
-            pending: store.pending_count()?,
+            pending: store.count_unreplicated()?,
             epoch: store.ring().current_epoch(),
-            stale: store.stale()?,
-            policy: token.policy(),
+            stale: store.stale_records()?,
+            policy: token.format_policy_settings(),
             audit_entries: log.sequence,
             audit_head: hex(&log.hash),
             members: token.members()?.iter().map(|member| member.id.to_string()).collect(),
@@ -74,9 +74,9 @@ impl HostStatus {
         values: &[KeyValue],
         member: Id,
     ) -> Option<(i64, HostStatus)> {
-        let key = members.etcd_keys.status(member);
+        let key = members.etcd_keys.status_key(member);
         let value = values.iter().find(|kv| kv.key == key)?;
-        let plain = wire::unpack(&members.store, &members.signers, &key, &value.value).ok()?;
+        let plain = wire::verify_and_decrypt(&members.store, &members.signers, &key, &value.value).ok()?;
         // A member may only publish its own status.
         (value.value.get(..16)? == member.0).then_some(())?;
         Some((value.mod_revision, serde_json::from_slice(&plain).ok()?))
@@ -85,10 +85,10 @@ impl HostStatus {
     /// Whether this host's audit log still contains the last entry that this status names. If that entry was pruned,
     /// only the log's length is checked.
     pub fn matches_audit_log(&self, store: &Store) -> Result<bool> {
-        let entries = store.lines(self.audit_entries, 1)?;
+        let entries = store.audit_lines(self.audit_entries, 1)?;
         Ok(match entries.first() {
             Some((number, Some(line))) if *number == self.audit_entries => {
-                hex(&audit::hash(line)) == self.audit_head
+                hex(&audit::hash_line(line)) == self.audit_head
             }
             _ => store.audit_log_end()?.tip.sequence >= self.audit_entries,
         })

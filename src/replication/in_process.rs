@@ -19,7 +19,7 @@ impl MajorityWriter for InProcessReplication {
         cluster: &'a ClusterConfig,
         until: Instant,
     ) -> Result<Box<dyn PendingWrite + 'a>> {
-        direct_write::ready(token, cluster, until)
+        direct_write::prepare_majority_write(token, cluster, until)
     }
 }
 

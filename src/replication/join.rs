@@ -1,9 +1,9 @@
 //! How a new host joins a cluster: it writes a join request to etcd, and an officer on an existing member writes the
 //! response.
 
+use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
@@ -75,7 +75,7 @@ pub fn request_to_join(
 }
 
 /// Lists the pending join requests.
-pub fn pending_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinRequest>> {
+pub fn list_pending_join_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinRequest>> {
     let found = run_etcd_request(async {
         EtcdClient::connect(config).await?.get_prefix(&wire::join_requests_prefix(&config.prefix)).await
     })?;
@@ -90,7 +90,7 @@ pub fn pending_requests(config: &ClusterConfig) -> ReplicationResult<Vec<JoinReq
 /// Admits a host that an officer has approved. The host's member record reaches etcd before the join response does, so
 /// all members know the host before it writes anything. If this is interrupted, repeating the call completes the
 /// admission, and returns the same confirmation code.
-pub fn approve(
+pub fn approve_join_request(
     token: &Token,
     config: &ClusterConfig,
     access: Access<'_>,
@@ -136,7 +136,7 @@ pub fn has_token_data(config: &ClusterConfig, token: Id) -> ReplicationResult<bo
     let keys = wire::EtcdKeys::new(&config.prefix, token);
     run_etcd_request(async {
         let mut client = EtcdClient::connect(config).await?;
-        for prefix in [keys.members(), keys.records()] {
+        for prefix in [keys.members_prefix(), keys.records_prefix()] {
             if client.has_prefix(&prefix).await? {
                 return Ok(true);
             }
@@ -146,7 +146,7 @@ pub fn has_token_data(config: &ClusterConfig, token: Id) -> ReplicationResult<bo
 }
 
 /// Does the initial full sync of a new host. `progress` receives the number of records read, and the total.
-pub fn initial_sync(
+pub fn run_initial_sync(
     token: &Token,
     config: &ClusterConfig,
     progress: &mut dyn FnMut(u64, u64),

@@ -39,6 +39,7 @@ mod connection;
 mod convergence_tests;
 mod direct_write;
 pub mod epochs;
+mod error;
 mod etcd;
 pub mod etcd_client;
 mod etcd_errors;
@@ -61,17 +62,16 @@ mod restore_detection;
 mod run;
 mod send;
 pub mod status;
-mod stop;
 #[cfg(test)]
 mod test_cluster;
 pub mod versions;
 mod wire;
 
+pub use error::ReplicationError;
 pub use etcd_client::EtcdError;
 pub use host_status::{HostStatus, current_host_status};
 pub use report::ReplicationMetrics;
 pub use run::{AgentHooks, run};
-pub use stop::ReplicationError;
 
 /// Enables replication for the tokens that this process uses. Must be called before it uses any.
 pub fn register() {
@@ -79,10 +79,10 @@ pub fn register() {
 }
 
 /// Builds a single-threaded tokio runtime, which runs on the caller's thread.
-fn runtime() -> strongroom_base::error::Result<tokio::runtime::Runtime> {
+fn build_runtime() -> strongroom_base::error::Result<tokio::runtime::Runtime> {
     canary::build(&mut tokio::runtime::Builder::new_current_thread())
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> strongroom_base::error::Result<T> {
-    Ok(runtime()?.block_on(future))
+    Ok(build_runtime()?.block_on(future))
 }

@@ -25,7 +25,7 @@ impl<'a> Membership<'a> {
     pub fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
         let store = token.store()?;
         let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
-        if token.was_removed()? {
+        if token.was_removed_from_cluster()? {
             return Err(Error::ActionProhibited.because("this host was removed from its cluster"));
         }
         let (id, key) = (store.member_id()?.ok_or_else(none)?, host::signing_key(&store)?.ok_or_else(none)?);
@@ -36,14 +36,14 @@ impl<'a> Membership<'a> {
 
     /// Whether the token file still belongs to this member. It may have been recreated, or have left the cluster.
     pub fn is_valid(&self) -> bool {
-        self.store.is_current().unwrap_or(false)
+        self.store.still_holds_opened_token().unwrap_or(false)
             && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
     }
 
     /// Runs a write transaction for replication. Such a transaction stores records received from other members, or
     /// tracks which records they already have.
     pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
-        self.token.write_from_members((&self.store, self.signer.id), f)
+        self.token.write_replicated_changes((&self.store, self.signer.id), f)
     }
 
     /// Verifies and decrypts the record that a member wrote under this etcd key.

@@ -27,7 +27,7 @@ pub async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<
     let host = host.to_owned();
     let look_up = move || (host.as_str(), port).to_socket_addrs().map(Iterator::collect);
     match mode {
-        LookupMode::HelperThread => on_helper_thread(look_up).await,
+        LookupMode::HelperThread => run_on_helper_thread(look_up).await,
         LookupMode::CallerThread => look_up(),
     }
 }
@@ -56,7 +56,7 @@ impl Drop for LookupPermit {
 
 /// Runs a lookup on a new thread, which inherits this one's signal mask. It exits by itself even if nobody waits for it
 /// any more.
-async fn on_helper_thread<T: Send + 'static>(
+async fn run_on_helper_thread<T: Send + 'static>(
     look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
@@ -80,18 +80,18 @@ mod tests {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
     }
 
-    fn found(host: &str, mode: LookupMode) -> Vec<SocketAddr> {
+    fn resolve_blocking(host: &str, mode: LookupMode) -> Vec<SocketAddr> {
         block_on(resolve(host, 7, mode)).unwrap()
     }
 
     #[test]
     fn resolves_host_names_and_ip_literals() {
         for (host, want) in [("127.0.0.1", "127.0.0.1:7"), ("::1", "[::1]:7")] {
-            assert_eq!(found(host, LookupMode::CallerThread), [want.parse().unwrap()]);
+            assert_eq!(resolve_blocking(host, LookupMode::CallerThread), [want.parse().unwrap()]);
         }
-        let here = found("localhost", LookupMode::CallerThread);
+        let here = resolve_blocking("localhost", LookupMode::CallerThread);
         assert!(here.iter().all(|address| address.ip().is_loopback()) && !here.is_empty());
-        assert_eq!(found("localhost", LookupMode::HelperThread), here);
+        assert_eq!(resolve_blocking("localhost", LookupMode::HelperThread), here);
         check_hanging_lookups_are_bounded();
     }
 
@@ -102,13 +102,13 @@ mod tests {
             for _ in 0..MAX_CONCURRENT_LOOKUPS {
                 let (end, ended) = channel::<()>();
                 hanging.push(end);
-                let hangs = on_helper_thread(move || ended.recv().map_err(io::Error::other));
+                let hangs = run_on_helper_thread(move || ended.recv().map_err(io::Error::other));
                 assert!(tokio::time::timeout(Duration::from_millis(1), hangs).await.is_err());
             }
             // No further thread starts until one of them ends.
-            assert_eq!(on_helper_thread(|| Ok(())).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!(run_on_helper_thread(|| Ok(())).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
             drop(hanging.pop());
-            while on_helper_thread(|| Ok(())).await.is_err() {
+            while run_on_helper_thread(|| Ok(())).await.is_err() {
                 tokio::task::yield_now().await;
             }
         });

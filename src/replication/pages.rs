@@ -39,7 +39,7 @@ impl Paginator {
     }
 
     /// Returns only values that were modified at this revision or later.
-    pub fn since(self, revision: i64) -> Paginator {
+    pub fn modified_since(self, revision: i64) -> Paginator {
         Paginator { since: revision, ..self }
     }
 
@@ -49,13 +49,13 @@ impl Paginator {
     }
 
     /// Reads the next page. Returns `None` after the last one.
-    pub async fn next(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
+    pub async fn next_page(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
         let Some(from) = &self.from else { return Ok(None) };
         // To filter by revision, etcd scans all remaining keys, and would do so for each page. So only the first page
         // is filtered by etcd; later pages are filtered here.
         let since = if self.read == 0 { self.since } else { 0 };
         let found = loop {
-            match client.range((&self.prefix, from), self.limit, since, self.revision).await {
+            match client.get_range((&self.prefix, from), self.limit, since, self.revision).await {
                 Err(EtcdError::ResponseTooLarge) if self.limit > 1 => self.limit = (self.limit / 8).max(1),
                 // Somebody compacted etcd's history while we read.
                 Err(EtcdError::Compacted) if self.revision > 0 => self.revision = 0,

@@ -64,7 +64,7 @@ struct LagCheckpoint {
 impl LagCheckpoint {
     /// Returns two flags: whether the member has read everything up to the checkpoint, and whether its outbox is empty
     /// or has changed since the checkpoint.
-    fn is_passed(&self, status: &HostStatus) -> (bool, bool) {
+    fn check_progress(&self, status: &HostStatus) -> (bool, bool) {
         let sends = status.pending == 0 || status.pending != self.pending || status.digest != self.digest;
         (status.revision >= self.newest, sends)
     }
@@ -86,7 +86,7 @@ fn log_delay(standing: MemberSyncState) -> Duration {
 impl PeerMonitor {
     /// Restarts the silence timers after this host has reconnected, since it could not read any status while
     /// disconnected.
-    pub fn resume(&mut self, now: Instant) {
+    pub fn restart_silence_timers(&mut self, now: Instant) {
         self.0.values_mut().for_each(|state| state.last_update = now);
     }
 
@@ -145,7 +145,7 @@ impl PeerMonitor {
         if standing == MemberSyncState::InStep {
             state.public.in_step = time;
         } else if let Some((_, status)) = status.filter(|_| standing == MemberSyncState::Behind) {
-            let (read, sent) = state.checkpoint.is_passed(status);
+            let (read, sent) = state.checkpoint.check_progress(status);
             if read && !begins {
                 state.public.in_step = state.public.in_step.max(state.checkpoint.time);
                 begins = sent;
@@ -224,26 +224,34 @@ fn format_state_change(
 mod tests {
     use super::*;
 
-    fn status(revision: i64, digest: &str, pending: u64) -> HostStatus {
+    fn build_host_status(revision: i64, digest: &str, pending: u64) -> HostStatus {
         HostStatus { revision, pending, digest: digest.into(), ..HostStatus::default() }
     }
 
     /// Threat model, "etcd and cluster members": controls etcd while a new host joins
     #[test]
     fn digests_are_compared_only_between_caught_up_hosts() {
-        let local = status(10, "one", 0);
+        let local = build_host_status(10, "one", 0);
         let judge = |member: &HostStatus| classify_member(Some(member), false, &local, 10);
-        assert_eq!(judge(&status(10, "one", 0)), MemberSyncState::InStep);
-        assert_eq!(judge(&status(12, "one", 0)), MemberSyncState::InStep);
-        assert_eq!(judge(&status(9, "two", 0)), MemberSyncState::Behind);
-        assert_eq!(judge(&status(10, "two", 3)), MemberSyncState::Behind);
-        assert_eq!(judge(&status(10, "two", 0)), MemberSyncState::Differs);
+        assert_eq!(judge(&build_host_status(10, "one", 0)), MemberSyncState::InStep);
+        assert_eq!(judge(&build_host_status(12, "one", 0)), MemberSyncState::InStep);
+        assert_eq!(judge(&build_host_status(9, "two", 0)), MemberSyncState::Behind);
+        assert_eq!(judge(&build_host_status(10, "two", 3)), MemberSyncState::Behind);
+        assert_eq!(judge(&build_host_status(10, "two", 0)), MemberSyncState::Differs);
         // The digests differ, but this host is the one that is behind, so the member still counts as in sync.
         assert_eq!(
-            classify_member(Some(&status(10, "two", 0)), false, &status(9, "one", 0), 10),
+            classify_member(
+                Some(&build_host_status(10, "two", 0)),
+                false,
+                &build_host_status(9, "one", 0),
+                10
+            ),
             MemberSyncState::InStep
         );
-        assert_eq!(classify_member(Some(&status(10, "two", 0)), true, &local, 10), MemberSyncState::Silent);
+        assert_eq!(
+            classify_member(Some(&build_host_status(10, "two", 0)), true, &local, 10),
+            MemberSyncState::Silent
+        );
         assert_eq!(classify_member(None, true, &local, 10), MemberSyncState::Unheard);
     }
 
@@ -251,7 +259,7 @@ mod tests {
     fn state_changes_are_logged_once_and_transient_ones_are_not() {
         let (start, wall) = (Instant::now(), UNIX_EPOCH + Duration::from_secs(1_000));
         let at = |seconds| (start + Duration::from_secs(seconds), wall + Duration::from_secs(seconds));
-        let local = status(10, "one", 0);
+        let local = build_host_status(10, "one", 0);
         let mut monitor = PeerMonitor::default();
         let mut observe = |revision: i64, member: HostStatus, seconds: u64| {
             let all = [PeerStatus { id: Id([1; 16]), name: "b", status: Some((revision, member)) }];
@@ -259,33 +267,33 @@ mod tests {
             let lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
             (lines.join("; "), monitor.member_states()[0].clone())
         };
-        assert_eq!(observe(100, status(10, "one", 0), 0).0, "b appeared, and is in sync");
-        assert_eq!(observe(101, status(10, "one", 0), 5).0, "");
+        assert_eq!(observe(100, build_host_status(10, "one", 0), 0).0, "b appeared, and is in sync");
+        assert_eq!(observe(101, build_host_status(10, "one", 0), 5).0, "");
         // A transient digest mismatch, then a persistent one.
-        assert_eq!(observe(102, status(10, "two", 0), 6).0, "");
-        assert_eq!(observe(103, status(10, "one", 0), 7).0, "");
-        assert_eq!(observe(104, status(10, "two", 0), 8).0, "");
-        let (line, public) = observe(104, status(10, "two", 0), 11);
+        assert_eq!(observe(102, build_host_status(10, "two", 0), 6).0, "");
+        assert_eq!(observe(103, build_host_status(10, "one", 0), 7).0, "");
+        assert_eq!(observe(104, build_host_status(10, "two", 0), 8).0, "");
+        let (line, public) = observe(104, build_host_status(10, "two", 0), 11);
         assert!(line.contains("two differs, 4 s after it was last in sync"), "{line}");
         assert_eq!((public.standing, public.since, public.in_step), (MemberSyncState::Differs, 1_008, 1_007));
-        assert_eq!(observe(105, status(10, "two", 0), 20).0, "", "once");
+        assert_eq!(observe(105, build_host_status(10, "two", 0), 20).0, "", "once");
         assert_eq!(
-            observe(106, status(10, "one", 0), 21).0,
+            observe(106, build_host_status(10, "one", 0), 21).0,
             "b is in sync again, 14 s after it was last in sync"
         );
         // The member lags briefly, then for long, then goes silent, and then returns.
-        assert_eq!(observe(107, status(9, "one", 0), 22).0, "");
-        assert_eq!(observe(108, status(9, "one", 0), 36).0, "");
-        assert_eq!(observe(109, status(9, "one", 0), 50).0, "");
+        assert_eq!(observe(107, build_host_status(9, "one", 0), 22).0, "");
+        assert_eq!(observe(108, build_host_status(9, "one", 0), 36).0, "");
+        assert_eq!(observe(109, build_host_status(9, "one", 0), 50).0, "");
         assert_eq!(
-            observe(110, status(9, "one", 0), 52).0,
+            observe(110, build_host_status(9, "one", 0), 52).0,
             "b is behind in replication, 31 s after it was last in sync"
         );
-        assert_eq!(observe(110, status(9, "one", 0), 66).0, "");
-        let (line, public) = observe(110, status(9, "one", 0), 67);
+        assert_eq!(observe(110, build_host_status(9, "one", 0), 66).0, "");
+        let (line, public) = observe(110, build_host_status(9, "one", 0), 67);
         assert_eq!(line, "b went silent: no heartbeat for 15 s");
         assert_eq!((public.standing, public.heard), (MemberSyncState::Silent, 1_052));
-        assert!(observe(111, status(10, "one", 0), 68).0.starts_with("b is in sync again"));
+        assert!(observe(111, build_host_status(10, "one", 0), 68).0.starts_with("b is in sync again"));
     }
 
     #[test]
@@ -295,22 +303,25 @@ mod tests {
         let mut observe = |member: HostStatus, newest: i64, seconds: u64| {
             let all = [PeerStatus { id: Id([1; 16]), name: "b", status: Some((seconds as i64 + 1, member)) }];
             let now = (start + Duration::from_secs(seconds), wall + Duration::from_secs(seconds));
-            let lines = monitor.observe(&all, &status(newest, "one", 0), newest, now);
+            let lines = monitor.observe(&all, &build_host_status(newest, "one", 0), newest, now);
             (lines.len(), monitor.member_states()[0].clone())
         };
-        assert_eq!(observe(status(0, "one", 0), 0, 0).0, 1);
+        assert_eq!(observe(build_host_status(0, "one", 0), 0, 0).0, 1);
         for seconds in 1..100 {
             let newest = seconds as i64 * 10;
-            let (lines, state) = observe(status(newest - 10, &format!("at {seconds}"), 2), newest, seconds);
+            let (lines, state) =
+                observe(build_host_status(newest - 10, &format!("at {seconds}"), 2), newest, seconds);
             assert_eq!((lines, state.standing), (0, MemberSyncState::Behind));
             assert!(seconds == 1 || state.in_step >= 1_000 + seconds - 2, "{state:?} at {seconds}");
         }
         // The member stops reading.
-        let late: usize = (100..140).map(|seconds| observe(status(980, "other", 2), 2_000, seconds).0).sum();
+        let late: usize =
+            (100..140).map(|seconds| observe(build_host_status(980, "other", 2), 2_000, seconds).0).sum();
         assert_eq!(late, 1);
         // The member reads, but does not send its outbox.
-        assert_eq!(observe(status(2_000, "one", 0), 2_000, 140).0, 1);
-        let stuck: usize = (141..180).map(|seconds| observe(status(2_000, "two", 1), 2_000, seconds).0).sum();
+        assert_eq!(observe(build_host_status(2_000, "one", 0), 2_000, 140).0, 1);
+        let stuck: usize =
+            (141..180).map(|seconds| observe(build_host_status(2_000, "two", 1), 2_000, seconds).0).sum();
         assert_eq!(stuck, 1);
     }
 
@@ -318,10 +329,15 @@ mod tests {
     fn audit_log_rollback_is_detected() {
         let (mut monitor, id) = (PeerMonitor::default(), Id([1; 16]));
         let mut ends = |audit_entries, head: &str| {
-            let status = HostStatus { audit_entries, audit_head: head.into(), ..status(10, "one", 0) };
+            let status =
+                HostStatus { audit_entries, audit_head: head.into(), ..build_host_status(10, "one", 0) };
             let all = [PeerStatus { id, name: "b", status: Some((audit_entries as i64, status)) }];
-            let lines =
-                monitor.observe(&all, &self::status(10, "one", 0), 10, (Instant::now(), SystemTime::now()));
+            let lines = monitor.observe(
+                &all,
+                &self::build_host_status(10, "one", 0),
+                10,
+                (Instant::now(), SystemTime::now()),
+            );
             lines.iter().any(|(warning, line)| *warning && line.contains("audit log"))
         };
         assert!(!ends(5, "five") && !ends(5, "five") && !ends(9, "nine"));
@@ -334,12 +350,21 @@ mod tests {
         let (start, wall) = (Instant::now(), UNIX_EPOCH);
         let mut monitor = PeerMonitor::default();
         let observe = |monitor: &mut PeerMonitor, seconds: u64| {
-            let all = [PeerStatus { id: Id([1; 16]), name: "b", status: Some((1, status(1, "one", 0))) }];
-            monitor.observe(&all, &status(1, "one", 0), 1, (start + Duration::from_secs(seconds), wall));
+            let all = [PeerStatus {
+                id: Id([1; 16]),
+                name: "b",
+                status: Some((1, build_host_status(1, "one", 0))),
+            }];
+            monitor.observe(
+                &all,
+                &build_host_status(1, "one", 0),
+                1,
+                (start + Duration::from_secs(seconds), wall),
+            );
             monitor.member_states()[0].standing
         };
         assert_eq!(observe(&mut monitor, 0), MemberSyncState::InStep);
-        monitor.resume(start + Duration::from_secs(100));
+        monitor.restart_silence_timers(start + Duration::from_secs(100));
         assert_eq!(observe(&mut monitor, 101), MemberSyncState::InStep);
         assert_eq!(observe(&mut monitor, 115), MemberSyncState::Silent);
     }

@@ -9,7 +9,7 @@ use super::replica::Replica;
 use std::time::{Duration, Instant};
 
 /// The interval between checks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const QUOTA_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of this host's past statuses that etcd's history should hold. That is one day of statuses from an
 /// idle host, or five hours from a host that publishes every second. An etcd that is set up as in docs/cluster.md keeps
 /// at most two hours.
@@ -17,7 +17,7 @@ const MAX_RETAINED_STATUSES: i64 = 24 * 60 * 60 / 5;
 /// The share of its quota, in percent, at which etcd's database size causes a warning.
 const WARNING_THRESHOLD_PERCENT: i64 = 75;
 /// The quota of an etcd that was started without `--quota-backend-bytes`.
-const DEFAULT_QUOTA: i64 = 2 << 30;
+const DEFAULT_ETCD_QUOTA_BYTES: i64 = 2 << 30;
 
 #[derive(Default)]
 pub struct QuotaMonitor {
@@ -28,11 +28,11 @@ pub struct QuotaMonitor {
 impl QuotaMonitor {
     /// Updates the warnings about etcd, at most once a minute.
     pub async fn check(&mut self, host: &mut Replica<'_>, client: &mut EtcdClient) -> Result<()> {
-        if self.checked.is_some_and(|checked| checked.elapsed() < CHECK_INTERVAL) {
+        if self.checked.is_some_and(|checked| checked.elapsed() < QUOTA_CHECK_INTERVAL) {
             return Ok(());
         }
-        let quota_warning = client.status().await?.and_then(quota_warning);
-        let status = host.member.etcd_keys.status(host.member.signer.id);
+        let quota_warning = client.status().await?.and_then(format_quota_warning);
+        let status = host.member.etcd_keys.status_key(host.member.signer.id);
         let is_history_uncompacted = is_history_uncompacted(
             client,
             &status,
@@ -64,7 +64,7 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
     // through the revisions, doubling the step each time.
     let mut back = MAX_RETAINED_STATUSES;
     while published >= MAX_RETAINED_STATUSES && back < 2 * revision {
-        let then = match client.get_at(key, (revision - back).max(1)).await {
+        let then = match client.get_at_revision(key, (revision - back).max(1)).await {
             Err(EtcdError::Compacted) => return Ok(false),
             then => version(then?),
         };
@@ -76,12 +76,12 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
     Ok(false)
 }
 
-fn quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
+fn format_quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
     let (limit, quota_description) =
-        if quota == 0 { (DEFAULT_QUOTA, "etcd's default quota") } else { (quota, "its quota") };
+        if quota == 0 { (DEFAULT_ETCD_QUOTA_BYTES, "etcd's default quota") } else { (quota, "its quota") };
     // If etcd reports no quota and its database already exceeds the default, the real quota must be larger, and is
     // unknown.
-    let is_known = quota > 0 || (quota == 0 && size < DEFAULT_QUOTA);
+    let is_known = quota > 0 || (quota == 0 && size < DEFAULT_ETCD_QUOTA_BYTES);
     (is_known && size / WARNING_THRESHOLD_PERCENT >= limit / 100).then(|| {
         format!(
             "etcd is nearly full: its database uses {} MiB, and {quota_description} is {} MiB",
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn warning_starts_at_three_quarters_of_the_quota() {
         let warns = |size_mib: i64, quota_mib: i64| {
-            quota_warning(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
+            format_quota_warning(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
         };
         assert!(!warns(5_900, 8_000) && warns(6_100, 8_000) && warns(8_001, 8_000));
         // Versions before 3.6 do not report their quota.

@@ -16,7 +16,7 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members, reconciliation};
-use strongroom_token::store::merge::{MergeOutcome, resolve, resolve_unreplicated};
+use strongroom_token::store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
 use strongroom_token::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
@@ -38,7 +38,7 @@ impl Replica<'_> {
             id.and_then(|id| self.etcd.record_revisions.get(&id)).is_some_and(|known| *known >= one.revision)
         };
         let mut changes: Vec<_> =
-            changes.into_iter().map(|one| (self.member.etcd_keys.id(&one.key), one)).collect();
+            changes.into_iter().map(|one| (self.member.etcd_keys.parse_record_id(&one.key), one)).collect();
         changes.retain(|(id, one)| !is_known(*id, one));
         let all: Vec<_> = changes.iter().map(|(_, one)| one).collect();
         let signed = wire::batch_verify(&self.member.store, &self.member.signers, &all);
@@ -54,7 +54,7 @@ impl Replica<'_> {
             let Some(value) = value else {
                 self.report.warn(format!("record {id} was deleted in etcd"));
                 self.etcd.record_revisions.insert(id, 0);
-                self.member.write(|change| resend(change, id))?;
+                self.member.write(|change| queue_record_for_resend(change, id))?;
                 continue;
             };
             self.etcd.update_newest(&key, &value, revision);
@@ -80,13 +80,13 @@ impl Replica<'_> {
             if is_barrier {
                 // Apply the records so far before continuing, because later values may use the new epoch, or be signed
                 // by the removed member.
-                self.apply(std::mem::take(&mut incoming))?;
+                self.apply_incoming_records(std::mem::take(&mut incoming))?;
             }
         }
-        self.apply(incoming)
+        self.apply_incoming_records(incoming)
     }
 
-    fn apply(&mut self, incoming: Vec<IncomingRecord>) -> Result<()> {
+    fn apply_incoming_records(&mut self, incoming: Vec<IncomingRecord>) -> Result<()> {
         if incoming.is_empty() {
             return Ok(());
         }
@@ -137,7 +137,7 @@ impl Replica<'_> {
     }
 
     /// Retries the values and records that were skipped, since they may be acceptable now.
-    fn retry_skipped(&mut self) {
+    fn retry_skipped_values(&mut self) {
         self.etcd.unsendable.clear();
         if std::mem::take(&mut self.etcd.saw_unknown_epoch) {
             self.request_full_resync("a record belonged to an epoch that was not known yet");
@@ -165,9 +165,9 @@ impl Replica<'_> {
         let learned = self.member.write(epochs::import_epoch_secrets)?;
         if let Some(number) = learned.new {
             self.member.store.refresh()?;
-            let stale = self.member.store.stale()?;
+            let stale = self.member.store.stale_records()?;
             log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
-            self.retry_skipped();
+            self.retry_skipped_values();
         }
         self.etcd.missing_epoch = learned.missing;
         Ok(())
@@ -186,7 +186,7 @@ impl Replica<'_> {
         if orphans.is_empty() || self.etcd.removed {
             return Ok(());
         }
-        self.member.write(|change| orphans.iter().try_for_each(|id| resend(change, *id)))
+        self.member.write(|change| orphans.iter().try_for_each(|id| queue_record_for_resend(change, *id)))
     }
 
     /// Starts trusting the signing key in a member's record.
@@ -216,7 +216,7 @@ fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
 }
 
 /// Queues this host's version of a record for sending again, if there is one.
-pub fn resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
+pub fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
     if change.full_record(id)?.is_some() { change.add_to_outbox(id) } else { Ok(()) }
 }
 
@@ -231,29 +231,33 @@ fn merge_record(
         // The value is invalid, so overwrite it with this host's version, if there is one.
         return match incoming.record {
             Err(ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_)) => {
-                resend(change, id).map(|()| false)
+                queue_record_for_resend(change, id).map(|()| false)
             }
             _ => Ok(false),
         };
     };
     let local = change.full_record(id)?;
     let verdict = match &local {
-        Some(local) if change.is_pending(id)? => resolve_unreplicated(local, remote),
-        local => resolve(local.as_ref(), remote),
+        Some(local) if change.is_awaiting_replication(id)? => {
+            resolve_conflict_with_unreplicated(local, remote)
+        }
+        local => resolve_conflict(local.as_ref(), remote),
     };
     match verdict {
         MergeOutcome::Identical => {
             change.mark_replicated(remote)?;
-            countersign(change, incoming).map(|()| false)
+            countersign_member_record(change, incoming).map(|()| false)
         }
         MergeOutcome::KeepLocal => {
-            reconciliation::inherit(change, remote)?;
+            reconciliation::merge_discarded_version(change, remote)?;
             change.add_to_outbox(id).map(|()| false)
         }
         MergeOutcome::KindMismatch => Ok(false),
         MergeOutcome::TakeRemote => {
-            if let Some(local) = local.as_ref().filter(|_| change.is_pending(id).unwrap_or(false)) {
-                change.mark_overruled(id, local.record.header.version)?;
+            if let Some(local) =
+                local.as_ref().filter(|_| change.is_awaiting_replication(id).unwrap_or(false))
+            {
+                change.record_lost_conflict(id, local.record.header.version)?;
                 let note = PendingAuditEntry::of(Event::Overruled)
                     .object(id)
                     .detail("version", local.record.header.version);
@@ -261,15 +265,17 @@ fn merge_record(
                 discarded.push(id);
             }
             change.apply_remote(remote)?;
-            countersign(change, incoming)?;
-            local.map_or(Ok(()), |local| reconciliation::inherit(change, &local)).map(|()| true)
+            countersign_member_record(change, incoming)?;
+            local
+                .map_or(Ok(()), |local| reconciliation::merge_discarded_version(change, &local))
+                .map(|()| true)
         }
     }
 }
 
 /// Queues a self-signed record of another member to be sent again with this host's signature. Hosts that do not know
 /// the new member yet would reject the self-signed record.
-fn countersign(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
+fn countersign_member_record(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
     if incoming.is_self_signed && of_another { change.add_to_outbox(incoming.id) } else { Ok(()) }
 }

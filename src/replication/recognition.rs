@@ -4,11 +4,11 @@
 //! Each member's status lists the members that it knows. Members that run the first release (08adc2c) publish no such
 //! list; instead, their last error names the host that they last rejected.
 
+use super::error::ReplicationError;
 use super::etcd::KeyValue;
 use super::etcd_client::EtcdClient;
 use super::host_status::HostStatus;
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::versions;
 use super::wire::ValueRejection;
 use strongroom_base::error::Result;
@@ -45,7 +45,7 @@ pub async fn check_recognised(
     host: &Replica<'_>,
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {
-    let statuses = client.get_prefix(&host.member.etcd_keys.statuses()).await?;
+    let statuses = client.get_prefix(&host.member.etcd_keys.statuses_prefix()).await?;
     versions::cache_feature_levels(&host.member, &statuses.kvs);
     let rejecting = members_rejecting_host(host, &statuses.kvs)?;
     if rejecting.is_empty() { Ok(()) } else { Err(ReplicationError::NotRecognised(rejecting.join(", "))) }

@@ -1,10 +1,10 @@
 //! The local replica: this host's replication state. `receive` applies other members' changes to it, `send` sends its
 //! changes, and `catch_up` reads what it has missed.
 
+use super::error::ReplicationError;
 use super::etcd_view::EtcdView;
 use super::membership::Membership;
 use super::report::ReplicationReport;
-use super::stop::ReplicationError;
 use strongroom_base::error::Result;
 use strongroom_token::Token;
 use strongroom_token::store::{ReadRecords, ReplicationPosition};
@@ -28,7 +28,7 @@ impl<'a> Replica<'a> {
 
     /// Requests a full resync if an earlier process on this host skipped a value. This process may be able to accept
     /// the value, because the earlier one may have been an older version, or was killed too soon.
-    pub fn resume(&mut self) -> Result<()> {
+    pub fn resume_from_previous_process(&mut self) -> Result<()> {
         // The disk space reserve is normally created by the first login, which may never have happened on this host.
         self.member.store.renew_reserve();
         self.etcd.has_skipped_values =

@@ -82,10 +82,10 @@ impl ReplicationReport {
     pub fn connected(&mut self, endpoint: &str) {
         let now = Instant::now();
         let away = self.since.filter(|(connected, _)| !connected).map(|(_, since)| now - since);
-        let after = away.map(|away| format!(", after {}", seconds(away))).unwrap_or_default();
+        let after = away.map(|away| format!(", after {}", format_seconds(away))).unwrap_or_default();
         log::info!("cluster: connected to {endpoint}{after}");
         self.since = Some((true, now));
-        self.peers.resume(now);
+        self.peers.restart_silence_timers(now);
     }
 
     /// Logs why etcd is unreachable, once per disconnection.
@@ -93,7 +93,7 @@ impl ReplicationReport {
         let now = Instant::now();
         let after = match self.since {
             Some((false, _)) => return,
-            Some((true, since)) => format!(" after {}", seconds(now - since)),
+            Some((true, since)) => format!(" after {}", format_seconds(now - since)),
             None => String::new(),
         };
         log::warn!("cluster: disconnected from etcd{after}: {}", printable(reason));
@@ -114,7 +114,7 @@ impl ReplicationReport {
     pub fn log_caught_up(&self, received: u64, took: Duration, revision: i64) {
         log::info!(
             "cluster: caught up: {received} records received in {}, up to revision {revision}",
-            seconds(took)
+            format_seconds(took)
         );
     }
 
@@ -155,12 +155,12 @@ pub fn full_resync_reason(
     }
 }
 
-fn seconds(time: Duration) -> String {
+fn format_seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 
 /// The current Unix time, in seconds.
-pub fn now() -> u64 {
+pub fn unix_time_now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

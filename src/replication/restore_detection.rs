@@ -20,7 +20,7 @@ pub struct EtcdWitness {
     key: Vec<u8>,
 }
 
-fn hash_of(value: &[u8]) -> [u8; 8] {
+fn truncated_sha256(value: &[u8]) -> [u8; 8] {
     let mut hash = [0; 8];
     hash.copy_from_slice(&Hash::Sha256.digest(value)[..8]);
     hash
@@ -28,7 +28,7 @@ fn hash_of(value: &[u8]) -> [u8; 8] {
 
 impl EtcdWitness {
     pub fn new(key: &[u8], value: &[u8], revision: i64) -> EtcdWitness {
-        EtcdWitness { revision, hash: hash_of(value), key: key.to_vec() }
+        EtcdWitness { revision, hash: truncated_sha256(value), key: key.to_vec() }
     }
 
     pub fn load(store: &Store) -> Result<Option<EtcdWitness>> {
@@ -46,7 +46,7 @@ impl EtcdWitness {
     }
 
     fn matches(&self, stored: Option<&KeyValue>) -> bool {
-        stored.is_some_and(|kv| kv.mod_revision == self.revision && hash_of(&kv.value) == self.hash)
+        stored.is_some_and(|kv| kv.mod_revision == self.revision && truncated_sha256(&kv.value) == self.hash)
     }
 
     /// Checks whether etcd has the value, currently or in its history. Also returns false if that revision has been
@@ -59,7 +59,7 @@ impl EtcdWitness {
         if now.is_some_and(|kv| kv.mod_revision <= self.revision) {
             return Ok(false);
         }
-        match client.get_at(&self.key, self.revision).await {
+        match client.get_at_revision(&self.key, self.revision).await {
             Ok(then) => Ok(self.matches(then.as_ref())),
             Err(EtcdError::Compacted) => Ok(false),
             Err(error) => Err(error),

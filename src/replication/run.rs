@@ -3,11 +3,11 @@
 
 use super::commit_watch::CommitWatch;
 use super::epochs::EpochTransition;
+use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
 use super::quota_monitor::QuotaMonitor;
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::{ReplicationMetrics, block_on, status};
 use std::convert::Infallible;
 use std::path::Path;
@@ -114,7 +114,7 @@ pub async fn replicate(
     mut stopped: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<()> {
     let mut host = Replica::new(token, &config.prefix)?;
-    host.resume()?;
+    host.resume_from_previous_process()?;
     sync_lock.publish_status(&host.report.condition)?;
     let commit_watch = CommitWatch::new(token.path());
     let (transition, quota_monitor) = (EpochTransition::default(), QuotaMonitor::default());
@@ -159,7 +159,8 @@ pub async fn replicate(
         agent.on_metrics(&report.metrics);
         // A broken connection does not mean that etcd has lost its quorum. Only the next attempt will show that.
         let responded_recently = is_etcd_error
-            && super::report::now().saturating_sub(report.metrics.last_contact) < RECENT_CONTACT_SECONDS;
+            && super::report::unix_time_now().saturating_sub(report.metrics.last_contact)
+                < RECENT_CONTACT_SECONDS;
         report.condition.returning = was_connected && responded_recently;
         report.condition.connected = false;
         report.condition.reading = None;
@@ -256,7 +257,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             let host = &mut self.host;
             if published.is_none() {
                 // A host counts as connected only after it could write to etcd, which may be full.
-                status::publish(host, client, &mut published, STATUS_INTERVAL).await?;
+                status::publish_host_status(host, client, &mut published, STATUS_INTERVAL).await?;
                 if std::mem::take(&mut self.is_excluded) {
                     host.report.condition.last_error.clear();
                 }
@@ -299,7 +300,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.save_position(position)?;
         let revision = self.host.report.metrics.etcd_revision;
         self.host.etcd.compaction.compact(client, revision).await?;
-        status::publish(&mut self.host, client, published, STATUS_INTERVAL).await?;
+        status::publish_host_status(&mut self.host, client, published, STATUS_INTERVAL).await?;
         self.quota_monitor.check(&mut self.host, client).await?;
         if let Some(request) = self.sync_lock.pending_resync_request() {
             self.host.request_full_resync("requested by `strongroom cluster resync`");
@@ -330,7 +331,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         };
         self.host.catch_up(client, &mut progress).await?;
         let host = &mut self.host;
-        host.report.metrics.last_contact = super::report::now();
+        host.report.metrics.last_contact = super::report::unix_time_now();
         host.report.log_caught_up(
             host.report.metrics.received - taken,
             start.elapsed(),

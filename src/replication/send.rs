@@ -1,10 +1,10 @@
 //! Sends this host's changes to etcd. The batches are pipelined: while etcd stores one, this thread marks the previous
 //! one as sent and prepares the next.
 
+use super::error::ReplicationError;
 use super::etcd::KeyValue;
 use super::etcd_client::{ConditionalPut, EtcdClient, EtcdError, KeyChange};
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::wire::{self, ValueRejection};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_token::cluster::reconciliation;
-use strongroom_token::store::merge::{MergeOutcome, resolve_unreplicated};
+use strongroom_token::store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_token::store::{ReadRecords, RecordHeader, RecordKind, RecordRow};
 
 /// The maximum number of records in one transaction. etcd's default limit is 128 operations.
@@ -25,7 +25,7 @@ const MAX_BURST_TIME: Duration = Duration::from_millis(100);
 const MAX_SEND_ATTEMPTS: usize = 16;
 
 /// The records of one transaction, and their encoded values.
-struct Batch {
+struct OutgoingBatch {
     records: Vec<RecordRow>,
     puts: Vec<ConditionalPut>,
 }
@@ -49,13 +49,13 @@ impl Replica<'_> {
         if next.is_none() {
             self.member.store.set_bulk_mode(false);
         }
-        while let Some(Batch { records, puts }) = next {
+        while let Some(OutgoingBatch { records, puts }) = next {
             let witness = puts.first().map(|put| (put.key.clone(), put.value.clone())).unwrap_or_default();
             let traffic = Arc::clone(&client.traffic);
             let last = sent.take();
             self.member.store.set_bulk_mode(records.len() == MAX_BATCH_RECORDS);
             let prepare_next = || {
-                self.record_sent(last)?;
+                self.mark_batch_sent(last)?;
                 if start.elapsed() < MAX_BURST_TIME { self.prepare_batch(&records) } else { Ok(None) }
             };
             let (response, following) =
@@ -65,7 +65,7 @@ impl Replica<'_> {
                 Ok(Err(_)) | Err(EtcdError::InvalidRequest(_)) => {
                     following?;
                     for row in records {
-                        self.send_one(client, row).await?;
+                        self.send_record(client, row).await?;
                     }
                     return Ok(true);
                 }
@@ -74,12 +74,12 @@ impl Replica<'_> {
             next = following?;
         }
         let more = sent.is_some();
-        self.record_sent(sent)?;
+        self.mark_batch_sent(sent)?;
         Ok(more)
     }
 
     /// Prepares the next batch: the oldest records of the outbox, except those that are `in_flight`.
-    fn prepare_batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<Batch>> {
+    fn prepare_batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<OutgoingBatch>> {
         loop {
             let records = self.pending_records(in_flight)?;
             // Another process may have begun an epoch, and written these records under it.
@@ -89,7 +89,7 @@ impl Replica<'_> {
                 headers.filter(|header| self.member.store.is_stale(header)).collect();
             if stale.is_empty() {
                 let puts = records.iter().map(|row| self.encode_put(row)).collect::<Result<Vec<_>>>()?;
-                return Ok((!records.is_empty()).then_some(Batch { records, puts }));
+                return Ok((!records.is_empty()).then_some(OutgoingBatch { records, puts }));
             }
             // Re-encrypt the records of an earlier epoch before sending them. Members that have discarded that epoch's
             // secret could not decrypt them.
@@ -103,7 +103,7 @@ impl Replica<'_> {
         let mut bytes = 0;
         let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
         let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains(&id);
-        let waiting = self.member.store.outgoing(MAX_BATCH_RECORDS, waits)?.into_iter();
+        let waiting = self.member.store.list_unreplicated_records(MAX_BATCH_RECORDS, waits)?.into_iter();
         let batch: Vec<RecordRow> = waiting
             .take_while(|row| {
                 let first = bytes == 0;
@@ -120,7 +120,12 @@ impl Replica<'_> {
 
     pub fn encode_put(&self, row: &RecordRow) -> Result<ConditionalPut> {
         let key = self.member.etcd_keys.key_for_record(row);
-        let value = wire::pack(&self.member.store, &self.member.signer, &key, &wire::encode_plaintext(row))?;
+        let value = wire::encrypt_and_sign(
+            &self.member.store,
+            &self.member.signer,
+            &key,
+            &wire::encode_plaintext(row),
+        )?;
         Ok(ConditionalPut {
             key,
             value,
@@ -129,7 +134,7 @@ impl Replica<'_> {
     }
 
     /// Marks these records as sent.
-    fn record_sent(&mut self, sent: Option<SentBatch>) -> Result<()> {
+    fn mark_batch_sent(&mut self, sent: Option<SentBatch>) -> Result<()> {
         let Some(SentBatch { records, witness, revision }) = sent else { return Ok(()) };
         self.etcd.update_newest(&witness.0, &witness.1, revision);
         self.member.write(|change| {
@@ -169,14 +174,14 @@ impl Replica<'_> {
             .map(|header| header.id)
             .collect();
         for id in members {
-            if !self.member.store.is_pending(id)? {
+            if !self.member.store.is_awaiting_replication(id)? {
                 continue;
             }
             if let Some(row) = self.member.store.full_record(id)? {
                 self.trust_member(Some(&row).filter(|row| row.record.header.kind == RecordKind::Member));
-                self.send_one(client, row).await?;
+                self.send_record(client, row).await?;
             }
-            if self.member.store.is_pending(id)? {
+            if self.member.store.is_awaiting_replication(id)? {
                 return Err(EtcdError::Refused(format!("the record of member {id} was not accepted")).into());
             }
         }
@@ -184,7 +189,7 @@ impl Replica<'_> {
     }
 
     /// Sends one record. If etcd has another version of it, conflict resolution decides which one wins.
-    async fn send_one(
+    async fn send_record(
         &mut self,
         client: &mut EtcdClient,
         row: RecordRow,
@@ -199,7 +204,7 @@ impl Replica<'_> {
             let witness = (put.key.clone(), put.value.clone());
             match client.compare_and_swap(vec![put]).await {
                 Ok(Ok(revision)) => {
-                    return Ok(self.record_sent(Some(SentBatch {
+                    return Ok(self.mark_batch_sent(Some(SentBatch {
                         records: vec![row],
                         witness,
                         revision,
@@ -230,7 +235,7 @@ impl Replica<'_> {
             // etcd may contain data that the local one lacks; such a record is merged first.
             Ok(remote)
                 if !reconciliation::may_hold_unique_data(&remote)
-                    && resolve_unreplicated(local, &remote) == MergeOutcome::KeepLocal =>
+                    && resolve_conflict_with_unreplicated(local, &remote) == MergeOutcome::KeepLocal =>
             {
                 self.etcd.record_revisions.insert(id, stored.mod_revision);
                 Ok(false)

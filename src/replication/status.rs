@@ -1,12 +1,12 @@
 //! Cluster status: publishes this host's status, and combines the members' published statuses with this host's
 //! observations.
 
+use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
 use super::membership::Membership;
 use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT, classify_member};
 use super::replica::Replica;
-use super::stop::ReplicationError;
 use super::{etcd, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
@@ -47,14 +47,14 @@ pub struct ClusterOverview {
 
 /// Reads the other members' statuses, and publishes this host's if it has changed or is older than `interval`. Success
 /// also proves that etcd has a quorum. Returns [`ReplicationError::NotRecognised`] if other members reject this host's writes.
-pub async fn publish(
+pub async fn publish_host_status(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     last: &mut Option<(Instant, HostStatus)>,
     interval: Duration,
 ) -> std::result::Result<(), ReplicationError> {
-    let all = client.get_prefix(&host.member.etcd_keys.statuses()).await?;
-    host.report.metrics.last_contact = report::now();
+    let all = client.get_prefix(&host.member.etcd_keys.statuses_prefix()).await?;
+    host.report.metrics.last_contact = report::unix_time_now();
     host.report.metrics.etcd_revision = all.header.as_ref().map_or(0, |header| header.revision);
     let rejecting = recognition::members_rejecting_host(host, &all.kvs)?;
     let rejection = (!rejecting.is_empty()).then(|| ReplicationError::NotRecognised(rejecting.join(", ")));
@@ -79,7 +79,7 @@ pub async fn publish(
     }
     observe_peers(host, &all, &now)?;
     versions::cache_feature_levels(&host.member, &all.kvs);
-    let key = host.member.etcd_keys.status(host.member.signer.id);
+    let key = host.member.etcd_keys.status_key(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
         // Each login adds an audit log entry, so a change of the log alone does not trigger publishing.
         let (time, audit_head) = (now.time.clone(), now.audit_head.clone());
@@ -88,7 +88,9 @@ pub async fn publish(
     };
     if last.as_ref().is_none_or(old) {
         let plain = serde_json::to_vec(&now).unwrap_or_default();
-        client.put(key.clone(), wire::pack(&host.member.store, &host.member.signer, &key, &plain)?).await?;
+        client
+            .put(key.clone(), wire::encrypt_and_sign(&host.member.store, &host.member.signer, &key, &plain)?)
+            .await?;
         *last = Some((Instant::now(), now));
     }
     rejection.map_or(Ok(()), Err)
@@ -131,13 +133,13 @@ pub struct ClusterObserver<'a> {
 
 impl<'a> ClusterObserver<'a> {
     pub fn new(token: &'a Token, config: &'a ClusterConfig) -> Result<ClusterObserver<'a>> {
-        Ok(ClusterObserver { token, config, runtime: super::runtime()?, client: None })
+        Ok(ClusterObserver { token, config, runtime: super::build_runtime()?, client: None })
     }
 
     /// Returns the current overview, or `ActionProhibited` if the token is not a member of a cluster.
     pub fn overview(&mut self) -> Result<ClusterOverview> {
         let membership = Membership::new(self.token, &self.config.prefix)?;
-        let (found, unreachable) = match self.fetch_statuses(&membership.etcd_keys.statuses()) {
+        let (found, unreachable) = match self.fetch_statuses(&membership.etcd_keys.statuses_prefix()) {
             Ok(found) => (Some(found), None),
             Err(fault) => (None, Some(fault.to_string())),
         };

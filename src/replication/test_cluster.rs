@@ -15,7 +15,7 @@ pub const HOST_COUNT: usize = 3;
 pub const OFFICER_PASSWORD: &[u8] = b"officer-1";
 pub const USER_NAMES: [&str; 2] = ["alice", "bob"];
 
-pub fn access(login: &Arc<Login>) -> Access<'_> {
+pub fn access_for_login(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
 }
 
@@ -24,7 +24,7 @@ pub fn text(kind: u64, text: &str) -> Template {
 }
 
 /// Builds an AES key object whose CKA_ID is the name of a test history.
-pub fn key(history: &str, label: &str, private: bool) -> Object {
+pub fn build_aes_key(history: &str, label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_PRIVATE, Value::Bool(private)),
@@ -63,19 +63,19 @@ impl TestCluster {
         let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
         if reset_policy != ResetPolicy::Keeps {
             // A quorum needs two officers.
-            first.create_user(access(&officer), "deputy", Role::Officer, b"pw-0").unwrap();
+            first.create_user(access_for_login(&officer), "deputy", Role::Officer, b"pw-0").unwrap();
             let deputy = first.log_in(Role::Officer, Some("deputy"), b"pw-0").unwrap();
-            first.set_pin(access(&deputy), b"pw-0", b"pw-0").unwrap();
+            first.set_pin(access_for_login(&deputy), b"pw-0", b"pw-0").unwrap();
         }
         for name in USER_NAMES {
-            first.create_user(access(&officer), name, Role::User, b"pw-0").unwrap();
+            first.create_user(access_for_login(&officer), name, Role::User, b"pw-0").unwrap();
         }
-        first.found_cluster(access(&officer), "one").unwrap();
+        first.create_cluster(access_for_login(&officer), "one").unwrap();
         let mut tokens = vec![first];
         for config in &configs[1..] {
             let joining = PendingJoin::new("another").unwrap();
-            let welcome = tokens[0].approve_join(access(&officer), &joining.request).unwrap();
-            joining.open(&welcome.sealed).unwrap().create_token(config).unwrap();
+            let welcome = tokens[0].approve_join(access_for_login(&officer), &joining.request).unwrap();
+            joining.decrypt_approval(&welcome.sealed).unwrap().create_token(config).unwrap();
             tokens.push(Token::new(config.clone()));
         }
         let hosts = TestCluster { _directories: directories, tokens };
@@ -83,7 +83,7 @@ impl TestCluster {
         hosts
     }
 
-    pub fn officer(&self, host: usize) -> Arc<Login> {
+    pub fn log_in_officer(&self, host: usize) -> Arc<Login> {
         self.tokens[host].log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap()
     }
 
@@ -94,7 +94,7 @@ impl TestCluster {
         for revision in 1.. {
             let mut messages = Vec::new();
             for here in &hosts {
-                let waiting = here.member.store.outgoing(10_000, |_| true).unwrap();
+                let waiting = here.member.store.list_unreplicated_records(10_000, |_| true).unwrap();
                 messages.extend(waiting.iter().map(|whole| here.encode_record(whole).unwrap()));
                 here.mark_sent(&waiting).unwrap();
             }

@@ -8,7 +8,7 @@ use super::etcd::KeyValue;
 use super::host_status::HostStatus;
 use super::membership::Membership;
 use std::collections::BTreeMap;
-use strongroom_base::error::{Result, quietly};
+use strongroom_base::error::{Result, without_error_logging};
 use strongroom_token::Token;
 use strongroom_token::store::{ReadRecords, Store};
 
@@ -22,9 +22,9 @@ use strongroom_token::store::{ReadRecords, Store};
 pub const FEATURE_LEVEL: u32 = 1;
 
 /// The row of the token file with the cache: a JSON object of levels by member id.
-const CACHE_ROW: &str = "member-levels";
+const FEATURE_LEVEL_CACHE_ROW: &str = "member-levels";
 
-type Levels = BTreeMap<String, u32>;
+type FeatureLevels = BTreeMap<String, u32>;
 
 /// The names of the other members that may not enforce a restriction.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct OutdatedMembers {
 pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
     let mut outdated = OutdatedMembers::default();
     let Some(own) = token.member_id()? else { return Ok(outdated) };
-    if token.was_removed()? {
+    if token.was_removed_from_cluster()? {
         return Ok(outdated);
     }
     let levels = load_cached_levels(&*token.store()?)?;
@@ -57,8 +57,8 @@ pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
 /// Caches the feature levels in these statuses, if they changed. A failure, such as a full disk, must not stop
 /// replication, so it is ignored; the next call retries.
 pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) {
-    let _ = quietly(|| {
-        let (before, mut levels) = (load_cached_levels(&own.store)?, Levels::new());
+    let _ = without_error_logging(|| {
+        let (before, mut levels) = (load_cached_levels(&own.store)?, FeatureLevels::new());
         for member in own.signers.keys().filter(|member| **member != own.signer.id) {
             let id = member.to_string();
             let published =
@@ -70,12 +70,17 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
         if levels == before {
             return Ok(());
         }
-        own.write(|change| change.set_local(CACHE_ROW, &serde_json::to_vec(&levels).unwrap_or_default()))
+        own.write(|change| {
+            change.set_local(FEATURE_LEVEL_CACHE_ROW, &serde_json::to_vec(&levels).unwrap_or_default())
+        })
     });
 }
 
-fn load_cached_levels(store: &Store) -> Result<Levels> {
-    Ok(store.local_value(CACHE_ROW)?.and_then(|row| serde_json::from_slice(&row).ok()).unwrap_or_default())
+fn load_cached_levels(store: &Store) -> Result<FeatureLevels> {
+    Ok(store
+        .local_value(FEATURE_LEVEL_CACHE_ROW)?
+        .and_then(|row| serde_json::from_slice(&row).ok())
+        .unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -90,8 +95,9 @@ mod tests {
         let hosts = TestCluster::new(ResetPolicy::Keeps);
         let [here, other] = [0, 1].map(|host| Membership::new(&hosts.tokens[host], "here/").unwrap());
         let after = |status: Option<&[u8]>| {
-            let key = other.etcd_keys.status(other.signer.id);
-            let value = status.map(|status| wire::pack(&other.store, &other.signer, &key, status).unwrap());
+            let key = other.etcd_keys.status_key(other.signer.id);
+            let value = status
+                .map(|status| wire::encrypt_and_sign(&other.store, &other.signer, &key, status).unwrap());
             cache_feature_levels(
                 &here,
                 value.map(|value| KeyValue { key, value, ..KeyValue::default() }).as_slice(),

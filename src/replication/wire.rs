@@ -2,7 +2,7 @@
 //! it. Both the encryption and the signature are bound to the token and to the etcd key.
 //!
 //! A value consists of the member's id (16 bytes), an Ed25519 signature (64 bytes), from epoch 2 on the epoch's number
-//! (u32 LE), and the content as encrypted by [`Store::seal_for`].
+//! (u32 LE), and the content as encrypted by [`Store::encrypt_for_members`].
 //!
 //! Under the configured prefix and the token's id, the keys are `m/ID` for members, `e/ID` for epochs and `r/ID` for
 //! all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
@@ -25,9 +25,9 @@ const SIGNATURE_PREFIXES: [&[u8]; 2] = [b"strongroom cluster 1\n", b"strongroom 
 const FORMAT_VERSION: u8 = 1;
 const SIGNATURE_LENGTH: usize = 64;
 /// The minimum number of signatures for which batch verification is faster.
-const MIN_BATCH_VERIFY: usize = 4;
+const MIN_SIGNATURES_FOR_BATCH_VERIFY: usize = 4;
 /// The minimum number of signatures that are verified on two threads.
-const MIN_PARALLEL_VERIFY: usize = 200;
+const MIN_SIGNATURES_FOR_PARALLEL_VERIFY: usize = 200;
 
 /// The reason why a value from etcd is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,23 +89,23 @@ impl EtcdKeys {
         format!("{}{}/", self.prefix, self.token).into_bytes()
     }
 
-    pub fn members(&self) -> Vec<u8> {
+    pub fn members_prefix(&self) -> Vec<u8> {
         self.prefixes[1].clone()
     }
 
-    pub fn records(&self) -> Vec<u8> {
+    pub fn records_prefix(&self) -> Vec<u8> {
         self.prefixes[0].clone()
     }
 
-    pub fn epochs(&self) -> Vec<u8> {
+    pub fn epochs_prefix(&self) -> Vec<u8> {
         self.prefixes[2].clone()
     }
 
     pub fn key_for(&self, kind: RecordKind, id: Id) -> Vec<u8> {
         let directory = match kind {
-            RecordKind::Member => self.members(),
-            RecordKind::Epoch => self.epochs(),
-            _ => self.records(),
+            RecordKind::Member => self.members_prefix(),
+            RecordKind::Epoch => self.epochs_prefix(),
+            _ => self.records_prefix(),
         };
         [directory, id.to_string().into_bytes()].concat()
     }
@@ -120,16 +120,16 @@ impl EtcdKeys {
     }
 
     /// Parses the record id from an etcd key. Returns `None` if it is not a record key of this token.
-    pub fn id(&self, key: &[u8]) -> Option<Id> {
+    pub fn parse_record_id(&self, key: &[u8]) -> Option<Id> {
         self.prefixes.iter().find_map(|directory| key.strip_prefix(&directory[..])).and_then(Id::parse)
     }
 
-    pub fn statuses(&self) -> Vec<u8> {
+    pub fn statuses_prefix(&self) -> Vec<u8> {
         format!("{}status/{}/", self.prefix, self.token).into_bytes()
     }
 
-    pub fn status(&self, member: Id) -> Vec<u8> {
-        [self.statuses(), member.to_string().into_bytes()].concat()
+    pub fn status_key(&self, member: Id) -> Vec<u8> {
+        [self.statuses_prefix(), member.to_string().into_bytes()].concat()
     }
 }
 
@@ -153,7 +153,7 @@ pub struct MemberSigner {
     pub key: PrivateKey,
 }
 
-fn signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bool) -> Vec<u8> {
+fn build_signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bool) -> Vec<u8> {
     let begin = SIGNATURE_PREFIXES[usize::from(has_epoch_number)];
     [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
 }
@@ -165,15 +165,15 @@ fn is_epoch_independent(key: &[u8]) -> bool {
 }
 
 /// Encrypts and signs a value that will be stored under this etcd key.
-pub fn pack(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+pub fn encrypt_and_sign(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     let epoch = (!is_epoch_independent(key)).then(|| store.ring().current_epoch());
-    let sealed = store.seal_for((ENCRYPTION_LABEL, epoch), key, plain)?;
+    let sealed = store.encrypt_for_members((ENCRYPTION_LABEL, epoch), key, plain)?;
     let (tail, has_epoch_number) = match epoch {
         Some(number @ 2..) => ([&number.to_le_bytes()[..], &sealed].concat(), true),
         _ => (sealed, false),
     };
     let mut signature = [0; SIGNATURE_LENGTH];
-    signer.key.sign(&signed_message(store.token_id(), key, &tail, has_epoch_number), &mut signature)?;
+    signer.key.sign(&build_signed_message(store.token_id(), key, &tail, has_epoch_number), &mut signature)?;
     Ok([&signer.id.0[..], &signature, &tail].concat())
 }
 
@@ -191,13 +191,14 @@ pub fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Decrypts a value. Returns the plaintext, and whether the value has an epoch number.
-fn open(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
+fn decrypt_value(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
     if is_epoch_independent(key) {
-        return Some((store.open_for((ENCRYPTION_LABEL, None), key, tail)?, false));
+        return Some((store.decrypt_from_member((ENCRYPTION_LABEL, None), key, tail)?, false));
     }
     let epoch_number = epoch_number(tail)
-        .and_then(|number| store.open_for((ENCRYPTION_LABEL, Some(number)), key, &tail[4..]));
-    let first = || store.open_for((ENCRYPTION_LABEL, Some(1)), key, tail).map(|plain| (plain, false));
+        .and_then(|number| store.decrypt_from_member((ENCRYPTION_LABEL, Some(number)), key, &tail[4..]));
+    let first =
+        || store.decrypt_from_member((ENCRYPTION_LABEL, Some(1)), key, tail).map(|plain| (plain, false));
     epoch_number.map(|plain| (plain, true)).or_else(first)
 }
 
@@ -214,7 +215,7 @@ fn split_value(value: &[u8]) -> Option<(Id, &[u8; SIGNATURE_LENGTH], &[u8])> {
 }
 
 fn verify_batch_parallel(signed: &[Signed<'_>]) -> bool {
-    if signed.len() < MIN_PARALLEL_VERIFY {
+    if signed.len() < MIN_SIGNATURES_FOR_PARALLEL_VERIFY {
         return verify_all(signed);
     }
     let (some, others) = signed.split_at(signed.len() / 2);
@@ -239,7 +240,7 @@ pub fn batch_verify(
         if let Some(public) = signers.get(&signer) {
             let has_epoch_number =
                 !is_epoch_independent(key) && epoch_number(tail).is_some_and(|epoch| epoch <= present);
-            let message = signed_message(token, key, tail, has_epoch_number);
+            let message = build_signed_message(token, key, tail, has_epoch_number);
             statements.push((number, has_epoch_number, *public, message, *signature));
         }
     }
@@ -248,24 +249,24 @@ pub fn batch_verify(
         .iter()
         .map(|(.., public, message, signature)| (*public, &message[..], *signature))
         .collect();
-    if signed.len() >= MIN_BATCH_VERIFY && verify_batch_parallel(&signed) {
+    if signed.len() >= MIN_SIGNATURES_FOR_BATCH_VERIFY && verify_batch_parallel(&signed) {
         statements.iter().for_each(|(number, has_epoch_number, ..)| good[*number] = Some(*has_epoch_number));
     }
     good
 }
 
 /// Verifies and decrypts a value that a member wrote.
-pub fn unpack(
+pub fn verify_and_decrypt(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     key: &[u8],
     value: &[u8],
 ) -> std::result::Result<Secret, ValueRejection> {
-    unpack_signed(store, signers, (key, None), value)
+    verify_and_decrypt_with_batch_result(store, signers, (key, None), value)
 }
 
-/// Like `unpack`. `signed` is the result of `batch_verify` for this value.
-fn unpack_signed(
+/// Like `verify_and_decrypt`. `signed` is the result of `batch_verify` for this value.
+fn verify_and_decrypt_with_batch_result(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     (key, signed): (&[u8], Option<bool>),
@@ -274,7 +275,7 @@ fn unpack_signed(
     let (signer, signature, tail) = split_value(value)
         .ok_or(ValueRejection::Invalid("the value is too short to be a Strongroom value"))?;
     let is_signed = |public: &[u8; 32], has_epoch_number| {
-        let statement = signed_message(store.token_id(), key, tail, has_epoch_number);
+        let statement = build_signed_message(store.token_id(), key, tail, has_epoch_number);
         signed == Some(has_epoch_number)
             || PublicKey::new(public).and_then(|public| public.verify(&statement, signature)).is_ok()
     };
@@ -284,7 +285,7 @@ fn unpack_signed(
     }
     // Decrypt before checking that the signer is known. Values of another cluster fail here, and "not of this cluster"
     // is a more helpful error than an unknown id.
-    let Some((plain, has_epoch_number)) = open(store, key, tail) else {
+    let Some((plain, has_epoch_number)) = decrypt_value(store, key, tail) else {
         let later = epoch_number(tail).filter(|number| *number > store.ring().current_epoch());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
             Some(number) => ValueRejection::UnknownEpoch(number),
@@ -317,14 +318,16 @@ pub fn unpack_signed_record(
     (etcd_keys, key, signed): (&EtcdKeys, &[u8], Option<bool>),
     value: &[u8],
 ) -> std::result::Result<RecordRow, ValueRejection> {
-    let plain = unpack_signed(store, signers, (key, signed), value)?;
+    let plain = verify_and_decrypt_with_batch_result(store, signers, (key, signed), value)?;
     let whole = plain.split_first().filter(|(form, _)| **form == FORMAT_VERSION);
     let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(ValueRejection::NewerFormat)?;
     let (kind, id) = (whole.record.header.kind, whole.record.header.id);
-    if etcd_keys.id(key) != Some(id) || (kind != RecordKind::Gone && etcd_keys.key_for(kind, id) != key) {
+    if etcd_keys.parse_record_id(key) != Some(id)
+        || (kind != RecordKind::Gone && etcd_keys.key_for(kind, id) != key)
+    {
         return Err(ValueRejection::Invalid("the record is stored under the wrong etcd key"));
     }
-    if !store.has_epoch_of(&whole.record.header) {
+    if !store.has_epoch_key_for(&whole.record.header) {
         let number = whole.record.header.epoch;
         if number > store.ring().current_epoch() {
             return Err(ValueRejection::UnknownEpoch(number));
@@ -343,7 +346,7 @@ mod tests {
     use strongroom_model::config::SlotConfig;
     use strongroom_token::store::{BodyKey, RecordHeader};
 
-    fn signer(id: u8) -> (MemberSigner, [u8; 32]) {
+    fn generate_signer(id: u8) -> (MemberSigner, [u8; 32]) {
         let key = PrivateKey::new(&PrivateKey::generate().unwrap()).unwrap();
         let public = key.public();
         (MemberSigner { id: Id([id; 16]), key }, public)
@@ -367,11 +370,11 @@ mod tests {
         let whole = store.write(|change| change.full_record(id)).unwrap().unwrap();
         let etcd_keys = EtcdKeys::new("here/", store.token_id());
         let key = etcd_keys.key_for(RecordKind::Object, id);
-        assert_eq!(etcd_keys.id(&key), Some(id));
-        let ((member, public), (unknown_signer, _)) = (signer(1), signer(2));
+        assert_eq!(etcd_keys.parse_record_id(&key), Some(id));
+        let ((member, public), (unknown_signer, _)) = (generate_signer(1), generate_signer(2));
         let signers = BTreeMap::from([(member.id, public)]);
         let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, (&etcd_keys, key), value);
-        let value = pack(&store, &member, &key, &encode_plaintext(&whole)).unwrap();
+        let value = encrypt_and_sign(&store, &member, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &value), Ok(whole.clone()));
         for at in [0, 15, 16, 79, 80, 96, value.len() - 1] {
             let mut altered = value.clone();
@@ -388,18 +391,18 @@ mod tests {
         // signer, has a newer format, or belongs to another token.
         let elsewhere = etcd_keys.key_for(RecordKind::Object, Id([6; 16]));
         assert!(matches!(take(&elsewhere, &value), Err(ValueRejection::Invalid(_))));
-        let moved = pack(&store, &member, &elsewhere, &encode_plaintext(&whole)).unwrap();
+        let moved = encrypt_and_sign(&store, &member, &elsewhere, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&elsewhere, &moved), Err(ValueRejection::Invalid(_))));
         let as_member = etcd_keys.key_for(RecordKind::Member, id);
-        let disguised = pack(&store, &member, &as_member, &encode_plaintext(&whole)).unwrap();
+        let disguised = encrypt_and_sign(&store, &member, &as_member, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&as_member, &disguised), Err(ValueRejection::Invalid(_))));
-        let strange = pack(&store, &unknown_signer, &key, &encode_plaintext(&whole)).unwrap();
+        let strange = encrypt_and_sign(&store, &unknown_signer, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
-        let later = pack(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
+        let later = encrypt_and_sign(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
         assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
         let directory = tempfile::tempdir().unwrap();
         let other = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
-        let foreign = pack(&other, &member, &key, &encode_plaintext(&whole)).unwrap();
+        let foreign = encrypt_and_sign(&other, &member, &key, &encode_plaintext(&whole)).unwrap();
         assert!(matches!(take(&key, &foreign), Err(ValueRejection::Invalid(_))));
     }
 
@@ -410,7 +413,7 @@ mod tests {
     fn removed_host_can_neither_write_nor_decrypt_new_values() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
-        let ((member, public), (out, his)) = (signer(1), signer(2));
+        let ((member, public), (out, his)) = (generate_signer(1), generate_signer(2));
         let as_member = RecordHeader {
             kind: RecordKind::Member,
             id: out.id,
@@ -423,7 +426,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (token, ring) = (store.token_id(), store.ring().clone());
         let kept =
-            Store::create_from(&SlotConfig::for_test(directory.path()), token, ring, |_| Ok(())).unwrap();
+            Store::create_replica(&SlotConfig::for_test(directory.path()), token, ring, |_| Ok(())).unwrap();
         store
             .write(|change| {
                 change.join_cluster(member.id)?;
@@ -442,8 +445,8 @@ mod tests {
             (etcd_keys.key_for(RecordKind::Object, out.id), etcd_keys.key_for(RecordKind::Member, out.id));
         let (mut signers, plain) =
             (BTreeMap::from([(member.id, public), (out.id, his)]), encode_plaintext(&whole));
-        let earlier = [&member, &out].map(|signer| pack(&store, signer, &key, &plain).unwrap());
-        assert!(earlier.iter().all(|value| unpack(&store, &signers, &key, value).is_ok()));
+        let earlier = [&member, &out].map(|signer| encrypt_and_sign(&store, signer, &key, &plain).unwrap());
+        assert!(earlier.iter().all(|value| verify_and_decrypt(&store, &signers, &key, value).is_ok()));
         // The host is removed, and an epoch begins.
         let secret = Secret::random(32).unwrap();
         store
@@ -453,10 +456,10 @@ mod tests {
             })
             .unwrap();
         signers.remove(&out.id);
-        let take = |value: &[u8]| unpack(&store, &signers, &key, value);
+        let take = |value: &[u8]| verify_and_decrypt(&store, &signers, &key, value);
         assert!(take(&earlier[0]).is_ok(), "a member's, while records are sealed anew");
         assert_eq!(take(&earlier[1]), Err(ValueRejection::RemovedSigner(out.id)));
-        let signed_by_removed_host = pack(&kept, &out, &key, &plain).unwrap();
+        let signed_by_removed_host = encrypt_and_sign(&kept, &out, &key, &plain).unwrap();
         assert_eq!(take(&signed_by_removed_host), Err(ValueRejection::RemovedSigner(out.id)));
         let mut in_anothers_name = signed_by_removed_host.clone();
         in_anothers_name[..16].copy_from_slice(&member.id.0);
@@ -475,18 +478,18 @@ mod tests {
         assert_eq!(take(&signed_by_removed_host), Err(ValueRejection::RemovedSigner(out.id)));
         // The removed host cannot decrypt new values, and reports the epoch that it lacks. It can still read member
         // records.
-        let present = pack(&store, &member, &key, &plain).unwrap();
+        let present = encrypt_and_sign(&store, &member, &key, &plain).unwrap();
         assert!(take(&present).is_ok() && is_current_epoch(&store, &key, &present));
         let removed_host_signers = BTreeMap::from([(member.id, public)]);
         assert_eq!(
-            unpack(&kept, &removed_host_signers, &key, &present),
+            verify_and_decrypt(&kept, &removed_host_signers, &key, &present),
             Err(ValueRejection::UnknownEpoch(2))
         );
-        let members = pack(&store, &member, &standing, b"").unwrap();
-        assert!(unpack(&kept, &removed_host_signers, &standing, &members).is_ok());
+        let member_value = encrypt_and_sign(&store, &member, &standing, b"").unwrap();
+        assert!(verify_and_decrypt(&kept, &removed_host_signers, &standing, &member_value).is_ok());
         // A member's value contains a record of an expired epoch, which no host could decrypt.
         let taken = |plain: &[u8]| {
-            let value = pack(&store, &member, &key, plain).unwrap();
+            let value = encrypt_and_sign(&store, &member, &key, plain).unwrap();
             unpack_record(&store, &signers, (&etcd_keys, &key), &value)
         };
         let object = store.load(RecordKind::Object, out.id).unwrap().unwrap();
@@ -505,7 +508,7 @@ mod tests {
         let mut claimed = present.clone();
         claimed[16 + SIGNATURE_LENGTH] = 9;
         assert!(matches!(
-            unpack(&kept, &removed_host_signers, &key, &claimed),
+            verify_and_decrypt(&kept, &removed_host_signers, &key, &claimed),
             Err(ValueRejection::Invalid(_))
         ));
     }
@@ -514,11 +517,12 @@ mod tests {
     fn batch_verification_reports_each_value() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
-        let ((one, first), (other, second), (unknown_signer, _)) = (signer(1), signer(2), signer(3));
+        let ((one, first), (other, second), (unknown_signer, _)) =
+            (generate_signer(1), generate_signer(2), generate_signer(3));
         let signers = BTreeMap::from([(one.id, first), (other.id, second)]);
         let seen = |signer: &MemberSigner, number: u8| {
             let (key, sealed, mut signature) = (vec![number], [number; 40], [0; SIGNATURE_LENGTH]);
-            let message = signed_message(store.token_id(), &key, &sealed, false);
+            let message = build_signed_message(store.token_id(), &key, &sealed, false);
             signer.key.sign(&message, &mut signature).unwrap();
             let value = [&signer.id.0[..], &signature, &sealed].concat();
             KeyChange { key, value: Some(value), revision: 1 }
@@ -527,28 +531,29 @@ mod tests {
             vec![seen(&one, 1), seen(&other, 2), seen(&unknown_signer, 3), seen(&one, 4), seen(&other, 5)];
         page.push(KeyChange { key: vec![6], value: None, revision: 1 });
         page.push(KeyChange { key: vec![7], value: Some(vec![1; 70]), revision: 1 });
-        let say = |page: &[KeyChange]| batch_verify(&store, &signers, &page.iter().collect::<Vec<_>>());
+        let verify_page =
+            |page: &[KeyChange]| batch_verify(&store, &signers, &page.iter().collect::<Vec<_>>());
         let (yes, no) = (Some(false), None);
-        assert_eq!(say(&page), [yes, yes, no, yes, yes, no, no]);
+        assert_eq!(verify_page(&page), [yes, yes, no, yes, yes, no, no]);
         let few = page.split_off(3);
-        assert_eq!(say(&page), [None; 3], "too few to be worth it");
+        assert_eq!(verify_page(&page), [None; 3], "too few to be worth it");
         page.extend(few);
         // One invalid signature fails the batch, so each value must be verified individually.
         if let Some(value) = &mut page[4].value {
             value[90] ^= 1;
         }
-        assert_eq!(say(&page), [None; 7]);
+        assert_eq!(verify_page(&page), [None; 7]);
     }
 
     #[test]
     fn malformed_etcd_keys_have_no_record_id() {
         let etcd_keys = EtcdKeys::new("here/", Id([1; 16]));
         let name = String::from_utf8(etcd_keys.key_for(RecordKind::User, Id([0xab; 16]))).unwrap();
-        assert_eq!(etcd_keys.id(name.as_bytes()), Some(Id([0xab; 16])));
+        assert_eq!(etcd_keys.parse_record_id(name.as_bytes()), Some(Id([0xab; 16])));
         let base = name.rsplit_once('/').unwrap().0;
         for wrong in [format!("{base}/no-name"), name.to_uppercase(), name.replace("ab-", "ab"), name + "00"]
         {
-            assert_eq!(etcd_keys.id(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(etcd_keys.parse_record_id(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 /// Looks up an account by name or UID, and returns both.
-fn lookup(account: &str) -> Option<(String, u32)> {
+fn lookup_account(account: &str) -> Option<(String, u32)> {
     let found = Command::new("getent").args(["passwd", account]).output().ok()?;
     let line = String::from_utf8(found.stdout).ok()?;
     let mut fields = line.split(':');
@@ -12,11 +12,11 @@ fn lookup(account: &str) -> Option<(String, u32)> {
 }
 
 pub fn uid(account: &str) -> Option<u32> {
-    account.parse().ok().or_else(|| Some(lookup(account)?.1))
+    account.parse().ok().or_else(|| Some(lookup_account(account)?.1))
 }
 
 /// Returns the account name for a UID, or the UID as text if it has no name.
 pub fn name(number: u32) -> String {
     let number = number.to_string();
-    lookup(&number).map_or(number, |(name, _)| name)
+    lookup_account(&number).map_or(number, |(name, _)| name)
 }

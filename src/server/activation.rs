@@ -13,13 +13,14 @@ const LISTEN_FDS_START: i32 = 3;
 
 /// Takes the sockets that systemd passed to this process. Later calls return an empty list. The error is the 1-based
 /// position of a descriptor that is not a usable listening Unix socket.
-pub fn listeners() -> Result<Vec<UnixListener>, i32> {
-    static TAKEN: AtomicBool = AtomicBool::new(false);
+pub fn take_systemd_listeners() -> Result<Vec<UnixListener>, i32> {
+    static LISTENERS_TAKEN: AtomicBool = AtomicBool::new(false);
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
-    let is_ours = number("LISTEN_PID") == Some(std::process::id()) && !TAKEN.swap(true, Ordering::Relaxed);
+    let is_ours =
+        number("LISTEN_PID") == Some(std::process::id()) && !LISTENERS_TAKEN.swap(true, Ordering::Relaxed);
     let count = number("LISTEN_FDS").filter(|_| is_ours).and_then(|count| i32::try_from(count).ok());
     let listener = |index: i32| {
-        // SAFETY: systemd passed this descriptor to this process, and the `TAKEN` flag ensures that it gets only one
+        // SAFETY: systemd passed this descriptor to this process, and the `LISTENERS_TAKEN` flag ensures that it gets only one
         // owner.
         let socket = unsafe { OwnedFd::from_raw_fd(LISTEN_FDS_START + index) };
         let is_unix_listener =

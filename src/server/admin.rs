@@ -6,7 +6,7 @@ mod tests;
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
 use crate::quota::AccountQuota;
-use crate::reasons::concerns_caller;
+use crate::reasons::is_caused_by_caller_input;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
 use std::io::{self, ErrorKind, Write};
 use strongroom_base::codec::{
@@ -42,7 +42,7 @@ pub fn serve(
     application.run(|| {
         let library = Library::current().map_err(to_io_error)?;
         let (mut session, mut incoming) = (None, ReceiveBuffer::new(heap::check_allocation));
-        while let Some(message) = incoming.message(&mut *stream, max_length)? {
+        while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
             let permit = quota.acquire_call_permit();
             let response = build_response(message, library, &mut session, (max_length, counts))?;
             drop(permit);
@@ -61,13 +61,13 @@ fn build_response(
     session: &mut Option<LocalSession>,
     (max_length, counts): (usize, &ConnectionCounters),
 ) -> io::Result<Vec<u8>> {
-    let (result, reasons) = with_reasons(|| run(message, library, session, (max_length, counts)));
+    let (result, reasons) = with_reasons(|| execute_request(message, library, session, (max_length, counts)));
     let mut response = Writer::with_prefix(frame::begin());
     match result {
         Ok(Ok(value)) => response.fields(&[("value", &*value)]),
         Ok(Err(error)) => {
             let logged_in = || matches!(session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
-            let reasons = if concerns_caller(error) && logged_in() { reasons } else { Vec::new() };
+            let reasons = if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
             response.fields(&[("error", &error), ("reasons", &reasons)]);
         }
         Err(DecodeError::Unknown(name)) => response.fields(&[("unknown", &name)]),
@@ -79,7 +79,7 @@ fn build_response(
     Ok(response.finish())
 }
 
-fn run(
+fn execute_request(
     message: Result<&[u8]>,
     library: &'static Library,
     session: &mut Option<LocalSession>,
@@ -88,7 +88,7 @@ fn run(
     let limits = DecodeLimits::new(MAX_REQUEST_ITEMS, heap::check_allocation);
     let mut reader = Reader::new(message.map_err(|_| DecodeError::TooLarge)?, &limits);
     let mut arguments = Fields::read(&mut reader)?;
-    reader.end()?;
+    reader.check_fully_consumed()?;
     let name: String = arguments.take("call")?;
     if let Some(session) = session {
         if !heap::has_reserve() {
@@ -108,7 +108,7 @@ fn run(
         return Err(DecodeError::Malformed);
     }
     let slot = arguments.take("slot")?;
-    arguments.end()?;
+    arguments.check_fully_consumed()?;
     *session = Some(LocalSession::new(library, slot, max_length / RESPONSE_BYTES_PER_OBJECT));
     Ok(library.token(slot).map(|_| Box::new(max_length) as Box<dyn Field>))
 }

@@ -62,9 +62,9 @@ impl Caller {
 
     /// Creates a PKCS#11 application restricted to this caller's rights.
     pub fn application<'a>(&self, host: &'a ApplicationHost) -> Result<Application<'a>> {
-        let mut application = host.application()?;
+        let mut application = host.create_application()?;
         if let Some(enrolled) = &self.enrolled {
-            application.confine_to(enrolled.slot);
+            application.restrict_to_slot(enrolled.slot);
         }
         application.restrict_to_users(&self.users);
         if self.account.is_privileged() {

@@ -33,7 +33,7 @@ impl HostKey {
 
     /// Pairs the key with a self-signed certificate, for use by rustls.
     pub fn into_certified_key(self) -> Result<CertifiedKey> {
-        let certificate = self.certify(HOST_COMMON_NAME, &self.0.public(), None)?;
+        let certificate = self.issue_certificate(HOST_COMMON_NAME, &self.0.public(), None)?;
         Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
     }
 
@@ -43,7 +43,7 @@ impl HostKey {
     }
 
     /// Issues a certificate for `key`. `until` is the expiry in seconds since the Unix epoch, or `None` for no expiry.
-    fn certify(&self, name: &str, key: &PublicKey, until: Option<u64>) -> Result<Vec<u8>> {
+    fn issue_certificate(&self, name: &str, key: &PublicKey, until: Option<u64>) -> Result<Vec<u8>> {
         let encoding_error = |error: der::Error| Error::GeneralError.because(error);
         let content = || {
             let named = |name| Name::from_str(&format!("CN={name}"));
@@ -61,12 +61,12 @@ impl HostKey {
         // Ed25519 uses the same algorithm identifier for keys and for signatures.
         let algorithm = content.key.algorithm.clone();
         let tbs_der = content.into_tbs_der(algorithm.clone())?;
-        SignedStructure::der(&tbs_der, algorithm, &self.signature(&tbs_der)?).map_err(encoding_error)
+        SignedStructure::encode_der(&tbs_der, algorithm, &self.signature(&tbs_der)?).map_err(encoding_error)
     }
 }
 
 pub fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
-    HostKey::load(token)?.certify(&client.name, key, client.valid_until)
+    HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until)
 }
 
 impl std::fmt::Debug for HostKey {

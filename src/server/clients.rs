@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_client::transport::stream::Socket;
 use strongroom_model::config::ServiceConfig;
-use strongroom_token::audit::{AuditProcess, time};
+use strongroom_token::audit::{AuditProcess, format_audit_timestamp};
 use strongroom_token::session::Library;
 
 /// How long shutdown waits for calls in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Client {
+struct ConnectedClient {
     caller: Arc<Caller>,
     is_privileged: bool,
     since: SystemTime,
@@ -30,7 +30,7 @@ struct Client {
 #[derive(Default)]
 struct RegistryState {
     last_id: u64,
-    clients: BTreeMap<u64, Client>,
+    clients: BTreeMap<u64, ConnectedClient>,
     /// Accumulated usage metrics. The calls of open connections are not included yet.
     usage: BTreeMap<UsageGroup, UsageTotals>,
     quotas: AccountQuotas,
@@ -128,7 +128,7 @@ impl ClientRegistry {
         let id = state.last_id;
         let (group, usage) = state.usage(account, process);
         usage.accepted += 1;
-        let client = Client {
+        let client = ConnectedClient {
             caller: Arc::clone(&caller),
             is_privileged,
             since: SystemTime::now(),
@@ -150,12 +150,12 @@ impl ClientRegistry {
 
     /// Returns one tab-separated line per client: connection time, account, pid, program, number of calls, and
     /// logged-in users.
-    pub fn list(&self) -> String {
-        let line = |client: &Client| {
+    pub fn format_client_list(&self) -> String {
+        let line = |client: &ConnectedClient| {
             let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
             let program = process.program.replace(char::is_control, " ");
             let users = client.library.map(Library::logged_in_users).unwrap_or_default().join(" ");
-            let since = time(client.since);
+            let since = format_audit_timestamp(client.since);
             format!("{since}\t{account}\t{}\t{program}\t{calls}\t{users}\n", process.pid)
         };
         self.state.lock().clients.values().map(line).collect()
@@ -174,7 +174,7 @@ impl ClientRegistry {
     }
 
     /// Returns the connections of a slot's enrolled clients.
-    pub fn enrolled_at(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
+    pub fn enrolled_connections_for_slot(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
         let state = self.state.lock();
         let is_at_slot = |enrolled: &EnrolledClient| enrolled.slot == slot;
         let all =
@@ -203,7 +203,7 @@ impl ClientRegistry {
 impl RegistryState {
     /// Returns the metrics group of a program, and that group's totals.
     fn usage(&mut self, account: &Account, process: &AuditProcess) -> (UsageGroup, &mut UsageTotals) {
-        let group = counters::select_group(&self.usage, account, &process.program);
+        let group = counters::select_usage_group(&self.usage, account, &process.program);
         (group.clone(), self.usage.entry(group).or_default())
     }
 }

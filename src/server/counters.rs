@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The maximum number of programs per account that get their own usage counters. `MAX_ACCOUNTS` limits the accounts in
+/// The maximum number of programs per account that get their own usage counters. `MAX_COUNTED_ACCOUNTS` limits the accounts in
 /// the same way. Any further ones share a counter, so that a client connecting under thousands of names cannot exhaust
 /// memory.
 const MAX_PROGRAMS_PER_ACCOUNT: usize = 20;
-const MAX_ACCOUNTS: usize = 100;
+const MAX_COUNTED_ACCOUNTS: usize = 100;
 
 /// The usage counters of one connection.
 pub struct ConnectionCounters {
@@ -75,13 +75,13 @@ impl ConnectionCounters {
     /// Returns the CPU time of the connection's thread, with a resolution of 10 ms. Can be called from any thread.
     pub fn cpu_time(&self) -> Duration {
         /// The kernel's clock tick, on all supported platforms.
-        const TICK: Duration = Duration::from_millis(10);
+        const CLOCK_TICK: Duration = Duration::from_millis(10);
         let stat = self.thread.as_ref().and_then(|thread| std::fs::read_to_string(thread).ok());
         // In the `stat` file, the thread name is in parentheses. Eleven other fields follow it, and then the user and
         // system CPU times.
         let rest = stat.as_ref().and_then(|stat| stat.rsplit_once(") "));
         let times = rest.into_iter().flat_map(|(_, rest)| rest.split(' ').skip(11).take(2));
-        times.filter_map(|ticks| ticks.parse::<u32>().ok()).map(|ticks| TICK * ticks).sum()
+        times.filter_map(|ticks| ticks.parse::<u32>().ok()).map(|ticks| CLOCK_TICK * ticks).sum()
     }
 }
 
@@ -102,7 +102,11 @@ impl UsageTotals {
 }
 
 /// Returns the group under which a program is counted, given the existing groups.
-pub fn select_group(all: &BTreeMap<UsageGroup, UsageTotals>, account: &Account, program: &str) -> UsageGroup {
+pub fn select_usage_group(
+    all: &BTreeMap<UsageGroup, UsageTotals>,
+    account: &Account,
+    program: &str,
+) -> UsageGroup {
     let own = UsageGroup { account: Some(account.clone()), program: Some(program.to_owned()) };
     if all.contains_key(&own) {
         return own;
@@ -110,7 +114,7 @@ pub fn select_group(all: &BTreeMap<UsageGroup, UsageTotals>, account: &Account, 
     let programs = all.keys().filter(|group| group.account == own.account).count();
     let accounts = || all.keys().map(|group| &group.account).collect::<std::collections::BTreeSet<_>>().len();
     match programs {
-        0 if accounts() >= MAX_ACCOUNTS => UsageGroup { account: None, program: None },
+        0 if accounts() >= MAX_COUNTED_ACCOUNTS => UsageGroup { account: None, program: None },
         0..MAX_PROGRAMS_PER_ACCOUNT => own,
         _ => UsageGroup { program: None, ..own },
     }
@@ -125,20 +129,20 @@ mod tests {
         let mut all = BTreeMap::new();
         for name in 0..1000 {
             for account in [7, 8] {
-                let group = select_group(&all, &Account::Unix(account), &name.to_string());
+                let group = select_usage_group(&all, &Account::Unix(account), &name.to_string());
                 all.entry(group).or_insert_with(UsageTotals::default).accepted += 1;
             }
         }
         let others = UsageGroup { account: Some(Account::Unix(7)), program: None };
         assert_eq!((all.len(), all[&others].accepted), (42, 980));
         for account in 1000..2000 {
-            let group = select_group(&all, &Account::Unix(account), "one");
+            let group = select_usage_group(&all, &Account::Unix(account), "one");
             all.entry(group).or_insert_with(UsageTotals::default).accepted += 1;
         }
         assert_eq!(all.values().map(|numbers| numbers.accepted).sum::<u64>(), 3000);
         assert_eq!((all.len(), all[&UsageGroup { account: None, program: None }].accepted), (141, 902));
         assert_eq!(
-            select_group(&all, &Account::Unix(7), "3").program.as_deref(),
+            select_usage_group(&all, &Account::Unix(7), "3").program.as_deref(),
             Some("3"),
             "who has numbers keeps them"
         );

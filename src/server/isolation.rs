@@ -84,8 +84,8 @@ impl SocketAccess {
         let accounts = names.iter().filter_map(|name| Account::parse(getent(&["passwd", name]).trim()));
         let commands: Vec<_> = accounts
             .filter(|account| ![0, owner].contains(&account.uid))
-            .filter(|account| is_open || connects.has(account))
-            .flat_map(|account| writers.commands_to_leave(&account))
+            .filter(|account| is_open || connects.has_member(account))
+            .flat_map(|account| writers.removal_commands(&account))
             .collect();
         (!commands.is_empty()).then_some(ExposedTo::Accounts(commands))
     }
@@ -129,7 +129,7 @@ impl Group {
         Group { gid: number, name, listed_members: listed.map(str::to_owned).collect() }
     }
 
-    fn has(&self, account: &Account) -> bool {
+    fn has_member(&self, account: &Account) -> bool {
         account.primary_group == self.gid || self.listed_members.contains(&account.name)
     }
 
@@ -142,7 +142,7 @@ impl Group {
     }
 
     /// Returns the shell commands that remove an account from this group, or none if it is not a member.
-    fn commands_to_leave(&self, account: &Account) -> Vec<String> {
+    fn removal_commands(&self, account: &Account) -> Vec<String> {
         let name = &account.name;
         let listed =
             self.listed_members.contains(name).then(|| format!("`gpasswd --delete {name} {}`", self.name));
@@ -156,8 +156,8 @@ impl Group {
 mod tests {
     use super::*;
 
-    const FILES: u32 = 50;
-    const CLIENTS: u32 = 51;
+    const TOKEN_FILES_GID: u32 = 50;
+    const CLIENTS_GID: u32 = 51;
 
     fn fake_getent(args: &[&str]) -> String {
         let lines: &[&str] = match args[0] {
@@ -170,9 +170,9 @@ mod tests {
         lines.iter().copied().filter(is_wanted).collect::<Vec<_>>().join("\n")
     }
 
-    fn who(mode: u32, group: u32, clients: &[&str]) -> Option<ExposedTo> {
+    fn find_exposure(mode: u32, group: u32, clients: &[&str]) -> Option<ExposedTo> {
         let clients = clients.iter().map(|name| (*name).to_owned()).collect();
-        SocketAccess { mode, group, clients }.members_with_access(FILES, 9, &fake_getent)
+        SocketAccess { mode, group, clients }.members_with_access(TOKEN_FILES_GID, 9, &fake_getent)
     }
 
     fn accounts(commands: &[&str]) -> Option<ExposedTo> {
@@ -186,16 +186,19 @@ mod tests {
             "usermod --gid ANOTHER_GROUP cat",
             "gpasswd --delete ben strongroom",
         ];
-        assert_eq!(who(0o660, CLIENTS, &[]), accounts(&commands));
-        assert_eq!(who(0o660, FILES, &[]), Some(ExposedTo::WholeGroup));
-        assert_eq!(who(0o600, FILES, &[]), None);
+        assert_eq!(find_exposure(0o660, CLIENTS_GID, &[]), accounts(&commands));
+        assert_eq!(find_exposure(0o660, TOKEN_FILES_GID, &[]), Some(ExposedTo::WholeGroup));
+        assert_eq!(find_exposure(0o600, TOKEN_FILES_GID, &[]), None);
     }
 
     #[test]
     fn client_list_controls_access_to_world_writable_socket() {
-        assert_eq!(who(0o666, CLIENTS, &[]), Some(ExposedTo::Everybody));
-        assert_eq!(who(0o666, CLIENTS, &["dan", "5"]), accounts(&["gpasswd --delete eve strongroom"]));
-        assert_eq!(who(0o666, FILES, &["dan", "strongroom"]), None);
-        assert_eq!(who(0o660, CLIENTS, &["eve"]), None, "eve cannot open the socket");
+        assert_eq!(find_exposure(0o666, CLIENTS_GID, &[]), Some(ExposedTo::Everybody));
+        assert_eq!(
+            find_exposure(0o666, CLIENTS_GID, &["dan", "5"]),
+            accounts(&["gpasswd --delete eve strongroom"])
+        );
+        assert_eq!(find_exposure(0o666, TOKEN_FILES_GID, &["dan", "strongroom"]), None);
+        assert_eq!(find_exposure(0o660, CLIENTS_GID, &["eve"]), None, "eve cannot open the socket");
     }
 }

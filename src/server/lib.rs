@@ -26,8 +26,8 @@ pub mod socket;
 pub mod supervision;
 pub mod undumpable;
 
-pub use activation::listeners;
+pub use activation::take_systemd_listeners;
 pub use callers::{Account, EnrolledClient};
 pub use counters::{UsageGroup, UsageTotals};
-pub use quota::{MemoryCharge, usable_memory, usable_threads};
+pub use quota::{MemoryCharge, max_client_threads, usable_memory};
 pub use server::Server;

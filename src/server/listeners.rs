@@ -4,7 +4,7 @@
 //! the kernel identifies the peer's account, so a connection only has to send its first byte.
 
 use crate::pending_connections::{ConnectionSource, PendingConnections};
-use crate::{Server, usable_memory, usable_threads};
+use crate::{Server, max_client_threads, usable_memory};
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use std::time::Duration;
 use strongroom_model::config::ServiceConfig;
 
 /// The stack size of a client's thread, in bytes. A mechanism that needs more runs on a separate stack.
-const STACK_SIZE: usize = 256 << 10;
+const CLIENT_THREAD_STACK_SIZE: usize = 256 << 10;
 /// The maximum memory that a connection uses during its handshake, in bytes.
-const HANDSHAKE_MEMORY: usize = 48 << 10;
+const MAX_HANDSHAKE_MEMORY_BYTES: usize = 48 << 10;
 /// How long a connection has to authenticate.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before retrying `accept` after a transient error, such as running out of file descriptors.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Admission control shared by all listeners of a service: limits pending connections and client threads.
 pub struct Admission {
@@ -41,7 +41,7 @@ impl Admission {
     /// Creates the admission state, and lowers `config.connections` if the memory limit does not allow that many
     /// threads. The result is leaked, because threads use it until the process exits.
     pub fn new(config: &mut ServiceConfig) -> &'static Admission {
-        let max_threads = usable_threads(STACK_SIZE);
+        let max_threads = max_client_threads(CLIENT_THREAD_STACK_SIZE);
         // Limit connections to three quarters of the threads. Root and the service's own account have a separate
         // connection limit of the same size, and neither class of connections may use up every thread.
         let connections = u32::try_from(max_threads - max_threads / 4).unwrap_or(u32::MAX);
@@ -53,24 +53,25 @@ impl Admission {
             config.connections = connections;
         }
         let pending_connections =
-            PendingConnections::within(usable_memory(config.memory_mib), HANDSHAKE_MEMORY);
+            PendingConnections::within(usable_memory(config.memory_mib), MAX_HANDSHAKE_MEMORY_BYTES);
         Box::leak(Box::new(Admission { pending_connections, max_threads, threads: AtomicUsize::new(0) }))
     }
 
     /// Serves a connection on a new thread, or closes it if no thread is available.
-    pub fn spawn(&'static self, serve: impl FnOnce() -> io::Result<()> + Send + 'static) {
+    pub fn spawn_client_thread(&'static self, serve: impl FnOnce() -> io::Result<()> + Send + 'static) {
         let (running, guard) =
             (self.threads.fetch_add(1, Ordering::Relaxed), ThreadCountGuard(&self.threads));
         let thread_main = move || {
             let _guard = guard;
-            if let Some(error) = serve().err().filter(|error| !is_hang_up(error)) {
+            if let Some(error) = serve().err().filter(|error| !is_client_disconnect(error)) {
                 log::warn!("a connection ended with an error: {error}");
             }
         };
         let spawned = match running < self.max_threads {
-            true => {
-                std::thread::Builder::new().name("client".into()).stack_size(STACK_SIZE).spawn(thread_main)
-            }
+            true => std::thread::Builder::new()
+                .name("client".into())
+                .stack_size(CLIENT_THREAD_STACK_SIZE)
+                .spawn(thread_main),
             false => Err(ErrorKind::OutOfMemory.into()),
         };
         if let Err(error) = spawned {
@@ -80,9 +81,14 @@ impl Admission {
 }
 
 /// Runs a listener to completion on a single-threaded Tokio runtime.
-pub fn run(listener: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+pub fn run_listener(listener: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_all().max_blocking_threads(1).thread_stack_size(STACK_SIZE).build()?.block_on(listener)
+    builder
+        .enable_all()
+        .max_blocking_threads(1)
+        .thread_stack_size(CLIENT_THREAD_STACK_SIZE)
+        .build()?
+        .block_on(listener)
 }
 
 /// Accepts the next connection, retrying after transient errors. Fails only if the listening socket is broken.
@@ -92,7 +98,7 @@ pub async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io
             Err(error) if is_transient(&error) => log::warn!("a connection could not be accepted: {error}"),
             accepted => return accepted,
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
     }
 }
 
@@ -115,7 +121,7 @@ pub async fn serve_unix_socket(
             let stream = stream.into_std().ok()?;
             // Do not spawn a thread for a connection that was closed without sending anything.
             (length > 0).then(|| {
-                admission.spawn(move || {
+                admission.spawn_client_thread(move || {
                     stream.set_nonblocking(false).and_then(|()| server.serve_local_client(stream))
                 });
             })
@@ -124,7 +130,7 @@ pub async fn serve_unix_socket(
 }
 
 /// Whether the client just closed its connection without reading the last response, as C_Finalize does.
-fn is_hang_up(error: &io::Error) -> bool {
+fn is_client_disconnect(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 

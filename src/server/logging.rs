@@ -6,7 +6,7 @@ use strongroom_token::session::logger::LogFile;
 
 /// Returns the log formatter. It formats a record as a line for standard error, and also writes the line to the log
 /// file set by the `log` option. Both outputs escape the text and limit its length.
-pub fn formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
+pub fn create_log_formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
     let file = LogFile::open(config);
     move |record| {
         let line = match AuditProcess::client() {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 /// The label value for accounts and programs that are aggregated rather than counted individually.
-const OTHER: &str = "other";
+const AGGREGATED_LABEL_VALUE: &str = "other";
 
 type Labels = [(&'static str, String); 2];
 
@@ -30,9 +30,12 @@ impl ServiceMetrics {
         let account = match &group.account {
             Some(Account::Unix(uid)) => names.entry(*uid).or_insert_with(|| account::name(*uid)).clone(),
             Some(client) => client.to_string(),
-            None => OTHER.into(),
+            None => AGGREGATED_LABEL_VALUE.into(),
         };
-        [("account", account), ("program", group.program.clone().unwrap_or_else(|| OTHER.into()))]
+        [
+            ("account", account),
+            ("program", group.program.clone().unwrap_or_else(|| AGGREGATED_LABEL_VALUE.into())),
+        ]
     }
 }
 

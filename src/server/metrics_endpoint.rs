@@ -2,7 +2,7 @@
 //! while all other threads are waiting for etcd or the disk.
 
 use crate::pending_connections::PendingConnections;
-use crate::supervision::bind_failure;
+use crate::supervision::classify_bind_failure;
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
@@ -38,7 +38,7 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
         let failure = Problem::new(format!("Metrics cannot be served on {address}."))
             .because(&error)
             .next("choose another address with --metrics, or stop the process that uses this one.");
-        bind_failure(failure, &error)
+        classify_bind_failure(failure, &error)
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;

@@ -129,7 +129,7 @@ fn handle_requests(
     max_length: usize,
 ) -> io::Result<()> {
     let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Writer::default());
-    while let Some(message) = incoming.message(&mut *stream, max_length)? {
+    while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
         responses.begin();
         let (result, changed) = write_tokens::collect_write_tokens(|| {
             let request = message.and_then(Request::read)?;

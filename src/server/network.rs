@@ -4,7 +4,7 @@
 use crate::certificates::{self, HostKey};
 use crate::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
-use crate::supervision::bind_failure;
+use crate::supervision::classify_bind_failure;
 use crate::{EnrolledClient, Server};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -54,12 +54,12 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
                 false => "choose another address with `listen` in [service], or with --listen.",
             },
         );
-        bind_failure(failure, &error)
+        classify_bind_failure(failure, &error)
     })
 }
 
 /// Serves remote clients, and returns only if the socket fails. Several threads may run this on the same socket.
-pub async fn run(
+pub async fn serve_remote_clients(
     server: &'static Server,
     admission: &'static Admission,
     listener: TcpListener,
@@ -72,8 +72,8 @@ pub async fn run(
         let pending = admission.pending_connections.admit(from.into()).await;
         tokio::spawn(async move {
             let mut wire = ReadLimitedStream { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
-            match identify(server, &mut wire, &pending, from).await {
-                Ok(Some((enrolled, tls))) => admission.spawn({
+            match identify_client(server, &mut wire, &pending, from).await {
+                Ok(Some((enrolled, tls))) => admission.spawn_client_thread({
                     let socket = wire.stream.into_std();
                     move || {
                         let mut stream = Stream::from_accepted_tls(socket?, tls)?;
@@ -109,7 +109,7 @@ enum HandshakeOutcome<'a> {
 
 /// Authenticates the peer, and returns the enrolled client. Returns `None` if the connection was a health check or an
 /// enrolment, both of which are handled here, or if it timed out.
-async fn identify(
+async fn identify_client(
     server: &'static Server,
     wire: &mut LimitedTcpStream,
     pending: &PendingConnection,
@@ -147,12 +147,12 @@ async fn handshake<'a>(
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
         return Ok(HandshakeOutcome::Client(enrolled, Box::new(tls.into_inner().1)));
     }
-    let (code, key) = read_enrolment(&mut tls).await?;
+    let (code, key) = read_enrolment_request(&mut tls).await?;
     Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
 }
 
 /// Reads an enrolment request, the only request that is allowed without a client certificate.
-async fn read_enrolment(
+async fn read_enrolment_request(
     tls: &mut TlsStream<&mut LimitedTcpStream>,
 ) -> io::Result<(EnrolmentCode, PublicKey)> {
     if tls.read_u8().await? != ADMIN_PROTOCOL_BYTE {
@@ -174,9 +174,11 @@ async fn read_enrolment(
 fn enroll(token: &Token, code: &EnrolmentCode, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
     let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
-    let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll(code, certify));
+    let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll_client(code, certify));
     let mut response = Writer::with_prefix(frame::begin());
-    match enrolled.and_then(|certificate| Ok((certificate, strongroom_token::admin::hosts_of(token)?.keys))) {
+    match enrolled
+        .and_then(|certificate| Ok((certificate, strongroom_token::admin::describe_hosts(token)?.keys)))
+    {
         Ok(value) => response.fields(&[("value", &value)]),
         Err(error) => response.fields(&[("error", &error)]),
     }
@@ -221,7 +223,7 @@ impl HandshakeVerifier {
     /// longer receive revocations.
     fn host_key(&self) -> Result<CertifiedKey> {
         let token = self.token.ok_or(Error::SlotIdInvalid)?;
-        if token.was_removed()? {
+        if token.was_removed_from_cluster()? {
             return Err(Error::TokenNotRecognized);
         }
         HostKey::load(token)?.into_certified_key()
@@ -274,7 +276,7 @@ impl ClientCertVerifier for HandshakeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        tls::verify(message, certificate, signature)
+        tls::verify_handshake_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

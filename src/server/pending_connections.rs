@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
-const MAX_CAPACITY: usize = 10_000;
-const MIN_CAPACITY: usize = 16;
+const MAX_PENDING_CONNECTIONS: usize = 10_000;
+const MIN_PENDING_CONNECTIONS: usize = 16;
 /// Unauthenticated connections may use at most the service's memory divided by this number.
-const MEMORY_DIVISOR: u64 = 8;
+const PENDING_MEMORY_DIVISOR: u64 = 8;
 /// How long a new connection is protected from eviction, unless its source has at least two more connections than the
 /// source that needs the capacity. This lets a burst of legitimate clients get through.
-const GRACE_PERIOD: Duration = Duration::from_millis(250);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The origin of a connection: an IP address, or the UID of a Unix socket peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -102,10 +102,10 @@ impl PendingState {
             Some((entries.len(), entry.admitted_at.elapsed(), *source, *serial))
         });
         let Some((count, age, source, serial)) = oldest.max_by_key(|(count, age, ..)| (*count, *age)) else {
-            return GRACE_PERIOD;
+            return EVICTION_GRACE_PERIOD;
         };
-        if count <= own + 1 && age < GRACE_PERIOD {
-            return GRACE_PERIOD - age;
+        if count <= own + 1 && age < EVICTION_GRACE_PERIOD {
+            return EVICTION_GRACE_PERIOD - age;
         }
         let all = self.unevicted_count;
         log::warn!(
@@ -113,7 +113,7 @@ impl PendingState {
              them from this source"
         );
         self.remove(source, serial).inspect(|entry| entry.evicted.notify_one());
-        GRACE_PERIOD
+        EVICTION_GRACE_PERIOD
     }
 }
 
@@ -122,10 +122,12 @@ impl PendingConnections {
     /// bytes. These connections are also limited to half of the file descriptors.
     pub fn within(memory: u64, memory_per_connection: usize) -> Arc<PendingConnections> {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let capacity = (memory / MEMORY_DIVISOR / memory_per_connection as u64)
+        let capacity = (memory / PENDING_MEMORY_DIVISOR / memory_per_connection as u64)
             .min(files.map_or(u64::MAX, |files| files / 2));
         PendingConnections::new(
-            usize::try_from(capacity).unwrap_or(MAX_CAPACITY).clamp(MIN_CAPACITY, MAX_CAPACITY),
+            usize::try_from(capacity)
+                .unwrap_or(MAX_PENDING_CONNECTIONS)
+                .clamp(MIN_PENDING_CONNECTIONS, MAX_PENDING_CONNECTIONS),
             memory_per_connection,
         )
     }
@@ -158,7 +160,7 @@ impl PendingConnections {
             return Err(state.evict_for(source));
         }
         if state.count >= self.capacity {
-            return Err(GRACE_PERIOD);
+            return Err(EVICTION_GRACE_PERIOD);
         }
         state.last_serial += 1;
         state.count += 1;
@@ -261,21 +263,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadLimitedStream<S> {
 mod tests {
     use super::*;
 
-    fn source(address: &str) -> ConnectionSource {
+    fn parse_source(address: &str) -> ConnectionSource {
         address.parse::<IpAddr>().unwrap().into()
     }
 
     #[test]
     fn addresses_in_one_ipv6_prefix_are_one_source() {
-        assert_eq!(source("192.0.2.1"), source("::ffff:192.0.2.1"));
-        assert_eq!(source("2001:db8::1"), source("2001:db8::2:0:0:1"));
-        assert_ne!(source("2001:db8::1"), source("2001:db8:0:1::1"));
+        assert_eq!(parse_source("192.0.2.1"), parse_source("::ffff:192.0.2.1"));
+        assert_eq!(parse_source("2001:db8::1"), parse_source("2001:db8::2:0:0:1"));
+        assert_ne!(parse_source("2001:db8::1"), parse_source("2001:db8:0:1::1"));
     }
 
     #[test]
     fn oldest_connection_of_largest_source_is_evicted() {
-        let (limiter, flood) = (PendingConnections::new(4, 0), source("192.0.2.1"));
-        let client = limiter.try_admit(source("192.0.2.2")).unwrap();
+        let (limiter, flood) = (PendingConnections::new(4, 0), parse_source("192.0.2.1"));
+        let client = limiter.try_admit(parse_source("192.0.2.2")).unwrap();
         let mut flooding: Vec<_> = (0..3).map(|_| limiter.try_admit(flood).unwrap()).collect();
         let is_listed =
             |one: &PendingConnection| limiter.state.lock().by_source[&one.source].contains_key(&one.serial);

@@ -92,7 +92,7 @@ pub fn limit_memory(mib: u32) {
 }
 
 /// Half of the memory that this host or container has, in MiB.
-pub fn half_of_memory() -> u32 {
+pub fn half_of_memory_mib() -> u32 {
     let host = rustix::system::sysinfo();
     let host = host.totalram as u64 * u64::from(host.mem_unit);
     let all = memory_limit::limit().map_or(host, |limit| limit.min(host));
@@ -117,25 +117,25 @@ impl Drop for MemoryCharge {
 }
 
 /// Returns the lower of RLIMIT_DATA and RLIMIT_AS, in bytes. These limits also count mapped pages that are never used.
-fn mapping_limit() -> Option<u64> {
+fn memory_mapping_limit() -> Option<u64> {
     [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
 }
 
 /// Returns the bytes that clients may use: `memory_mib`, capped at half of the process or cgroup limit.
 pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
-    let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory)) << 20;
-    let limits = mapping_limit().into_iter().chain(memory_limit::limit());
+    let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory_mib)) << 20;
+    let limits = memory_mapping_limit().into_iter().chain(memory_limit::limit());
     limits.map(|limit| limit / 2).fold(configured, u64::min)
 }
 
 /// Returns how many idle connections, each with a thread, fit into half of the process or cgroup memory limit.
-pub fn usable_threads(stack_size: usize) -> usize {
+pub fn max_client_threads(stack_size: usize) -> usize {
     /// The buffers of an idle connection, and the part of its stack that is in use.
     const RESIDENT_BYTES_PER_CONNECTION: u64 = 80 << 10;
     /// The memory that the service maps when no client is connected, in bytes.
     const BASE_MAPPED_BYTES: u64 = 48 << 20;
     const MIN_THREADS: u64 = 16;
-    let mapped = mapping_limit().map(|limit| {
+    let mapped = memory_mapping_limit().map(|limit| {
         limit.saturating_sub(BASE_MAPPED_BYTES) / 2 / (stack_size as u64 + RESIDENT_BYTES_PER_CONNECTION)
     });
     let resident = memory_limit::limit().map(|limit| limit / 2 / RESIDENT_BYTES_PER_CONNECTION);

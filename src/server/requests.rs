@@ -27,9 +27,9 @@ pub struct RequestExecutor<'a> {
 
 /// Returns the scope to which a caller's sealed session objects are bound. They can be restored until an enrolled
 /// client is revoked or, for a Unix account, until the machine reboots.
-fn scope(caller: &Caller) -> Vec<u8> {
+fn sealing_scope(caller: &Caller) -> Vec<u8> {
     match &caller.enrolled {
-        Some(enrolled) => [b"client ", enrolled.client.secret()].concat(),
+        Some(enrolled) => [b"client ", enrolled.client.ticket_secret()].concat(),
         None => {
             [&b"account "[..], &boot_id().unwrap_or_default(), caller.account.to_string().as_bytes()].concat()
         }
@@ -41,7 +41,7 @@ impl<'a> RequestExecutor<'a> {
         RequestExecutor {
             application,
             client,
-            scope: scope(client.caller()),
+            scope: sealing_scope(client.caller()),
             pin_just_verified: false,
             login_files: Vec::new(),
         }
@@ -60,7 +60,7 @@ impl<'a> RequestExecutor<'a> {
                 Ok(self.execute_protocol_request(function, request, pin_just_verified, response)),
                 Vec::new(),
             ),
-            _ => idempotency::with_request(request, || {
+            _ => idempotency::with_idempotency_key(request, || {
                 self.application.run(|| reply(function, request, response))
             }),
         });
@@ -85,8 +85,11 @@ impl<'a> RequestExecutor<'a> {
             });
             let status =
                 function.affects_operations(&request.words).then(|| library.operation_status(session));
-            let reasons =
-                if code == CKR_OK { Vec::new() } else { reasons::for_caller(self.client.caller(), &reasons) };
+            let reasons = if code == CKR_OK {
+                Vec::new()
+            } else {
+                reasons::filter_reasons_for_caller(self.client.caller(), &reasons)
+            };
             Trailer { status, objects: objects.collect(), reasons }.write(response);
         }
         Ok(code)
@@ -136,7 +139,7 @@ impl<'a> RequestExecutor<'a> {
                 library.restore_object(word(0), &self.scope, word(1), input).map(|()| None)
             }
             Function::CatchUp => {
-                library.token(word(0)).and_then(|token| token.catch_up(input)).map(|()| None)
+                library.token(word(0)).and_then(|token| token.wait_for_write_tokens(input)).map(|()| None)
             }
             _ => Err(Error::FunctionNotSupported),
         };

@@ -65,7 +65,7 @@ impl Server {
         let (host, applications) = (ApplicationHost::new(config.slots)?, Applications::default());
         // Calls operate on copies of the client's memory, so they must be intercepted.
         intercept_calls();
-        quota::limit_memory(config.service.memory_mib.unwrap_or_else(quota::half_of_memory));
+        quota::limit_memory(config.service.memory_mib.unwrap_or_else(quota::half_of_memory_mib));
         let max_login_age = clients.max_login_age();
         let server = Server { host, applications, config: config.service, clients };
         let server: &'static Server = Box::leak(Box::new(server));
@@ -89,7 +89,7 @@ impl Server {
 
     /// Serves a local client on a Unix socket until it disconnects.
     pub fn serve_local_client(&'static self, stream: UnixStream) -> io::Result<()> {
-        let (process, uid) = peer::process(&stream)?;
+        let (process, uid) = peer::peer_process_and_uid(&stream)?;
         let mut stream = Stream::plain(stream);
         let socket = Arc::clone(stream.socket());
         let admit = || self.clients.admit(self.clients.identify_local_caller(process.clone(), uid)?, &socket);
@@ -113,7 +113,9 @@ impl Server {
             stream.read_exact(&mut first)?;
         }
         match first[0] {
-            STATUS_REQUEST_BYTE if is_privileged => return stream.write_all(self.clients.list().as_bytes()),
+            STATUS_REQUEST_BYTE if is_privileged => {
+                return stream.write_all(self.clients.format_client_list().as_bytes());
+            }
             LOGOUT_REQUEST_BYTE if is_privileged => {
                 return AuditProcess::on_behalf_of(process.clone(), || self.log_out(&mut stream));
             }
@@ -133,7 +135,7 @@ impl Server {
         from: IpAddr,
     ) -> io::Result<()> {
         let token = self.tokens().iter().find(|token| token.config().id == enrolled.slot);
-        let users = token.ok_or(io::ErrorKind::NotFound)?.users_of(&enrolled.client);
+        let users = token.ok_or(io::ErrorKind::NotFound)?.allowed_user_names(&enrolled.client);
         let users = users.map_err(|error| io::Error::other(error.name()))?;
         let caller = Caller::remote(enrolled, users, from);
         let Some(admitted) = self.clients.admit(caller, stream.socket()) else { return Ok(()) };
@@ -208,19 +210,19 @@ impl Server {
     }
 
     fn disconnect_revoked_clients(&self, token: &Token) -> Result<()> {
-        let connected = self.clients.enrolled_at(token.config().id);
+        let connected = self.clients.enrolled_connections_for_slot(token.config().id);
         if connected.is_empty() {
             return Ok(());
         }
         // A host removed from its cluster no longer receives revocations, so it must drop all clients.
-        let known = if token.was_removed()? { Vec::new() } else { token.client_ids()? };
+        let known = if token.was_removed_from_cluster()? { Vec::new() } else { token.client_ids()? };
         let known: BTreeSet<_> = known.into_iter().collect();
         let mut names = BTreeMap::new();
         for (caller, socket) in connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
             if !names.contains_key(&client.users) {
                 // A failure to read the users must not keep a revoked client connected.
-                names.insert(client.users.clone(), token.users_of(client).ok());
+                names.insert(client.users.clone(), token.allowed_user_names(client).ok());
             }
             let reason = if !known.contains(&client.id) || client.has_expired() {
                 "the client is no longer enrolled with this host"

@@ -16,7 +16,7 @@ const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the listening sockets that systemd passed to this process.
 pub fn systemd_listeners() -> Result<Vec<UnixListener>, Problem> {
-    crate::listeners().map_err(|number| {
+    crate::take_systemd_listeners().map_err(|number| {
         Problem::new(format!("Socket {number} from systemd is not a listening Unix socket."))
             .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
     })
@@ -39,7 +39,7 @@ pub fn reject_clients(sockets: &[UnixListener]) {
 }
 
 /// Creates a listening socket at the configured path.
-pub fn new(config: &ServiceConfig) -> Result<UnixListener, Problem> {
+pub fn create_listener(config: &ServiceConfig) -> Result<UnixListener, Problem> {
     let path = &config.socket;
     let failed = |error: std::io::Error| {
         Problem::new(format!("The socket {} cannot be created: {error}.", path.display()))

@@ -17,7 +17,7 @@ pub fn is_supervised() -> bool {
 
 /// Sets the exit code of a bind failure to [`EXIT_NO_RESTART`] if the unit's sandbox forbids the port. Other failures
 /// are worth a retry, such as a port that is in use or an address that is not assigned yet.
-pub fn bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
+pub fn classify_bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
     match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {
             Problem { exit_code: EXIT_NO_RESTART, ..problem }

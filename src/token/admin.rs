@@ -53,19 +53,19 @@ impl LocalSession {
     }
 
     /// Runs `f` with the access rights of the logged-in user.
-    fn run<T>(&self, f: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
+    fn run_with_access<T>(&self, f: impl FnOnce(&Token, Access<'_>) -> Result<T>) -> Result<T> {
         let (session, login) = (self.session()?, self.current_login()?);
         f(self.token()?, Access { login: login.as_ref(), write: true, session })
     }
 
-    fn confirm(&self, password: &[u8]) -> Result<()> {
+    fn confirm_password(&self, password: &[u8]) -> Result<()> {
         let login = self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
         // Prefix the user name, so that a colon in the password is not taken for the separator.
         let pin = Secret::from([login.name.as_bytes(), b":", password].concat());
         self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
     }
 
-    fn rules(&self) -> Result<SlotSettings> {
+    fn slot_settings(&self) -> Result<SlotSettings> {
         let config = self.token()?.config();
         Ok(SlotSettings { max_failures: config.max_failures, token_ivs: config.token_ivs })
     }
@@ -110,7 +110,7 @@ impl LocalSession {
         let needs_lock = !absent.is_empty() && self.current_login()?.is_some();
         let _import_lock = if needs_lock { Some(lock_imports(self.token()?)?) } else { None };
         for template in absent {
-            if !self.run(|token, access| token.find(access, template))?.is_empty() {
+            if !self.run_with_access(|token, access| token.find(access, template))?.is_empty() {
                 return Ok(None);
             }
         }
@@ -130,7 +130,7 @@ impl LocalSession {
         Ok(result)
     }
 
-    fn update(&self, purpose: Purpose, part: &[u8]) -> Result<Vec<u8>> {
+    fn update_operation(&self, purpose: Purpose, part: &[u8]) -> Result<Vec<u8>> {
         let session = self.session()?;
         // Digests and signatures produce no output until the final call, so skip the length query.
         if matches!(purpose, Purpose::Digest | Purpose::Sign) {
@@ -140,7 +140,7 @@ impl LocalSession {
         self.collect_output(|output| self.library.update(session, purpose, part, output))
     }
 
-    fn start(
+    fn start_operation(
         &self,
         purpose: Purpose,
         mechanism: &'static Mechanism,
@@ -158,7 +158,7 @@ impl LocalSession {
 }
 
 /// Describes this host and the other hosts that have the token.
-pub fn hosts_of(token: &Token) -> Result<HostsInfo> {
+pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     let own = token.host_identity()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
     Ok(HostsInfo {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 use strongroom_base::text::escape_json;
-use strongroom_token::audit::time;
+use strongroom_token::audit::format_audit_timestamp;
 
 /// How often buffered lines are written. Writing each line separately would cost more than an encryption.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ impl AccessLog {
         AccessLog { buffer: Mutex::default(), print, is_within_limit }
     }
 
-    pub fn add(&self, client: &str, entry: &AccessLogEntry, elapsed: Duration) {
+    pub fn record_request(&self, client: &str, entry: &AccessLogEntry, elapsed: Duration) {
         if !entry.is_signed {
             let reason = entry.refusal.map_or("no reason", |refusal| refusal.reason);
             if !(self.is_within_limit)(&format!("requests refused with {} ({reason})", entry.status)) {
@@ -80,7 +80,7 @@ impl AccessLog {
         }
         let caller = &entry.caller;
         let line = LogLine {
-            time: time(SystemTime::now()),
+            time: format_audit_timestamp(SystemTime::now()),
             client,
             store: entry.store.as_deref(),
             key: entry.key.as_deref(),

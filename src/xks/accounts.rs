@@ -5,7 +5,7 @@
 //! another host of the cluster, takes effect quickly.
 
 use crate::replay_cache::SignatureReplayCache;
-use crate::signature::signing_key;
+use crate::signature::derive_signing_key;
 use crate::store::{ListedKey, UserView, XksKeyStore};
 use cryptoki_sys::*;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::problem::Problem;
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
-use strongroom_model::config::{KmsAccessRule, may_use};
+use strongroom_model::config::{KmsAccessRule, principal_may_use_key};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_token::Token;
 use strongroom_token::session::application::{Application, ApplicationHost};
@@ -84,7 +84,7 @@ impl XksAccount {
         (user, password): (String, Box<dyn LoginPasswordSource>),
         allowed: Vec<KmsAccessRule>,
     ) -> Result<XksAccount> {
-        let application = host.application()?;
+        let application = host.create_application()?;
         application.initialize()?;
         let (sessions, store_cache, last_login, replay_cache) = Default::default();
         Ok(XksAccount {
@@ -102,7 +102,7 @@ impl XksAccount {
 
     /// Checks whether an AWS principal may use the given key of a key store.
     pub fn is_key_use_allowed(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
-        may_use(&self.access_rules, (store, key), principal.unwrap_or_default())
+        principal_may_use_key(&self.access_rules, (store, key), principal.unwrap_or_default())
     }
 
     pub fn library(&self) -> &'static Library {
@@ -196,7 +196,7 @@ impl XksAccount {
     }
 
     /// Runs `f` with this user's view of the token, logging in again if necessary.
-    pub fn with_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
+    pub fn with_user_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);
         loop {
             let Some(login) = library.current_login(self.slot)? else {
@@ -217,7 +217,7 @@ impl XksAccount {
     pub fn stores(&self) -> Result<Vec<Arc<ServedStore>>> {
         let mut store_cache = self.store_cache.lock();
         if store_cache.loaded_at.is_none_or(|at| at.elapsed() > CACHE_TTL) {
-            let stores = self.with_view(UserView::stores)?;
+            let stores = self.with_user_view(UserView::stores)?;
             let old = std::mem::take(&mut store_cache.stores);
             let reuse_cached = |store: XksKeyStore| {
                 let same = old.iter().find(|served| served.store == store).cloned();
@@ -256,17 +256,17 @@ impl ServedStore {
         {
             return Ok(Some(Arc::clone(key)));
         }
-        let date_key = account.with_view(|view| {
-            let key = view.credentials(&self.store.name, access_key_id)?.first().copied();
+        let date_key = account.with_user_view(|view| {
+            let key = view.find_credential_keys(&self.store.name, access_key_id)?.first().copied();
             let key = key.ok_or(Error::KeyHandleInvalid)?;
             let mechanism = mechanism::find(CKM_SHA256_HMAC)?;
             view.library.start(view.session, Purpose::Sign, mechanism, &mut Params::None, Some(key))?;
             let mut date_key = Secret::zeroed(32);
             let mut output = OperationOutput { buffer: Some(&mut date_key), length: 0 };
-            view.library.one_shot(view.session, Purpose::Sign, day.as_bytes(), &mut output)?;
+            view.library.run_single_part(view.session, Purpose::Sign, day.as_bytes(), &mut output)?;
             Ok(date_key)
         })?;
-        let key = Arc::new(signing_key(&date_key, &settings.region));
+        let key = Arc::new(derive_signing_key(&date_key, &settings.region));
         self.signing_keys.lock().insert(access_key_id.to_owned(), (day.to_owned(), Arc::clone(&key)));
         Ok(Some(key))
     }
@@ -278,7 +278,7 @@ impl ServedStore {
         {
             return Ok(Some(Arc::clone(key)));
         }
-        let found = account.with_view(|view| view.find_listed_key(&self.store, key_id))?.map(Arc::new);
+        let found = account.with_user_view(|view| view.find_listed_key(&self.store, key_id))?.map(Arc::new);
         let mut keys = self.keys.lock();
         match &found {
             Some(key) => drop(keys.insert(key_id.to_owned(), (Instant::now(), Arc::clone(key)))),

@@ -77,13 +77,13 @@ impl XksErrorKind {
 }
 
 /// The proxy is not logged in to the token, because its user's password changed or the user was deleted.
-pub const LOGGED_OUT: XksError =
+pub const LOGGED_OUT_ERROR: XksError =
     XksErrorKind::Internal.because("the proxy cannot log in to its token; its log says what to do");
 
 impl From<Error> for XksError {
     fn from(error: Error) -> XksError {
         match error {
-            Error::UserNotLoggedIn => LOGGED_OUT,
+            Error::UserNotLoggedIn => LOGGED_OUT_ERROR,
             other => XksErrorKind::Internal.because(other.cause()),
         }
     }
@@ -204,18 +204,18 @@ pub struct DecryptRequest {
 }
 
 fn decode_base64_field(text: &str, max_length: usize) -> Result<Secret, XksError> {
-    const TOO_LONG: XksError =
+    const FIELD_TOO_LONG_ERROR: XksError =
         XksErrorKind::UnsupportedOperation.because("a field is longer than this proxy supports");
     // Check the length before decoding.
     if text.len() > max_length.div_ceil(3) * 4 {
-        return Err(TOO_LONG);
+        return Err(FIELD_TOO_LONG_ERROR);
     }
     let mut decoded = Secret::zeroed(text.len().div_ceil(4) * 3);
     let length = STANDARD
         .decode_slice(text, &mut decoded)
         .map_err(|_| XksErrorKind::Validation.because("a field is not Base64 with padding"))?;
     decoded.truncate(length);
-    if length > max_length { Err(TOO_LONG) } else { Ok(decoded) }
+    if length > max_length { Err(FIELD_TOO_LONG_ERROR) } else { Ok(decoded) }
 }
 
 fn required_field<'t>(
@@ -267,12 +267,12 @@ impl<'a> RequestBody<'a> {
         }
     }
 
-    fn aad(&self) -> Result<Option<Vec<u8>>, XksError> {
-        let aad = self.additional_authenticated_data.as_deref();
-        aad.map(|aad| Ok(decode_base64_field(aad, MAX_AAD_LENGTH)?.to_vec())).transpose()
+    fn decode_aad(&self) -> Result<Option<Vec<u8>>, XksError> {
+        let decode_aad = self.additional_authenticated_data.as_deref();
+        decode_aad.map(|decode_aad| Ok(decode_base64_field(decode_aad, MAX_AAD_LENGTH)?.to_vec())).transpose()
     }
 
-    pub fn encryption(&self) -> Result<EncryptRequest, XksError> {
+    pub fn to_encrypt_request(&self) -> Result<EncryptRequest, XksError> {
         let plaintext = required_field(&self.plaintext, "plaintext is missing")?;
         self.check_algorithm()?;
         let wants_integrity_value = match self.ciphertext_data_integrity_value_algorithm.as_deref() {
@@ -286,12 +286,12 @@ impl<'a> RequestBody<'a> {
         };
         Ok(EncryptRequest {
             plaintext: decode_base64_field(plaintext, MAX_TEXT_LENGTH)?,
-            aad: self.aad()?,
+            aad: self.decode_aad()?,
             wants_integrity_value,
         })
     }
 
-    pub fn decryption(&self) -> Result<DecryptRequest, XksError> {
+    pub fn to_decrypt_request(&self) -> Result<DecryptRequest, XksError> {
         let ciphertext = required_field(&self.ciphertext, "ciphertext is missing")?;
         let iv = required_field(&self.initialization_vector, "initializationVector is missing")?;
         let tag = required_field(&self.authentication_tag, "authenticationTag is missing")?;
@@ -315,13 +315,13 @@ impl<'a> RequestBody<'a> {
             ciphertext: decode_base64_field(ciphertext, MAX_TEXT_LENGTH)?.to_vec(),
             iv: decode_with_length(iv, &[12, 16], "initializationVector must be 12 or 16 bytes long")?,
             tag: decode_with_length(tag, &[16], "authenticationTag must be 16 bytes long")?,
-            aad: self.aad()?,
+            aad: self.decode_aad()?,
             metadata,
         })
     }
 }
 
-fn base64(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
@@ -347,11 +347,11 @@ impl EncryptResponse {
         integrity: Option<&[u8]>,
     ) -> EncryptResponse {
         EncryptResponse {
-            authentication_tag: base64(tag),
-            ciphertext: base64(ciphertext),
-            ciphertext_data_integrity_value: integrity.map(base64),
-            ciphertext_metadata: Some(metadata).filter(|metadata| !metadata.is_empty()).map(base64),
-            initialization_vector: base64(iv),
+            authentication_tag: encode_base64(tag),
+            ciphertext: encode_base64(ciphertext),
+            ciphertext_data_integrity_value: integrity.map(encode_base64),
+            ciphertext_metadata: Some(metadata).filter(|metadata| !metadata.is_empty()).map(encode_base64),
+            initialization_vector: encode_base64(iv),
         }
     }
 }
@@ -362,16 +362,17 @@ mod tests {
 
     const REQUEST_METADATA: &str = r#""requestMetadata":{"kmsRequestId":"r","kmsOperation":"Encrypt","awsPrincipalArn":"arn:a","kmsKeyArn":"arn:k","new":[1]}"#;
 
-    fn encryption(fields: &str) -> Result<EncryptRequest, XksError> {
+    fn to_encrypt_request(fields: &str) -> Result<EncryptRequest, XksError> {
         let text = format!("{{{REQUEST_METADATA},{fields}}}");
         let body = RequestBody::read(text.as_bytes())?;
         body.caller(XksOperation::Encrypt)?;
-        body.encryption()
+        body.to_encrypt_request()
     }
 
     #[test]
     fn encrypt_request_allows_escapes_and_unknown_fields() {
-        let read = encryption(r#""plaintext":"\/\/8=","encryptionAlgorithm":"AES_GCM","other":{}"#).unwrap();
+        let read =
+            to_encrypt_request(r#""plaintext":"\/\/8=","encryptionAlgorithm":"AES_GCM","other":{}"#).unwrap();
         assert_eq!((&*read.plaintext, read.aad, read.wants_integrity_value), (&[255, 255][..], None, false));
     }
 
@@ -390,7 +391,11 @@ mod tests {
             ),
         ];
         for (fields, kind) in cases {
-            assert_eq!(encryption(fields).err().map(|refusal| refusal.kind), Some(kind), "{fields:.60}");
+            assert_eq!(
+                to_encrypt_request(fields).err().map(|refusal| refusal.kind),
+                Some(kind),
+                "{fields:.60}"
+            );
         }
     }
 

@@ -29,7 +29,7 @@ impl SigV4Credentials {
     }
 
     /// Returns the proxy configuration file to upload in the AWS KMS console.
-    pub fn console_file(&self, uri_path: &str) -> Zeroizing<String> {
+    pub fn to_console_config_json(&self, uri_path: &str) -> Zeroizing<String> {
         Zeroizing::new(
             json!({
                 "XksProxyUriPath": uri_path,

@@ -6,7 +6,7 @@ use crate::accounts::{LoginPasswordSource, XksAccount};
 use crate::api::XksError;
 use crate::credentials::SigV4Credentials;
 use crate::request::{Request, Route};
-use crate::signature::signing_key;
+use crate::signature::derive_signing_key;
 use crate::store::XksKeyStore;
 use hyper::http::request::Parts;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ impl KeyStoreFixture {
         let login = (slot.default_user.clone(), Box::new(FixedPassword(password.into())) as Box<_>);
         let host = Box::leak(Box::new(ApplicationHost::new(vec![slot]).unwrap()));
         let account = XksAccount::new(host, 0, login, Vec::new()).unwrap();
-        let created = account.with_view(|view| {
+        let created = account.with_user_view(|view| {
             let (prefix, region) = ("fuzz".into(), REGION.into());
             let settings =
                 KeyStoreSettings { prefix, region, opens_sample_proxy: true, credentials: Vec::new() };
@@ -60,7 +60,7 @@ impl KeyStoreFixture {
             let credentials =
                 SigV4Credentials { access_key_id: ACCESS_KEY_ID.into(), secret: SECRET.as_bytes().into() };
             view.add_credentials(&mut store, &credentials)?;
-            view.add_key(&store, "key", view.secret_key(label).unwrap())
+            view.add_key(&store, "key", view.find_secret_key(label).unwrap())
         });
         created.unwrap();
         KeyStoreFixture { accounts: [account], requests: AtomicU64::new(0) }
@@ -149,7 +149,8 @@ impl KeyStoreFixture {
         let canonical = format!("POST\n{}\n\n{lines}\n{names}\n{}", head.uri.path(), digest(body));
         let day = &time[..8];
         let statement = format!("AWS4-HMAC-SHA256\n{time}\n{}\n{}", scope(day), digest(canonical.as_bytes()));
-        let key = signing_key(&Hmac::sha256(format!("AWS4{SECRET}").as_bytes(), &[day.as_bytes()]), REGION);
+        let key =
+            derive_signing_key(&Hmac::sha256(format!("AWS4{SECRET}").as_bytes(), &[day.as_bytes()]), REGION);
         let signature = Hmac::sha256(&key, &[statement.as_bytes()]);
         headers.insert("authorization", authorization(day, &names, &signature).parse().unwrap());
     }

@@ -16,7 +16,7 @@ const MAX_LISTED_HOSTS: usize = 10;
 const TEST_PLAINTEXT: &[u8] = b"health";
 
 /// Runs a self-test: encrypts and decrypts with a temporary session key.
-fn self_test(view: &UserView) -> Result<()> {
+fn run_self_test(view: &UserView) -> Result<()> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(false)),
@@ -32,10 +32,10 @@ fn self_test(view: &UserView) -> Result<()> {
 }
 
 /// Checks an account's health. Fails if the token cannot be read, the user is not logged in, or the self-test fails.
-pub fn check(account: &XksAccount) -> Result<()> {
-    account.with_view(|view| {
+pub fn check_account_health(account: &XksAccount) -> Result<()> {
+    account.with_user_view(|view| {
         view.stores()?;
-        self_test(view)
+        run_self_test(view)
     })
 }
 
@@ -56,12 +56,15 @@ fn peer_status(sync_state: MemberSyncState) -> &'static str {
 }
 
 /// Builds the response to a GetHealthStatus request.
-pub fn health_status(account: &XksAccount) -> Json {
-    let self_test_result = check(account);
+pub fn build_health_status_response(account: &XksAccount) -> Json {
+    let self_test_result = check_account_health(account);
     if let Err(error) = self_test_result {
         log::warn!("the token's health check failed for {}: {}", account.user, error.cause());
     }
-    let hosts = account.token().map(|token| hosts(token, self_test_result.is_ok())).unwrap_or_default();
+    let hosts = account
+        .token()
+        .map(|token| collect_host_statuses(token, self_test_result.is_ok()))
+        .unwrap_or_default();
     let model = concat!("Strongroom ", env!("CARGO_PKG_VERSION"));
     let host = |(id, status): &(String, &str)| json!({ "id": id, "model": model, "healthStatus": status });
     json!({
@@ -74,22 +77,27 @@ pub fn health_status(account: &XksAccount) -> Json {
 }
 
 /// Returns the name and status of each host that has the token, starting with this one.
-fn hosts(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
+fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::read_status(token.path());
     let status = if self_test_result { local_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
-    let mut hosts = Vec::new();
+    let mut collect_host_statuses = Vec::new();
     let members = condition.map(|condition| condition.members).unwrap_or_default();
     for member in token.members().unwrap_or_default() {
         let id = member.id.to_string();
         if own_id.as_ref() == Some(&id) {
-            hosts.insert(0, (member.name, status));
+            collect_host_statuses.insert(0, (member.name, status));
         } else {
             let seen = members.iter().find(|seen| seen.id == id);
-            hosts.push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_status(seen.standing))));
+            collect_host_statuses
+                .push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_status(seen.standing))));
         }
     }
-    if hosts.is_empty() { vec![(format!("token {serial}"), status)] } else { hosts }
+    if collect_host_statuses.is_empty() {
+        vec![(format!("token {serial}"), status)]
+    } else {
+        collect_host_statuses
+    }
 }

@@ -70,7 +70,7 @@ fn answer(status: u16, body: Vec<u8>) -> HttpResponse {
 }
 
 /// Builds the response for a connection that lacks a required client certificate.
-fn missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
+fn build_missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
     let refusal = XksErrorKind::AuthenticationFailed
         .because("the connection has no client certificate, but client_ca requires one");
     let mut refused = answer(refusal.kind.status(), refusal.body());
@@ -215,15 +215,15 @@ impl XksProxy {
         }
         let (mut entry, response) = match client.1 {
             true => self.request(head, body).await,
-            false => missing_certificate_response(),
+            false => build_missing_certificate_response(),
         };
         entry.status = response.status().as_u16();
         if entry.is_signed {
             signed.notify_one();
         }
         let elapsed = since.elapsed();
-        self.metrics.add(&entry, elapsed);
-        self.access_log.add(client.0, &entry, elapsed);
+        self.metrics.record_request(&entry, elapsed);
+        self.access_log.record_request(client.0, &entry, elapsed);
         self.in_flight.fetch_sub(1, Ordering::SeqCst);
         response
     }
@@ -263,8 +263,10 @@ impl XksProxy {
     fn is_healthy(&self) -> bool {
         let mut last_health_check = self.last_health_check.lock();
         if last_health_check.is_none_or(|(at, _)| at.elapsed() > PING_CACHE_TTL) {
-            *last_health_check =
-                Some((Instant::now(), self.accounts.iter().all(|account| health::check(account).is_ok())));
+            *last_health_check = Some((
+                Instant::now(),
+                self.accounts.iter().all(|account| health::check_account_health(account).is_ok()),
+            ));
         }
         last_health_check.is_some_and(|(_, works)| works)
     }

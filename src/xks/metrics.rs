@@ -15,19 +15,19 @@ use strongroom_server::metrics_endpoint::MetricsSource;
 /// The maximum number of distinct keys, and of distinct callers, used as label values. Further ones are aggregated as
 /// `other`.
 const MAX_LABEL_VALUES: usize = 1000;
-const OTHER: &str = "other";
+const OVERFLOW_LABEL_VALUE: &str = "other";
 
 /// The buckets of the latency histogram, in seconds. KMS times out after 0.25 seconds.
 const LATENCY_BUCKETS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 0.1, 0.25, 1.0];
 
 type Label = (&'static str, String);
-type Durations = HistogramWithExemplars<[Label; 1]>;
+type DurationHistogram = HistogramWithExemplars<[Label; 1]>;
 
 #[derive(Clone)]
 pub struct XksMetrics {
     requests: Family<[Label; 4], Counter>,
     callers: Family<[Label; 2], Counter>,
-    durations: Family<[Label; 2], Durations, fn() -> Durations>,
+    durations: Family<[Label; 2], DurationHistogram, fn() -> DurationHistogram>,
     keys_seen: Arc<Mutex<BTreeSet<String>>>,
     callers_seen: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -37,7 +37,7 @@ impl Default for XksMetrics {
         XksMetrics {
             requests: Family::default(),
             callers: Family::default(),
-            durations: Family::new_with_constructor(|| Durations::new(LATENCY_BUCKETS.into_iter())),
+            durations: Family::new_with_constructor(|| DurationHistogram::new(LATENCY_BUCKETS.into_iter())),
             keys_seen: Arc::default(),
             callers_seen: Arc::default(),
         }
@@ -45,11 +45,11 @@ impl Default for XksMetrics {
 }
 
 /// Returns `name` as a label value, or `other` if it is new and the cardinality limit has been reached.
-fn bounded_label(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
+fn limit_label_cardinality(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
     let mut seen = seen.lock();
     if !seen.contains(name) {
         if seen.len() >= MAX_LABEL_VALUES {
-            return OTHER.into();
+            return OVERFLOW_LABEL_VALUE.into();
         }
         seen.insert(name.to_owned());
     }
@@ -57,18 +57,19 @@ fn bounded_label(seen: &Mutex<BTreeSet<String>>, name: &str) -> String {
 }
 
 impl XksMetrics {
-    pub fn add(&self, entry: &AccessLogEntry, elapsed: Duration) {
+    pub fn record_request(&self, entry: &AccessLogEntry, elapsed: Duration) {
         let store = ("store", entry.store.clone().unwrap_or_default());
         let operation = ("operation", entry.operation.map(XksOperation::name).unwrap_or_default().to_owned());
         let error = entry.refusal.map(|refusal| refusal.kind);
         // Label only authenticated requests for existing keys. Otherwise anyone could create labels with made-up key
         // IDs.
         let is_known = entry.is_signed && error != Some(XksErrorKind::KeyNotFound);
-        let key = entry.key.as_ref().filter(|_| is_known).map(|key| bounded_label(&self.keys_seen, key));
+        let key =
+            entry.key.as_ref().filter(|_| is_known).map(|key| limit_label_cardinality(&self.keys_seen, key));
         let key = ("key", key.unwrap_or_default());
         let caller = &entry.caller;
         if let Some(principal) = &caller.principal {
-            let principal = ("principal", bounded_label(&self.callers_seen, principal));
+            let principal = ("principal", limit_label_cardinality(&self.callers_seen, principal));
             self.callers.get_or_create(&[store.clone(), principal]).inc();
         }
         let exemplar = Some([("kms_request_id", caller.request_id.clone())]);

@@ -4,7 +4,7 @@
 //! is the key's version in 4 bytes, and is empty for version 1.
 
 use crate::accounts::{ServedStore, XksAccount};
-use crate::api::{DecryptRequest, EncryptRequest, EncryptResponse, LOGGED_OUT, XksError, XksErrorKind};
+use crate::api::{DecryptRequest, EncryptRequest, EncryptResponse, LOGGED_OUT_ERROR, XksError, XksErrorKind};
 use crate::store::ListedKey;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
@@ -22,14 +22,15 @@ const TAG_LENGTH: usize = 16;
 /// rotated after 2^32 encryptions.
 const IV_LENGTH: usize = 16;
 
-const UNKNOWN_KEY: XksError = XksErrorKind::KeyNotFound.because("this key store has no such key");
-const KEY_DELETED: XksError = XksErrorKind::KeyNotFound.because("the key is deleted");
-const UNKNOWN_KEY_VERSION: XksError = XksErrorKind::InvalidCiphertext.because("the key has no such version");
-const UNRECOGNIZED_METADATA: XksError =
+const UNKNOWN_KEY_ERROR: XksError = XksErrorKind::KeyNotFound.because("this key store has no such key");
+const KEY_DELETED_ERROR: XksError = XksErrorKind::KeyNotFound.because("the key is deleted");
+const UNKNOWN_KEY_VERSION_ERROR: XksError =
+    XksErrorKind::InvalidCiphertext.because("the key has no such version");
+const UNRECOGNIZED_METADATA_ERROR: XksError =
     XksErrorKind::InvalidCiphertext.because("ciphertextMetadata was not created by this proxy");
-const ONLY_PENDING_VERSION: XksError =
+const ONLY_PENDING_VERSION_ERROR: XksError =
     XksErrorKind::InvalidState.because("this user has only a pending version of the key");
-const GCM_NOT_ALLOWED: XksError =
+const GCM_NOT_ALLOWED_ERROR: XksError =
     XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS does not include AES-GCM");
 
 /// The key that a request refers to, with its key store and account.
@@ -54,7 +55,7 @@ fn version_metadata(version: u32) -> Vec<u8> {
     if version == 1 { Vec::new() } else { version.to_be_bytes().to_vec() }
 }
 
-fn gcm(iv: &[u8], aad: Vec<u8>) -> Params {
+fn build_gcm_params(iv: &[u8], aad: Vec<u8>) -> Params {
     Params::Gcm { iv: iv.into(), aad, tag_bits: 8 * TAG_LENGTH }
 }
 
@@ -68,7 +69,7 @@ pub fn encrypt(
 ) -> Result<(Vec<u8>, Vec<u8>)> {
     // Pass 12 zero bytes as a placeholder IV. A slot with the option `token_ivs` replaces them with an IV that it
     // generates, and in approved mode it accepts no IV from the caller.
-    let mut params = gcm(&[0; 12], aad);
+    let mut params = build_gcm_params(&[0; 12], aad);
     let iv = match library.generate_iv(session, &mut params)? {
         Some(generated) => generated.to_vec(),
         None => {
@@ -84,7 +85,7 @@ pub fn encrypt(
     library.start(session, Purpose::Encrypt, mechanism, &mut params, Some(key))?;
     let mut sealed = vec![0; plaintext.len() + TAG_LENGTH];
     let mut output = OperationOutput { buffer: Some(&mut sealed), length: 0 };
-    library.one_shot(session, Purpose::Encrypt, plaintext, &mut output)?;
+    library.run_single_part(session, Purpose::Encrypt, plaintext, &mut output)?;
     Ok((iv, sealed))
 }
 
@@ -98,10 +99,10 @@ pub fn decrypt(
     aad: Vec<u8>,
 ) -> Result<Secret> {
     let mechanism = mechanism::find(CKM_AES_GCM)?;
-    library.start(session, Purpose::Decrypt, mechanism, &mut gcm(iv, aad), Some(key))?;
+    library.start(session, Purpose::Decrypt, mechanism, &mut build_gcm_params(iv, aad), Some(key))?;
     let mut plaintext = Secret::zeroed(sealed.len().saturating_sub(TAG_LENGTH));
     let mut output = OperationOutput { buffer: Some(&mut plaintext), length: 0 };
-    library.one_shot(session, Purpose::Decrypt, sealed, &mut output)?;
+    library.run_single_part(session, Purpose::Decrypt, sealed, &mut output)?;
     Ok(plaintext)
 }
 
@@ -111,9 +112,9 @@ impl<'a> RequestedKey<'a> {
         store: &'a ServedStore,
         key_id: &'a str,
     ) -> std::result::Result<Self, XksError> {
-        let key = store.key(account, key_id)?.ok_or(UNKNOWN_KEY)?;
+        let key = store.key(account, key_id)?.ok_or(UNKNOWN_KEY_ERROR)?;
         if key.versions.is_empty() {
-            Err(KEY_DELETED)
+            Err(KEY_DELETED_ERROR)
         } else {
             Ok(RequestedKey { account, store, key_id, key })
         }
@@ -121,7 +122,7 @@ impl<'a> RequestedKey<'a> {
 
     /// Runs `f` with a key of a store. If that fails because the key was rotated since it was cached, or because the
     /// login ended, looks the key up again and retries, so that a rotation never fails a request.
-    pub fn run<T>(
+    pub fn with_key_and_retry<T>(
         account: &'a XksAccount,
         store: &'a ServedStore,
         key_id: &'a str,
@@ -131,7 +132,13 @@ impl<'a> RequestedKey<'a> {
         let result = f(&requested);
         let is_outdated = |refusal: &XksError| {
             refusal.kind == XksErrorKind::InvalidKeyUsage
-                || [KEY_DELETED, UNKNOWN_KEY_VERSION, ONLY_PENDING_VERSION, LOGGED_OUT].contains(refusal)
+                || [
+                    KEY_DELETED_ERROR,
+                    UNKNOWN_KEY_VERSION_ERROR,
+                    ONLY_PENDING_VERSION_ERROR,
+                    LOGGED_OUT_ERROR,
+                ]
+                .contains(refusal)
         };
         if !result.as_ref().is_err_and(is_outdated) {
             return result;
@@ -139,13 +146,13 @@ impl<'a> RequestedKey<'a> {
         store.invalidate_key(key_id);
         // Looking the key up again also restores the login, if the proxy has the current password.
         let refreshed = RequestedKey::find(account, store, key_id)?;
-        let is_same =
-            refreshed.key == requested.key && !matches!(&result, Err(refusal) if *refusal == LOGGED_OUT);
+        let is_same = refreshed.key == requested.key
+            && !matches!(&result, Err(refusal) if *refusal == LOGGED_OUT_ERROR);
         if is_same { result } else { f(&refreshed) }
     }
 
     fn attributes(&self, key: Handle, kinds: &[u64]) -> Result<Vec<Result<Value>>> {
-        self.account.with_view(|view| view.token.attributes(view.access(), key, kinds))
+        self.account.with_user_view(|view| view.token.attributes(view.access(), key, kinds))
     }
 
     /// Maps a token error from using `key` to an XKS error.
@@ -155,10 +162,10 @@ impl<'a> RequestedKey<'a> {
         match error {
             // After a logout, the handles of the user's keys are invalid.
             Error::KeyHandleInvalid | Error::ObjectHandleInvalid if self.account.is_logged_out() => {
-                LOGGED_OUT
+                LOGGED_OUT_ERROR
             }
-            Error::KeyHandleInvalid | Error::ObjectHandleInvalid => KEY_DELETED,
-            Error::MechanismInvalid => GCM_NOT_ALLOWED,
+            Error::KeyHandleInvalid | Error::ObjectHandleInvalid => KEY_DELETED_ERROR,
+            Error::MechanismInvalid => GCM_NOT_ALLOWED_ERROR,
             Error::UserNotLoggedIn if !self.account.is_logged_out() => {
                 XksErrorKind::InvalidKeyUsage.because("the key requires a password for each use")
             }
@@ -168,7 +175,7 @@ impl<'a> RequestedKey<'a> {
                 ),
             Error::KeyFunctionNotPermitted => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
-                match key_state::state_of(&values, key_state::date_in_days(0)) {
+                match key_state::compute_key_state(&values, key_state::date_days_from_now(0)) {
                     "suspended" => XksErrorKind::InvalidState.because("the key is suspended"),
                     "not yet valid" => XksErrorKind::InvalidState.because("the key is not valid yet"),
                     "expired" => {
@@ -182,7 +189,7 @@ impl<'a> RequestedKey<'a> {
     }
 
     pub fn encrypt(&self, request: &EncryptRequest) -> std::result::Result<EncryptResponse, XksError> {
-        let (version, key) = self.key.active.ok_or(ONLY_PENDING_VERSION)?;
+        let (version, key) = self.key.active.ok_or(ONLY_PENDING_VERSION_ERROR)?;
         let (library, metadata) = (self.account.library(), version_metadata(version));
         let aad = request.aad.as_deref().unwrap_or_default();
         let frame_aad = frame_aad(aad, aad.len(), &metadata);
@@ -207,7 +214,7 @@ impl<'a> RequestedKey<'a> {
         let decrypted = match request.metadata[..] {
             [] => return self.decrypt_with_version(1, request),
             [a, b, c, d] => self.decrypt_with_version(u32::from_be_bytes([a, b, c, d]), request),
-            _ => Err(UNRECOGNIZED_METADATA),
+            _ => Err(UNRECOGNIZED_METADATA_ERROR),
         };
         match decrypted {
             // The ciphertext may come from AWS's sample proxy, whose metadata is a fixed setting
@@ -232,17 +239,21 @@ impl<'a> RequestedKey<'a> {
     ) -> std::result::Result<Secret, XksError> {
         // If two hosts rotated the key concurrently, two versions have the same number. Try each.
         let mut found = self.key.versions.iter().filter(|(number, _)| *number == version);
-        let first = found.next().ok_or(UNKNOWN_KEY_VERSION)?.1;
-        let decrypted = self.decrypt_with(first, request);
+        let first = found.next().ok_or(UNKNOWN_KEY_VERSION_ERROR)?.1;
+        let decrypted = self.decrypt_with_key(first, request);
         found.fold(decrypted, |decrypted, (_, other)| match decrypted {
             Err(refusal) if refusal.kind == XksErrorKind::InvalidCiphertext => {
-                self.decrypt_with(*other, request)
+                self.decrypt_with_key(*other, request)
             }
             decrypted => decrypted,
         })
     }
 
-    fn decrypt_with(&self, key: Handle, request: &DecryptRequest) -> std::result::Result<Secret, XksError> {
+    fn decrypt_with_key(
+        &self,
+        key: Handle,
+        request: &DecryptRequest,
+    ) -> std::result::Result<Secret, XksError> {
         let sealed = [&request.ciphertext[..], &request.tag].concat();
         let open = |aad: Vec<u8>| {
             let library = self.account.library();
@@ -261,8 +272,8 @@ impl<'a> RequestedKey<'a> {
     }
 
     /// Builds the response to a GetKeyMetadata request.
-    pub fn describe(&self) -> std::result::Result<Json, XksError> {
-        const USES: [(u64, &str); 7] = [
+    pub fn describe_key(&self) -> std::result::Result<Json, XksError> {
+        const XKS_KEY_USAGES: [(u64, &str); 7] = [
             (CKA_ENCRYPT, "ENCRYPT"),
             (CKA_DECRYPT, "DECRYPT"),
             (CKA_SIGN, "SIGN"),
@@ -273,13 +284,13 @@ impl<'a> RequestedKey<'a> {
         ];
         let (_, key) = self.key.active.unwrap_or(self.key.versions[0]);
         let read_attributes = || {
-            let uses = self.attributes(key, &USES.map(|(kind, _)| kind))?;
+            let uses = self.attributes(key, &XKS_KEY_USAGES.map(|(kind, _)| kind))?;
             let state = self.attributes(key, &key_state::STATE_ATTRIBUTES)?;
             let gcm = allows_gcm(self.attributes(key, &[CKA_ALLOWED_MECHANISMS])?.first());
-            Ok((uses, key_state::state_of(&state, key_state::date_in_days(0)), gcm))
+            Ok((uses, key_state::compute_key_state(&state, key_state::date_days_from_now(0)), gcm))
         };
         let (uses, state, gcm) = read_attributes().map_err(|error| self.to_xks_error(key, error))?;
-        let uses: Vec<&str> = USES
+        let uses: Vec<&str> = XKS_KEY_USAGES
             .iter()
             .zip(&uses)
             .filter(|((kind, _), may)| {

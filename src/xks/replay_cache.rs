@@ -23,7 +23,7 @@ const MAX_SIGNATURES_PER_SECOND: usize = 10_000;
 #[derive(Default)]
 pub struct SignatureReplayCache(Mutex<BTreeMap<u64, HashMap<[u8; 8], u64>>>);
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
@@ -32,14 +32,14 @@ impl SignatureReplayCache {
     /// the request's timestamp.
     pub fn is_replay(&self, signature: &[u8], date: SystemTime, now: SystemTime) -> bool {
         let Some(prefix) = signature.first_chunk() else { return false };
-        let now = seconds(now);
+        let now = unix_seconds(now);
         let mut by_second = self.0.lock();
         while let Some(oldest) = by_second.first_entry()
             && oldest.key() + MAX_CLOCK_SKEW.as_secs() < now
         {
             oldest.remove();
         }
-        let signatures = by_second.entry(seconds(date)).or_default();
+        let signatures = by_second.entry(unix_seconds(date)).or_default();
         if let Some(first) = signatures.get(prefix) {
             return now.saturating_sub(*first) > DUPLICATE_WINDOW.as_secs();
         }
@@ -54,14 +54,15 @@ impl SignatureReplayCache {
 mod tests {
     use super::*;
 
-    fn at(second: u64) -> SystemTime {
+    fn test_time(second: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000 + second)
     }
 
     #[test]
     fn duplicates_are_accepted_only_within_the_window() {
         let cache = SignatureReplayCache::default();
-        let is_accepted = |signature: u8, second| !cache.is_replay(&[signature; 32], at(0), at(second));
+        let is_accepted =
+            |signature: u8, second| !cache.is_replay(&[signature; 32], test_time(0), test_time(second));
         assert!(is_accepted(1, 0) && is_accepted(1, 0) && is_accepted(1, 2) && is_accepted(2, 60));
         assert!(!is_accepted(1, 6) && !is_accepted(1, 299) && !is_accepted(2, 299));
     }
@@ -69,10 +70,10 @@ mod tests {
     #[test]
     fn signatures_are_kept_until_their_timestamp_expires() {
         let cache = SignatureReplayCache::default();
-        cache.is_replay(&[1; 32], at(0), at(0));
-        cache.is_replay(&[2; 32], at(300), at(300));
-        assert!(cache.is_replay(&[1; 32], at(0), at(300)));
-        cache.is_replay(&[3; 32], at(301), at(301));
+        cache.is_replay(&[1; 32], test_time(0), test_time(0));
+        cache.is_replay(&[2; 32], test_time(300), test_time(300));
+        assert!(cache.is_replay(&[1; 32], test_time(0), test_time(300)));
+        cache.is_replay(&[3; 32], test_time(301), test_time(301));
         assert_eq!(cache.0.lock().len(), 2);
     }
 
@@ -80,7 +81,7 @@ mod tests {
     fn signatures_per_second_are_bounded() {
         let cache = SignatureReplayCache::default();
         for number in 0..MAX_SIGNATURES_PER_SECOND as u64 + 10 {
-            assert!(!cache.is_replay(&number.to_be_bytes(), at(0), at(0)));
+            assert!(!cache.is_replay(&number.to_be_bytes(), test_time(0), test_time(0)));
         }
         assert_eq!(cache.0.lock().values().map(HashMap::len).sum::<usize>(), MAX_SIGNATURES_PER_SECOND);
     }

@@ -18,10 +18,10 @@ use strongroom_token::audit;
 use zeroize::Zeroizing;
 
 const API_PATH: &str = "/kms/xks/v1/";
-const UNKNOWN_PATH: XksError = XksErrorKind::InvalidUriPath.because("no key store has this path");
-const REPLAYED_REQUEST: XksError =
+const UNKNOWN_PATH_ERROR: XksError = XksErrorKind::InvalidUriPath.because("no key store has this path");
+const REPLAYED_REQUEST_ERROR: XksError =
     XksErrorKind::AuthenticationFailed.because("the request is a replay of one that was already accepted");
-const AMBIGUOUS_PATH: XksError =
+const AMBIGUOUS_PATH_ERROR: XksError =
     XksErrorKind::InvalidUriPath.because("two users have a key store with this path");
 
 /// A parsed URI path: the key store's prefix, the key ID and the operation.
@@ -53,11 +53,11 @@ impl Route {
 pub struct Request {
     head: Parts,
     body: Result<Zeroizing<Vec<u8>>, XksError>,
-    target: Result<Target, XksError>,
+    target: Result<RequestTarget, XksError>,
 }
 
 /// The key store and route that a request's path resolves to.
-struct Target {
+struct RequestTarget {
     /// The index of the account that serves the key store.
     account: usize,
     store: Arc<ServedStore>,
@@ -66,8 +66,8 @@ struct Target {
 
 /// Finds the key store with this prefix, and returns its account's index and the store. Fails if two users have a store
 /// with the same prefix.
-fn find(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<ServedStore>), XksError> {
-    let (mut failure, mut found) = (UNKNOWN_PATH, None);
+fn find_key_store(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<ServedStore>), XksError> {
+    let (mut failure, mut found) = (UNKNOWN_PATH_ERROR, None);
     for (index, account) in accounts.iter().enumerate() {
         match account.stores() {
             Ok(stores) => {
@@ -75,7 +75,7 @@ fn find(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<ServedStore
                 if let Some(store) = served.find(|served| served.store.settings.prefix == prefix)
                     && found.replace((index, store)).is_some()
                 {
-                    return Err(AMBIGUOUS_PATH);
+                    return Err(AMBIGUOUS_PATH_ERROR);
                 }
             }
             Err(error) => failure = error.into(),
@@ -92,17 +92,17 @@ impl Request {
         head: Parts,
         body: Result<Zeroizing<Vec<u8>>, XksError>,
     ) -> Request {
-        let route = route.filter(|_| head.uri.query().is_none()).ok_or(UNKNOWN_PATH);
+        let route = route.filter(|_| head.uri.query().is_none()).ok_or(UNKNOWN_PATH_ERROR);
         let target = route.and_then(|route| {
-            let (account, store) = find(accounts, &route.prefix)?;
-            Ok(Target { account, store, route })
+            let (account, store) = find_key_store(accounts, &route.prefix)?;
+            Ok(RequestTarget { account, store, route })
         });
         Request { head, body, target }
     }
 
     /// Checks whether handling the request will block on a disk write, because every use of the key is audited.
     pub fn blocks_on_disk(&self) -> bool {
-        let Ok(Target { store, route, .. }) = &self.target else { return false };
+        let Ok(RequestTarget { store, route, .. }) = &self.target else { return false };
         route.key_id.as_ref().is_some_and(|key_id| store.is_audited(key_id))
     }
 
@@ -115,7 +115,7 @@ impl Request {
     }
 
     fn respond(&self, accounts: &[XksAccount], entry: &mut AccessLogEntry) -> Result<Vec<u8>, XksError> {
-        let Target { account, store, route } = self.target.as_ref().map_err(|refusal| *refusal)?;
+        let RequestTarget { account, store, route } = self.target.as_ref().map_err(|refusal| *refusal)?;
         let account = &accounts[*account];
         entry.store = Some(store.store.name.clone());
         entry.operation = Some(route.operation);
@@ -124,7 +124,7 @@ impl Request {
         let body = self.body.as_ref().map_err(|refusal| *refusal)?;
         authenticate(&self.head, account, store, body)?;
         entry.is_signed = true;
-        dispatch(route, account, store, &self.head, body, entry)
+        dispatch_operation(route, account, store, &self.head, body, entry)
     }
 }
 
@@ -141,14 +141,14 @@ fn authenticate(
         .ok_or_else(signature::unknown_credentials_error)?;
     claim.verify(&key, head.uri.path(), &head.headers, body)?;
     if account.replay_cache.is_replay(&claim.signature, claim.date, now) {
-        Err(REPLAYED_REQUEST)
+        Err(REPLAYED_REQUEST_ERROR)
     } else {
         Ok(())
     }
 }
 
 /// Performs the operation of an authenticated request.
-fn dispatch(
+fn dispatch_operation(
     route: &Route,
     account: &XksAccount,
     store: &ServedStore,
@@ -164,7 +164,7 @@ fn dispatch(
     // The specification defines no ValidationException for GetHealthStatus, but AWS's test client requires one.
     entry.caller = body.caller(route.operation)?;
     let Some(key_id) = &route.key_id else {
-        return Ok(health::health_status(account).to_string().into_bytes());
+        return Ok(health::build_health_status_response(account).to_string().into_bytes());
     };
     if !account.is_key_use_allowed(&store.store.name, key_id, entry.caller.principal.as_deref()) {
         return Err(
@@ -173,22 +173,22 @@ fn dispatch(
     }
     let run = |key: &RequestedKey<'_>| match route.operation {
         XksOperation::Encrypt => {
-            let encrypted = key.encrypt(&body.encryption()?)?;
+            let encrypted = key.encrypt(&body.to_encrypt_request()?)?;
             serde_json::to_vec(&encrypted)
                 .map_err(|_| XksErrorKind::Internal.because("the response cannot be serialised"))
         }
         XksOperation::Decrypt => {
-            let plaintext = key.decrypt(&body.decryption()?)?;
+            let plaintext = key.decrypt(&body.to_decrypt_request()?)?;
             let text = Zeroizing::new(STANDARD.encode(&*plaintext));
             Ok(format!("{{\"plaintext\":\"{}\"}}", *text).into_bytes())
         }
-        _ => Ok(json!(key.describe()?).to_string().into_bytes()),
+        _ => Ok(json!(key.describe_key()?).to_string().into_bytes()),
     };
     // Add the KMS request ID and the principal to the audit log entries.
     let caller = &entry.caller;
     let mut details = vec![("kms_request", caller.request_id.clone())];
     details.extend(caller.principal.clone().map(|principal| ("kms_principal", principal)));
-    audit::with_details(&mut details, || RequestedKey::run(account, store, key_id, run))
+    audit::with_details(&mut details, || RequestedKey::with_key_and_retry(account, store, key_id, run))
 }
 
 #[cfg(test)]

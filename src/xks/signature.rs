@@ -13,7 +13,7 @@ const SERVICE: &str = "kms-xks-proxy";
 /// The maximum difference between a request's timestamp and the local clock.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-const INVALID_SIGNATURE: XksError =
+const INVALID_SIGNATURE_ERROR: XksError =
     XksErrorKind::AuthenticationFailed.because("the signature or its credentials are wrong");
 
 /// The signature fields parsed from a request's headers, not yet verified.
@@ -49,7 +49,7 @@ impl<'a> SignatureHeaders<'a> {
         region: &str,
         now: SystemTime,
     ) -> Result<SignatureHeaders<'a>, XksError> {
-        let claim = SignatureHeaders::parse(headers).ok_or(INVALID_SIGNATURE)?;
+        let claim = SignatureHeaders::parse(headers).ok_or(INVALID_SIGNATURE_ERROR)?;
         if claim.region != region {
             return Err(XksErrorKind::AuthenticationFailed
                 .because("the request is signed for a different region than this key store's"));
@@ -93,17 +93,17 @@ impl<'a> SignatureHeaders<'a> {
         Some(SignatureHeaders { access_key_id, day, region, time, date, headers, signature })
     }
 
-    /// Verifies the signature of a POST request without a query string. `key` comes from [`signing_key`].
+    /// Verifies the signature of a POST request without a query string. `key` comes from [`derive_signing_key`].
     pub fn verify(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), XksError> {
         let mut request = format!("POST\n{path}\n\n");
         for name in self.headers.split(';') {
             if !headers.contains_key(name) {
-                return Err(INVALID_SIGNATURE);
+                return Err(INVALID_SIGNATURE_ERROR);
             }
             request += name;
             request += ":";
             for (index, value) in headers.get_all(name).iter().enumerate() {
-                let words = value.to_str().map_err(|_| INVALID_SIGNATURE)?.split_ascii_whitespace();
+                let words = value.to_str().map_err(|_| INVALID_SIGNATURE_ERROR)?.split_ascii_whitespace();
                 for (count, word) in words.enumerate() {
                     request += if count > 0 {
                         " "
@@ -123,18 +123,18 @@ impl<'a> SignatureHeaders<'a> {
         let signed = format!("{ALGORITHM}\n{time}\n{day}/{region}/{SERVICE}/aws4_request\n{digest}");
         let expected = Hmac::sha256(key, &[signed.as_bytes()]);
         // `Secret` compares in constant time.
-        if self.signature == Secret::from(&expected[..]) { Ok(()) } else { Err(INVALID_SIGNATURE) }
+        if self.signature == Secret::from(&expected[..]) { Ok(()) } else { Err(INVALID_SIGNATURE_ERROR) }
     }
 }
 
 /// Returns the error for an unknown access key ID, which is the same as for a wrong signature.
 pub fn unknown_credentials_error() -> XksError {
-    INVALID_SIGNATURE
+    INVALID_SIGNATURE_ERROR
 }
 
 /// Derives the SigV4 signing key. `date_key` is the HMAC of the date, keyed with `AWS4` followed by the secret access
 /// key.
-pub fn signing_key(date_key: &[u8], region: &str) -> Secret {
+pub fn derive_signing_key(date_key: &[u8], region: &str) -> Secret {
     let region_key = Secret::from(&Hmac::sha256(date_key, &[region.as_bytes()])[..]);
     let service_key = Secret::from(&Hmac::sha256(&region_key, &[SERVICE.as_bytes()])[..]);
     Secret::from(&Hmac::sha256(&service_key, &[b"aws4_request"])[..])
@@ -144,10 +144,10 @@ pub fn signing_key(date_key: &[u8], region: &str) -> Secret {
 mod tests {
     use super::*;
 
-    const PATH: &str = "/nile/kms/xks/v1/health";
+    const TEST_REQUEST_PATH: &str = "/nile/kms/xks/v1/health";
 
     /// Computed independently with Python's hmac and hashlib.
-    const SIGNATURE: &str = "735ad0095914283a1dbb8ce5501828ad75ab74d4133963a9ab1c00b023db7934";
+    const EXPECTED_SIGNATURE: &str = "735ad0095914283a1dbb8ce5501828ad75ab74d4133963a9ab1c00b023db7934";
 
     fn headers(region: &str, signature: &str) -> HeaderMap {
         let credential = format!("AAAABBBBCCCCDDDDEEEE/20261222/{region}/kms-xks-proxy/aws4_request");
@@ -167,18 +167,18 @@ mod tests {
 
     #[test]
     fn valid_signature_is_accepted_and_tampering_is_rejected() {
-        let headers = headers("eu-central-1", SIGNATURE);
+        let headers = headers("eu-central-1", EXPECTED_SIGNATURE);
         let claim = SignatureHeaders::read(&headers, "eu-central-1", now()).unwrap();
-        let key = signing_key(&Hmac::sha256(b"AWS4secret", &[claim.day.as_bytes()]), "eu-central-1");
-        assert_eq!(claim.verify(&key, PATH, &headers, b"{}"), Ok(()));
-        assert!(claim.verify(&key, PATH, &headers, b"{ }").is_err());
+        let key = derive_signing_key(&Hmac::sha256(b"AWS4secret", &[claim.day.as_bytes()]), "eu-central-1");
+        assert_eq!(claim.verify(&key, TEST_REQUEST_PATH, &headers, b"{}"), Ok(()));
+        assert!(claim.verify(&key, TEST_REQUEST_PATH, &headers, b"{ }").is_err());
         assert!(claim.verify(&key, "/other", &headers, b"{}").is_err());
-        assert!(claim.verify(&key[1..], PATH, &headers, b"{}").is_err());
+        assert!(claim.verify(&key[1..], TEST_REQUEST_PATH, &headers, b"{}").is_err());
     }
 
     #[test]
     fn wrong_region_date_or_headers_are_rejected() {
-        let good = headers("eu-central-1", SIGNATURE);
+        let good = headers("eu-central-1", EXPECTED_SIGNATURE);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         assert!(SignatureHeaders::read(&good, "eu-west-1", now()).is_err());
         assert!(SignatureHeaders::read(&good, "eu-central-1", now() + minutes(4)).is_ok());
@@ -191,7 +191,7 @@ mod tests {
             malformed.insert("authorization", text.parse().unwrap());
             assert_eq!(
                 SignatureHeaders::read(&malformed, "eu-central-1", now()),
-                Err(INVALID_SIGNATURE),
+                Err(INVALID_SIGNATURE_ERROR),
                 "{from}"
             );
         }

@@ -39,7 +39,7 @@ pub struct ListedKey {
     /// The number and handle of each version, newest first. All versions can decrypt, including a pending one, because
     /// earlier builds encrypted with it.
     pub versions: Vec<(u32, Handle)>,
-    /// The number and handle of the version that is used for encryption ([`UserView::encrypting_version`]).
+    /// The number and handle of the version that is used for encryption ([`UserView::select_encryption_version`]).
     pub active: Option<(u32, Handle)>,
     /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
     pub is_audited: bool,
@@ -53,12 +53,12 @@ pub struct UserView {
     pub session: u64,
 }
 
-fn string(value: Option<&Result<Value>>) -> String {
+fn attribute_to_string(value: Option<&Result<Value>>) -> String {
     let bytes = value.and_then(|value| value.as_ref().ok()).and_then(Value::bytes).unwrap_or_default();
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn data_object(application: &str, label: &str, content: Vec<u8>) -> Template {
+fn build_data_object_template(application: &str, label: &str, content: Vec<u8>) -> Template {
     vec![
         (CKA_CLASS, Value::Ulong(CKO_DATA)),
         (CKA_TOKEN, Value::Bool(true)),
@@ -101,8 +101,8 @@ impl UserView {
         let mut stores = Vec::new();
         for object in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])? {
             let values = self.attributes(object, &[CKA_LABEL, CKA_VALUE])?;
-            let name = string(values.first());
-            match serde_json::from_str(&string(values.get(1))) {
+            let name = attribute_to_string(values.first());
+            match serde_json::from_str(&attribute_to_string(values.get(1))) {
                 Ok(settings) => stores.push(XksKeyStore { name, settings, object }),
                 Err(error) => log::warn!("the settings of the key store {name} are invalid: {error}"),
             }
@@ -115,7 +115,7 @@ impl UserView {
     fn save(&self, store: &mut XksKeyStore) -> Result<()> {
         let content = serde_json::to_vec(&store.settings).map_err(|_| Error::GeneralError)?;
         if store.object == 0 {
-            let template = data_object(STORE_APPLICATION, &store.name, content);
+            let template = build_data_object_template(STORE_APPLICATION, &store.name, content);
             store.object = self.library.create_object(self.session, template)?;
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl UserView {
     }
 
     fn destroy_credentials(&self, store: &str, access_key_id: &str) -> Result<()> {
-        self.destroy(&self.credentials(store, access_key_id)?)
+        self.destroy(&self.find_credential_keys(store, access_key_id)?)
     }
 
     fn destroy(&self, objects: &[Handle]) -> Result<()> {
@@ -159,7 +159,7 @@ impl UserView {
     }
 
     /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
-    pub fn credentials(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
+    pub fn find_credential_keys(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
         self.find_owned(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
     }
 
@@ -169,21 +169,21 @@ impl UserView {
     }
 
     /// The ids of the keys in a store's list.
-    pub fn keys(&self, store: &XksKeyStore) -> Result<Vec<String>> {
+    pub fn list_key_ids(&self, store: &XksKeyStore) -> Result<Vec<String>> {
         let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
-        let mut keys = Vec::new();
+        let mut list_key_ids = Vec::new();
         for entry in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION)])? {
-            keys.extend(in_store(string(self.attributes(entry, &[CKA_LABEL])?.first())));
+            list_key_ids.extend(in_store(attribute_to_string(self.attributes(entry, &[CKA_LABEL])?.first())));
         }
-        keys.sort();
-        Ok(keys)
+        list_key_ids.sort();
+        Ok(list_key_ids)
     }
 
     /// Looks up a key in a store's list, with all its versions. Returns `None` if it is not listed. If the key was
     /// deleted, the result has no versions.
     pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<ListedKey>> {
         let Some(entry) = self.find_key_entries(store, key_id)?.first().copied() else { return Ok(None) };
-        let first = string(self.attributes(entry, &[CKA_VALUE])?.first());
+        let first = attribute_to_string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
         // The first version has no series attribute until its first rotation, or if it was restored from a backup made
         // before that.
@@ -198,7 +198,7 @@ impl UserView {
             key.is_audited |= values.get(1) == Some(&Ok(Value::Bool(true)));
         }
         key.versions.sort_by(|one, other| other.cmp(one));
-        let active = self.encrypting_version(key.versions.iter().map(|(_, handle)| *handle))?;
+        let active = self.select_encryption_version(key.versions.iter().map(|(_, handle)| *handle))?;
         key.active = key.versions.iter().copied().find(|(_, handle)| Some(*handle) == active);
         Ok(Some(key))
     }
@@ -206,7 +206,10 @@ impl UserView {
     /// Selects the version to encrypt with from `versions`, which are ordered newest first. This is the active version
     /// or, if there is none, the newest retired one, whose attributes determine what it may still do. It is never a
     /// pending version: cancelling the rotation deletes that version, which would make its ciphertexts undecryptable.
-    pub fn encrypting_version(&self, versions: impl Iterator<Item = Handle>) -> Result<Option<Handle>> {
+    pub fn select_encryption_version(
+        &self,
+        versions: impl Iterator<Item = Handle>,
+    ) -> Result<Option<Handle>> {
         let mut newest_retired = None;
         for version in versions {
             if self.attributes(version, &[CKA_STRONGROOM_RETIRED])?.contains(&Ok(Value::Bool(true))) {
@@ -221,10 +224,13 @@ impl UserView {
     /// Adds a key to a store's list, and returns the unique ID of its first version.
     pub fn add_key(&self, store: &XksKeyStore, key_id: &str, key: Handle) -> Result<String> {
         let ids = self.attributes(key, &[CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID])?;
-        let series = string(ids.first());
-        let first = if series.is_empty() { string(ids.get(1)) } else { series };
-        let template =
-            data_object(KEY_APPLICATION, &format!("{}/{key_id}", store.name), first.clone().into_bytes());
+        let series = attribute_to_string(ids.first());
+        let first = if series.is_empty() { attribute_to_string(ids.get(1)) } else { series };
+        let template = build_data_object_template(
+            KEY_APPLICATION,
+            &format!("{}/{key_id}", store.name),
+            first.clone().into_bytes(),
+        );
         self.library.create_object(self.session, template)?;
         Ok(first)
     }
@@ -242,7 +248,7 @@ impl UserView {
     }
 
     /// Finds a secret key by unique ID or label. Fails unless exactly one matches.
-    pub fn secret_key(&self, name: &str) -> std::result::Result<Handle, Problem> {
+    pub fn find_secret_key(&self, name: &str) -> std::result::Result<Handle, Problem> {
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, name)])?;
         if found.is_empty() {
             found = self.find(CKO_SECRET_KEY, &[text(CKA_LABEL, name)])?;
@@ -259,11 +265,11 @@ impl UserView {
     /// Deletes a store with its list and credentials.
     pub fn delete_store(&self, store: &XksKeyStore) -> Result<()> {
         let mut objects = vec![store.object];
-        for key_id in self.keys(store)? {
+        for key_id in self.list_key_ids(store)? {
             objects.extend(self.find_key_entries(store, &key_id)?);
         }
         for id in &store.settings.credentials {
-            objects.extend(self.credentials(&store.name, id)?);
+            objects.extend(self.find_credential_keys(&store.name, id)?);
         }
         self.destroy(&objects)
     }

@@ -19,17 +19,17 @@ impl EtcdBaseline {
     }
 
     /// Returns a new key name as long as Strongroom's, under a prefix that no host watches.
-    fn name(&mut self, length: usize) -> Vec<u8> {
+    fn key_name(&mut self, length: usize) -> Vec<u8> {
         self.next += 1;
         // Scatters the names across the key space, like Strongroom's own key names.
         let mixed = self.next.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let name = format!("strongroom/bare/{mixed:016x}/");
-        format!("{name:x<length$}").into_bytes()
+        let key_name = format!("strongroom/bare/{mixed:016x}/");
+        format!("{key_name:x<length$}").into_bytes()
     }
 
     /// Measures the latency of putting a new key, with the given name and value lengths.
     pub fn put(&mut self, (name, value): (usize, usize)) -> Duration {
-        let key = self.name(name);
+        let key = self.key_name(name);
         let begun = Instant::now();
         self.runtime.block_on(self.engine.put(key, vec![7; value])).expect("put");
         begun.elapsed()
@@ -40,7 +40,7 @@ impl EtcdBaseline {
         let (begun, mut count) = (Instant::now(), 0);
         while begun.elapsed() < time {
             let put = |key| ConditionalPut { key, value: vec![7; value], since: 0 };
-            let puts = (0..batch).map(|_| put(self.name(name))).collect();
+            let puts = (0..batch).map(|_| put(self.key_name(name))).collect();
             assert!(
                 self.runtime.block_on(self.engine.compare_and_swap(puts)).expect("a transaction").is_ok()
             );
@@ -52,7 +52,7 @@ impl EtcdBaseline {
     /// Counts the keys with this prefix.
     pub fn count(&mut self, prefix: &str) -> usize {
         let range = (prefix.as_bytes(), prefix.as_bytes());
-        self.runtime.block_on(self.engine.range(range, 1, 0, 0)).expect("a range").count as usize
+        self.runtime.block_on(self.engine.get_range(range, 1, 0, 0)).expect("a range").count as usize
     }
 
     /// Returns the name and value lengths of the newest key with this prefix.
@@ -63,7 +63,7 @@ impl EtcdBaseline {
     }
 
     /// Returns the first key with this prefix.
-    pub fn first(&mut self, prefix: &str) -> String {
+    pub fn first_key(&mut self, prefix: &str) -> String {
         let found = self.runtime.block_on(self.engine.get_prefix(prefix.as_bytes())).expect("a range");
         String::from_utf8(found.kvs.into_iter().next().expect("a key").key).expect("a name")
     }

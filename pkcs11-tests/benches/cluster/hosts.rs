@@ -37,7 +37,7 @@ pub struct Hosts {
     pub module: Module,
     pub baseline: EtcdBaseline,
     tool: PathBuf,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     agents: [Option<Child>; 3],
     _etcd: Etcd,
 }
@@ -74,7 +74,7 @@ impl Hosts {
         unsafe { std::env::set_var("STRONGROOM_MODULE", library) };
         let module = Module::load();
         let (tool, agents) = (library.with_file_name("strongroom"), [const { None }; 3]);
-        let mut hosts = Hosts { module, baseline, tool, folder: directory, agents, _etcd: etcd };
+        let mut hosts = Hosts { module, baseline, tool, temp_dir: directory, agents, _etcd: etcd };
         hosts.strongroom(A, &["cluster", "activate"]);
         hosts.strongroom(A, &["user", "create", "user", "--role", "CU"]);
         hosts.strongroom(A, &["cluster", "init", "--name", "a"]);
@@ -86,14 +86,14 @@ impl Hosts {
     }
 
     fn configuration(&self, durability: &str) -> PathBuf {
-        self.folder.path().join(format!("{durability}.toml"))
+        self.temp_dir.path().join(format!("{durability}.toml"))
     }
 
     /// Builds a `strongroom` command with durability `local`, so that its changes stay queued for the module to send.
-    fn command(&self, host: usize, words: &[&str]) -> Command {
+    fn command(&self, host: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.tool);
         command
-            .args(words)
+            .args(arguments)
             .arg("--config")
             .arg(self.configuration("local"))
             .args(["--slot", &host.to_string()]);
@@ -102,9 +102,9 @@ impl Hosts {
         command
     }
 
-    pub fn strongroom(&self, host: usize, words: &[&str]) -> String {
-        let output = self.command(host, words).run();
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    pub fn strongroom(&self, host: usize, arguments: &[&str]) -> String {
+        let output = self.command(host, arguments).run();
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
 
@@ -138,7 +138,7 @@ impl Hosts {
 
     /// Starts a host's agent, and waits until it is connected and in sync.
     pub fn start_agent(&mut self, host: usize) {
-        let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
+        let log = std::fs::File::create(self.temp_dir.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
         wait_for("the agent is connected", Duration::from_millis(2), || {
             self.is_connected(host).then_some(())
@@ -147,19 +147,20 @@ impl Hosts {
 
     /// Starts a host's agent without waiting.
     pub fn spawn_agent(&mut self, host: usize) {
-        let log = std::fs::File::create(self.folder.path().join(format!("agent-{host}.log"))).expect("log");
+        let log = std::fs::File::create(self.temp_dir.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
     }
 
     pub fn is_connected(&self, host: usize) -> bool {
         let output =
-            std::fs::read(self.folder.path().join(format!("host-{host}/token.sync"))).unwrap_or_default();
+            std::fs::read(self.temp_dir.path().join(format!("host-{host}/token.sync"))).unwrap_or_default();
         let output: Option<serde_json::Value> = serde_json::from_slice(&output).ok();
         output.is_some_and(|output| output["connected"] == true)
     }
 
-    pub fn agent_costs(&self, host: usize) -> ResourceUsage {
-        resource_usage_of(self.agents[host].as_ref().expect("an agent").id()).expect("resource usage of the agent")
+    pub fn agent_resource_usage(&self, host: usize) -> ResourceUsage {
+        resource_usage_of(self.agents[host].as_ref().expect("an agent").id())
+            .expect("resource usage of the agent")
     }
 
     fn signal(&self, host: usize, signal: i32) {
@@ -183,11 +184,13 @@ impl Hosts {
     }
 
     /// Creates `record_count` records on host A, half of them private keys, in the local file only.
-    pub fn create_records(&self, records: usize, name: &str) {
-        let directory = self.folder.path().join(name);
+    pub fn create_records(&self, record_count: usize, name: &str) {
+        let directory = self.temp_dir.path().join(name);
         std::fs::create_dir(&directory).expect("create the directory");
         let mut random = std::fs::File::open("/dev/urandom").expect("random");
-        for (number, left) in (0..records / 2).step_by(5_000).map(|done| (done / 5_000, records / 2 - done)) {
+        for (number, left) in
+            (0..record_count / 2).step_by(5_000).map(|done| (done / 5_000, record_count / 2 - done))
+        {
             let mut text = String::new();
             (0..left.min(5_000)).for_each(|_| text.push_str(&random_ed25519_pem(&mut random)));
             std::fs::write(directory.join(format!("{name}-{number}.pem")), text).expect("a file of keys");
@@ -196,9 +199,9 @@ impl Hosts {
     }
 
     /// Returns the etcd prefix of the token's records.
-    pub fn records(&mut self) -> String {
+    pub fn records_prefix(&mut self) -> String {
         // Reads the token's ID from the first status key.
-        let token: String = self.baseline.first("strongroom/status/");
+        let token: String = self.baseline.first_key("strongroom/status/");
         format!("strongroom/{}/r/", token.split('/').nth(2).expect("a token"))
     }
 

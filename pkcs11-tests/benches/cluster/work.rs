@@ -10,7 +10,7 @@ use pkcs11_tests::targets::{PerformanceTargets, ResourceUsage, percentile_ms};
 use std::time::{Duration, Instant};
 
 /// The number of keys created one at a time for the latency measurement.
-const ROUNDS: usize = 200;
+const LATENCY_SAMPLE_COUNT: usize = 200;
 /// The number of records in one replication transaction.
 const BATCH_SIZE: usize = 64;
 /// How long each side of a comparison runs before the other takes over.
@@ -22,9 +22,9 @@ const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
 /// Measures how long it takes to create a key on A with durability `quorum`, and until it appears on B. Alternates with
 /// plain etcd puts of the same size.
 pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
-    println!("\nOne key at a time, with durability quorum ({ROUNDS} times):");
+    println!("\nOne key at a time, with durability quorum ({LATENCY_SAMPLE_COUNT} times):");
     let (here, there) = (hosts.user(A), hosts.user(B));
-    let records = hosts.records();
+    let records = hosts.records_prefix();
     let make = |hosts: &Hosts, label: &str| {
         let template =
             [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), bytes(CKA_LABEL, label.as_bytes())];
@@ -33,7 +33,7 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     make(hosts, "first");
     let size = hosts.baseline.size_of_newest(&records);
     let (mut puts, mut made, mut seen) = (Vec::new(), Vec::new(), Vec::new());
-    for round in 0..ROUNDS {
+    for round in 0..LATENCY_SAMPLE_COUNT {
         puts.push(hosts.baseline.put(size));
         let label = format!("key-{round}");
         let wanted = [bytes(CKA_LABEL, label.as_bytes())];
@@ -48,9 +48,13 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     let (put, create) = (percentile_ms(&mut puts, 50), percentile_ms(&mut made, 50));
     println!("  a put of {} bytes: {put:.2} ms; a key: {create:.2} ms (median)", size.1);
     println!("  99 of 100: {:.2} ms; {:.2} ms", percentile_ms(&mut puts, 99), percentile_ms(&mut made, 99));
-    targets.at_most("a key in puts", create / put, 3.0);
-    targets.at_most("found on the other host after ms (median)", percentile_ms(&mut seen, 50), 50.0);
-    targets.at_most("found on the other host after ms (99 of 100)", percentile_ms(&mut seen, 99), 250.0);
+    targets.check_at_most("a key in puts", create / put, 3.0);
+    targets.check_at_most("found on the other host after ms (median)", percentile_ms(&mut seen, 50), 50.0);
+    targets.check_at_most(
+        "found on the other host after ms (99 of 100)",
+        percentile_ms(&mut seen, 99),
+        250.0,
+    );
     assert_eq!(call!(hosts.module, C_Logout, here), CKR_OK);
     assert_eq!(call!(hosts.module, C_Logout, there), CKR_OK);
 }
@@ -64,7 +68,7 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
     let begun = Instant::now();
     hosts.create_records(count, "stream");
     println!("  made in {:.1} s", begun.elapsed().as_secs_f64());
-    let records = hosts.records();
+    let records = hosts.records_prefix();
     let there = hosts.baseline.count(&records);
     let (mut ours, mut bare, mut processor) = (Vec::new(), Vec::new(), Duration::ZERO);
     hosts.start_agent(A);
@@ -77,7 +81,7 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
             break;
         }
         bare.push(hosts.baseline.measure_throughput(size, BATCH_SIZE, TIME_SLICE));
-        let spent = hosts.agent_costs(A).cpu_time;
+        let spent = hosts.agent_resource_usage(A).cpu_time;
         let begun = Instant::now();
         hosts.resume_agent(A);
         std::thread::sleep(TIME_SLICE);
@@ -86,7 +90,7 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
         let after = hosts.baseline.count(&records);
         if after < there + count {
             ours.push((after - before) as f64 / time);
-            processor += hosts.agent_costs(A).cpu_time - spent;
+            processor += hosts.agent_resource_usage(A).cpu_time - spent;
         }
         hosts.resume_agent(A);
     }
@@ -100,9 +104,9 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
         size.unwrap_or_default().1,
     );
     println!("  {:.0} records for a second of the agent's processor time", sent / processor.as_secs_f64());
-    println!("  the agent's memory: {:.0} MiB at most", hosts.agent_costs(A).memory);
-    targets.at_least("of the bare rate", mean(&ours) / mean(&bare), 0.5);
-    targets.at_most("MiB of the sending agent", hosts.agent_costs(A).memory, 150.0);
+    println!("  the agent's memory: {:.0} MiB at most", hosts.agent_resource_usage(A).memory);
+    targets.check_at_least("of the bare rate", mean(&ours) / mean(&bare), 0.5);
+    targets.check_at_most("MiB of the sending agent", hosts.agent_resource_usage(A).memory, 150.0);
 }
 
 /// Restarts B's agent, and measures how fast it reads the records that it missed.
@@ -110,11 +114,11 @@ pub fn measure_catch_up(hosts: &mut Hosts, count: usize, targets: &mut Performan
     println!("\nB was away, and catches up {count} records:");
     let begun = Instant::now();
     hosts.start_agent(B);
-    let (time, costs) = (begun.elapsed(), hosts.agent_costs(B));
+    let (time, costs) = (begun.elapsed(), hosts.agent_resource_usage(B));
     print_throughput(count, time, &costs);
     hosts.wait_until_in_sync(B);
-    targets.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
-    targets.at_most("MiB of the agent", costs.memory, 150.0);
+    targets.check_at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
+    targets.check_at_most("MiB of the agent", costs.memory, 150.0);
 }
 
 /// Measures how fast C reads all records when it joins.
@@ -124,8 +128,8 @@ pub fn measure_join(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTa
     print_throughput(count, time, &costs);
     hosts.start_agent(C);
     hosts.wait_until_in_sync(C);
-    targets.at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
-    targets.at_most("MiB of the command that joins", costs.memory, 150.0);
+    targets.check_at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
+    targets.check_at_most("MiB of the command that joins", costs.memory, 150.0);
     hosts.stop_agent(C);
 }
 
@@ -157,7 +161,7 @@ pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, target
     let (mut rest, mut busy) = (Vec::new(), Vec::new());
     for round in 0..4 {
         hosts.stop_agent(B);
-        let records = hosts.records();
+        let records = hosts.records_prefix();
         let before = hosts.baseline.count(&records);
         hosts.create_records(count, &format!("incoming-{round}"));
         wait_for("A has sent them", Duration::from_millis(50), || {
@@ -166,11 +170,11 @@ pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, target
         // Lets recent writes reach the disk.
         std::thread::sleep(Duration::from_secs(1));
         let since = Instant::now();
-        rest.push(sign(hosts, there, key, &mut || since.elapsed() < Duration::from_secs(1)));
+        rest.push(measure_signing_rates(hosts, there, key, &mut || since.elapsed() < Duration::from_secs(1)));
         hosts.spawn_agent(B);
         let hosts = &*hosts;
         let begun = Instant::now();
-        busy.push(sign(hosts, there, key, &mut || !hosts.is_connected(B)));
+        busy.push(measure_signing_rates(hosts, there, key, &mut || !hosts.is_connected(B)));
         let ((clock, own), (clock_at_rest, own_at_rest)) = (busy[round], rest[round]);
         println!(
             "  taken in {:.2} s: {clock:.0} a second, {own:.0} of processor time; at rest {clock_at_rest:.0} and {own_at_rest:.0}",
@@ -183,7 +187,7 @@ pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, target
         ratios[ratios.len() / 2]
     };
     println!("  of the rate at rest, by processor time: {:.2} (median)", ratio(|rates| rates.1));
-    targets.at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
+    targets.check_at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
 }
 
 /// Returns this thread's CPU time.
@@ -193,7 +197,7 @@ fn thread_cpu_time() -> Duration {
 }
 
 /// Signs while `more` returns true. Returns signatures per second of wall-clock time, and of the thread's CPU time.
-fn sign(
+fn measure_signing_rates(
     hosts: &Hosts,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,

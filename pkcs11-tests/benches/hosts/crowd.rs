@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// A watchdog alarm kills each process after this time.
 const MAX_LIFETIME_SECONDS: u32 = 120;
 /// Reported instead of a duration if the work panicked.
-const FAILED: u64 = u64::MAX;
+const FAILURE_MARKER: u64 = u64::MAX;
 
 /// A group of worker processes, which are killed on drop.
 pub struct WorkerGroup {
@@ -47,7 +47,7 @@ impl WorkerGroup {
             self.reports.read_exact(&mut bytes).ok().map(|()| u64::from_ne_bytes(bytes))
         };
         let reports = (0..self.processes.len()).map_while(report);
-        reports.filter(|micros| *micros != FAILED).map(Duration::from_micros).collect()
+        reports.filter(|micros| *micros != FAILURE_MARKER).map(Duration::from_micros).collect()
     }
 }
 
@@ -63,12 +63,15 @@ fn run_worker<Work: FnOnce()>(
     }
     let micros = catch_unwind(AssertUnwindSafe(|| {
         let work = prepare();
-        report.write_all(&[0; 8]).and_then(|()| started.read_exact(&mut [0])).expect("receive the start signal");
+        report
+            .write_all(&[0; 8])
+            .and_then(|()| started.read_exact(&mut [0]))
+            .expect("receive the start signal");
         let begun = Instant::now();
         work();
         begun.elapsed().as_micros() as u64
     }));
-    let _ = report.write_all(&micros.unwrap_or(FAILED).to_ne_bytes());
+    let _ = report.write_all(&micros.unwrap_or(FAILURE_MARKER).to_ne_bytes());
     loop {
         std::thread::park();
     }

@@ -15,10 +15,10 @@ use pkcs11_tests::targets::{PerformanceTargets, milliseconds, percentile_ms, res
 use site::{Deployment, EC, RSA, Signer};
 use std::time::{Duration, Instant};
 
-const THREADS: usize = 16;
-const CLIENTS: usize = 1000;
+const SIGNING_THREAD_COUNT: usize = 16;
+const BURST_CLIENT_COUNT: usize = 1000;
 /// The number of client processes in the failover measurement.
-const PROGRAMS: usize = 20;
+const FAILOVER_CLIENT_COUNT: usize = 20;
 
 /// The number and duration of the measurements.
 #[derive(Clone, Copy)]
@@ -37,70 +37,74 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 /// Runs rounds of two alternating measurements. Returns the median of each, and the median ratio of the second to the
 /// first.
-fn compare(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
+fn compare_medians(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
     let all: Vec<[f64; 3]> = (0..rounds).map(|_| round()).map(|[one, two]| [one, two, two / one]).collect();
     [0, 1, 2].map(|column| median(all.iter().map(|row| row[column]).collect()))
 }
 
-fn measure_second_host(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
-    println!("\nRSA-4096 signatures of {THREADS} threads.");
+fn measure_second_host(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
+    println!("\nRSA-4096 signatures of {SIGNING_THREAD_COUNT} threads.");
     println!("Two services on one token's file stand for two hosts, each held to one processor by taskset.");
     let processors = site::allowed_cpus();
     assert!(processors.len() > 1, "two hosts need two processors");
-    let hosts = [0, 1].map(|place| site.start_pinned_host(processors[place]));
+    let hosts = [0, 1].map(|index| site.start_pinned_host(processors[index]));
     let signers = [&[&hosts[0]][..], &[&hosts[0], &hosts[1]]]
-        .map(|hosts| Signer::new(load_client_module(&site.client(hosts)), RSA));
-    let rate = |signer: &Signer| signer.rate(THREADS, settings.time);
+        .map(|hosts| Signer::new(load_client_module(&site.enroll_client(hosts)), RSA));
+    let rate = |signer: &Signer| signer.measure_signing_rate(SIGNING_THREAD_COUNT, settings.time);
     // Warm-up, so that connection setup is not measured.
     for signer in &signers {
-        signer.count(THREADS, settings.time / 2);
+        signer.count(SIGNING_THREAD_COUNT, settings.time / 2);
     }
-    let [one, two, ratio] = compare(settings.rounds, || signers.each_ref().map(rate));
+    let [one, two, ratio] = compare_medians(settings.rounds, || signers.each_ref().map(rate));
     println!("  a second: {one:.0} at one host, {two:.0} at two");
     println!("  calls that they answered in all: {} and {}", hosts[0].calls(), hosts[1].calls());
-    promises.at_least("two hosts, times one", ratio, 1.8);
+    targets.check_at_least("two hosts, times one", ratio, 1.8);
 }
 
-fn tls(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
+fn tls(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
     println!(
         "\nP-256 signatures of one thread at one service, over its Unix socket and over TLS on loopback:"
     );
     let host = Host::start(&site.config);
-    let signers = [host.service().client.clone(), site.client(&[&host])]
+    let signers = [host.service().client.clone(), site.enroll_client(&[&host])]
         .map(|config| Signer::new(load_client_module(&config), EC));
-    let [socket, tls, ratio] =
-        compare(settings.rounds, || signers.each_ref().map(|one| one.rate(1, settings.time)));
+    let [socket, tls, ratio] = compare_medians(settings.rounds, || {
+        signers.each_ref().map(|one| one.measure_signing_rate(1, settings.time))
+    });
     println!("  a second: {socket:.0} over the socket, {tls:.0} over TLS");
-    promises.at_least("TLS, of the socket's rate", ratio, 0.7);
+    targets.check_at_least("TLS, of the socket's rate", ratio, 0.7);
 
     let both = [std::process::id(), host.service().pid()];
-    let used =
-        || both.map(|process| resource_usage_of(process).expect("resource usage of the process").cpu_time).iter().sum::<Duration>();
+    let used = || {
+        both.map(|process| resource_usage_of(process).expect("resource usage of the process").cpu_time)
+            .iter()
+            .sum::<Duration>()
+    };
     let cost = |signer: &Signer| {
         let before = used();
         let count = signer.count(1, settings.time);
         (used() - before).as_secs_f64() * 1e6 / count as f64
     };
-    let [socket, tls, ratio] = compare(settings.rounds, || signers.each_ref().map(cost));
+    let [socket, tls, ratio] = compare_medians(settings.rounds, || signers.each_ref().map(cost));
     println!(
         "  processor time of program and service for each: {socket:.0} µs over the socket, {tls:.0} µs over TLS"
     );
-    promises.at_most("TLS, times the socket's processor time", ratio, 1.3);
+    targets.check_at_most("TLS, times the socket's processor time", ratio, 1.3);
 }
 
 /// Kills or pauses a host, and returns the latency of the next signature for each program that was using it.
 fn failover_latencies(site: &Deployment, is_silent: bool) -> Vec<Duration> {
     let mut hosts = [(); 2].map(|()| Host::start(&site.config));
-    let client = site.client(&hosts.each_ref());
+    let client = site.enroll_client(&hosts.each_ref());
     // A program chooses its host at random, and a single thread then sticks to it.
-    let programs = (0..PROGRAMS).map(|_| {
+    let programs = (0..FAILOVER_CLIENT_COUNT).map(|_| {
         let before = hosts.each_ref().map(Host::calls);
         let program = WorkerGroup::spawn(1, || {
             let signer = Signer::in_own_process(&client);
             (0..20).for_each(|_| signer.sign(signer.session));
             move || signer.sign(signer.session)
         });
-        let [first, second] = [0, 1].map(|place| hosts[place].calls() - before[place]);
+        let [first, second] = [0, 1].map(|index| hosts[index].calls() - before[index]);
         (usize::from(second > first), program)
     });
     let mut programs: Vec<(usize, WorkerGroup)> = programs.collect();
@@ -118,7 +122,7 @@ fn failover_latencies(site: &Deployment, is_silent: bool) -> Vec<Duration> {
         .collect()
 }
 
-fn deaths(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTargets) {
+fn measure_failover(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
     println!(
         "\nA program's first signature after its host died, in {} deaths of each kind:",
         settings.failures
@@ -128,18 +132,18 @@ fn deaths(site: &Deployment, settings: RunSettings, promises: &mut PerformanceTa
             (0..settings.failures).flat_map(|_| failover_latencies(site, is_silent)).collect();
         let [half, most, all] = [50, 99, 100].map(|of_hundred| percentile_ms(&mut times, of_hundred));
         println!("  {death}, {} programs: half after {half:.0} ms, all after {all:.0} ms", times.len());
-        promises.at_most(&format!("{death}: 99 of 100 after seconds"), most / 1e3, 2.0);
+        targets.check_at_most(&format!("{death}: 99 of 100 after seconds"), most / 1e3, 2.0);
     }
 }
 
-fn measure_connection_burst(site: &Deployment, promises: &mut PerformanceTargets) {
-    println!("\n{CLIENTS} processes with one client's certificate come to one host at once.");
+fn measure_connection_burst(site: &Deployment, targets: &mut PerformanceTargets) {
+    println!("\n{BURST_CLIENT_COUNT} processes with one client's certificate come to one host at once.");
     println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
     let host = Host::start(&site.config);
-    let client = site.client(&[&host]);
+    let client = site.enroll_client(&[&host]);
     // Loaded before forking, so that the processes share the library's pages. It is not initialised yet.
     let _library = Module::load();
-    let mut crowd = WorkerGroup::spawn(CLIENTS, || {
+    let mut crowd = WorkerGroup::spawn(BURST_CLIENT_COUNT, || {
         || {
             let signer = Signer::in_own_process(&client);
             signer.sign(signer.session);
@@ -153,8 +157,8 @@ fn measure_connection_burst(site: &Deployment, promises: &mut PerformanceTargets
     let took = milliseconds(begun.elapsed()) / 1e3;
     let logins = host.connections().iter().filter(|row| row["users"] != "").count();
     println!("  the host has {logins} programs that are logged in");
-    promises.at_least("served", served.min(logins) as f64, CLIENTS as f64);
-    promises.at_most("all after seconds", took, 10.0);
+    targets.check_at_least("served", served.min(logins) as f64, BURST_CLIENT_COUNT as f64);
+    targets.check_at_most("all after seconds", took, 10.0);
 }
 
 fn main() {
@@ -166,17 +170,17 @@ fn main() {
         true => RunSettings { rounds: 1, time: Duration::from_secs(1), failures: 1 },
         false => RunSettings { rounds: 5, time: Duration::from_secs(2), failures: 15 },
     };
-    let mut promises = PerformanceTargets::default();
+    let mut targets = PerformanceTargets::default();
     println!(
         "Hosts and their clients on one machine; load before: {}",
         pkcs11_tests::targets::load_average()
     );
     let site = Deployment::new();
-    measure_second_host(&site, settings, &mut promises);
-    tls(&site, settings, &mut promises);
-    deaths(&site, settings, &mut promises);
-    measure_connection_burst(&site, &mut promises);
-    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), promises.missed);
+    measure_second_host(&site, settings, &mut targets);
+    tls(&site, settings, &mut targets);
+    measure_failover(&site, settings, &mut targets);
+    measure_connection_burst(&site, &mut targets);
+    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), targets.missed);
     drop(site);
-    std::process::exit(i32::from(promises.missed > 0));
+    std::process::exit(i32::from(targets.missed > 0));
 }

@@ -51,7 +51,7 @@ impl Deployment {
     }
 
     /// Enrols a new client of these hosts, and returns its configuration.
-    pub fn client(&self, hosts: &[&Host]) -> PathBuf {
+    pub fn enroll_client(&self, hosts: &[&Host]) -> PathBuf {
         enroll(hosts, &format!("web{}", self.clients.replace(self.clients.get() + 1)), &[])
     }
 }
@@ -83,9 +83,9 @@ impl Signer {
     }
 
     /// Creates a signer for the P-256 key, in a process that has no other signer and so needs no copy of the library.
-    pub fn in_own_process(client: &Path) -> Signer {
+    pub fn in_own_process(client_config: &Path) -> Signer {
         let module = Module::load();
-        module.initialize(client).expect("C_Initialize");
+        module.initialize(client_config).expect("C_Initialize");
         Signer::new(module, EC)
     }
 
@@ -114,7 +114,7 @@ impl Signer {
     }
 
     /// Measures signatures per second.
-    pub fn rate(&self, threads: usize, time: Duration) -> f64 {
+    pub fn measure_signing_rate(&self, threads: usize, time: Duration) -> f64 {
         let begun = Instant::now();
         self.count(threads, time) as f64 / begun.elapsed().as_secs_f64()
     }

@@ -77,12 +77,13 @@ impl Load<'_> {
 
 fn echo(pace: Schedule) -> Vec<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut near = TcpStream::connect(listener.local_addr().expect("the listener's address")).expect("a connection");
-    let (mut far, _) = listener.accept().expect("a connection");
+    let mut client =
+        TcpStream::connect(listener.local_addr().expect("the listener's address")).expect("a connection");
+    let (mut server, _) = listener.accept().expect("a connection");
     std::thread::spawn(move || {
-        let mut word = [0; 512];
-        while far.read_exact(&mut word).is_ok() && far.write_all(&word).is_ok() {}
+        let mut payload = [0; 512];
+        while server.read_exact(&mut payload).is_ok() && server.write_all(&payload).is_ok() {}
     });
-    let mut word = [7; 512];
-    pace.run(|| near.write_all(&word).and_then(|()| near.read_exact(&mut word)).expect("an echo"))
+    let mut payload = [7; 512];
+    pace.run(|| client.write_all(&payload).and_then(|()| client.read_exact(&mut payload)).expect("an echo"))
 }

@@ -46,7 +46,7 @@ fn main() {
     );
     let quick = std::env::args().any(|argument| argument == "--quick");
     let (times, rounds, keys) = if quick { (4_000, 1, 500) } else { (40_000, 6, 10_000) };
-    let mut promises = PerformanceTargets::default();
+    let mut targets = PerformanceTargets::default();
     println!("KMS and its key store on one machine; load before: {}", pkcs11_tests::targets::load_average());
     let key_store = KeyStore::new();
     let neighbours = BackgroundLoad::new(&key_store.vault, keys);
@@ -56,12 +56,12 @@ fn main() {
     let decryption = key_store.pay.decrypt("orders", &encrypted, Some(b"project=nile"));
 
     println!("\nProcessor time, with {keys} keys on the token, TLS and two connections that stay:");
-    promises.at_most(
+    targets.check_at_most(
         "an encryption of 32 bytes, µs",
         cpu_micros_per_request(&proxy, &encryption, times),
         100.0,
     );
-    promises.at_most("its decryption, µs", cpu_micros_per_request(&proxy, &decryption, times), 100.0);
+    targets.check_at_most("its decryption, µs", cpu_micros_per_request(&proxy, &decryption, times), 100.0);
 
     println!(
         "\n{MAX_REQUESTS_PER_SECOND} requests a second for {rounds} × 10 s, while keys are made and a backup runs:"
@@ -71,21 +71,21 @@ fn main() {
     let (mut quietest, mut longest) = (f64::INFINITY, 0.0_f64);
     neighbours.run_during(|| {
         for _ in 0..rounds {
-            let mut answers = load.run(Duration::from_secs(10));
+            let mut latencies = load.run(Duration::from_secs(10));
             let [half, most, all] =
-                [50, 99, 100].map(|of_hundred| percentile_ms(&mut answers.service, of_hundred));
-            let echo = percentile_ms(&mut answers.echo, 99);
+                [50, 99, 100].map(|of_hundred| percentile_ms(&mut latencies.service, of_hundred));
+            let echo = percentile_ms(&mut latencies.echo, 99);
             println!("  half after {half:.2} ms, 99 of 100 after {most:.2} ms (a bare echo: {echo:.2} ms)");
             quietest = quietest.min(most);
             longest = longest.max(all);
         }
     });
     let used = (cpu_time(&proxy) - before).as_secs_f64() / begun.elapsed().as_secs_f64();
-    promises.at_most("share of a core", used, 0.5);
-    promises.at_most("99 of 100 after ms, the best time", quietest, 5.0);
-    promises.at_most("all after ms", longest, KMS_TIMEOUT_MS);
+    targets.check_at_most("share of a core", used, 0.5);
+    targets.check_at_most("99 of 100 after ms, the best time", quietest, 5.0);
+    targets.check_at_most("all after ms", longest, KMS_TIMEOUT_MS);
 
-    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), promises.missed);
+    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), targets.missed);
     drop(proxy);
-    std::process::exit(i32::from(promises.missed > 0));
+    std::process::exit(i32::from(targets.missed > 0));
 }

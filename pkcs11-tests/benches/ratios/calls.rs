@@ -1,7 +1,9 @@
 //! Measures the per-call overhead over the raw primitive, on 64 bytes, for every mechanism that processes data with a
 //! secret key or with none. Only our module is measured, in a separate process whose token allows triple DES.
 
-use crate::raw::{self, aead, cipher, digest, hmac, seal};
+use crate::raw::{
+    self, build_aead_operation, build_cipher_operation, build_hmac_operation, digest, select_aead,
+};
 use crate::{MAX_OVERHEAD_MICROS, Operation, median_rates, rustcrypto};
 use aws_lc_sys as aws;
 use cryptoki_sys::*;
@@ -39,7 +41,7 @@ const HASHES: [(Hash, [CK_MECHANISM_TYPE; 3]); 16] = [
 ];
 
 /// Returns an operation that runs the mechanism's raw primitive on 64 bytes, or `None` if there is no such baseline.
-fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
+fn build_raw_operation(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
     if let Some((hash, [digests, ..])) = HASHES.iter().find(|(_, kinds)| kinds.contains(&kind)) {
         // SAFETY: the function only returns a pointer to a static table.
         let (hash, digests) = (unsafe { hash() }, *digests == kind);
@@ -48,14 +50,15 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
             // One extra block accounts for computing the initial value of SHA-512/t.
             (true, _) if kind == CKM_SHA512_T => digest(hash, DATA_LENGTH + 128),
             (true, _) => digest(hash, DATA_LENGTH),
-            (false, false) => hmac(hash, DATA_LENGTH),
+            (false, false) => build_hmac_operation(hash, DATA_LENGTH),
             // AWS-LC has no HMAC with BLAKE2b, so hash the same number of blocks.
             (false, true) => digest(hash, 4 * DATA_LENGTH),
         });
     }
     // SAFETY: these functions only return pointers to static tables.
-    let cipher =
-        |kind: unsafe extern "C" fn() -> *const aws::EVP_CIPHER| cipher(unsafe { kind() }, DATA_LENGTH);
+    let cipher = |kind: unsafe extern "C" fn() -> *const aws::EVP_CIPHER| {
+        build_cipher_operation(unsafe { kind() }, DATA_LENGTH)
+    };
     Some(match kind {
         CKM_AES_ECB => cipher(aws::EVP_aes_256_ecb),
         CKM_AES_CBC | CKM_AES_CBC_PAD | CKM_AES_CTS => cipher(aws::EVP_aes_256_cbc),
@@ -68,18 +71,18 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         CKM_DES3_ECB | CKM_DES3_CBC => rustcrypto::triple_des(DATA_LENGTH),
         // Padding adds a block, and so does the subkey that CMAC mixes into the last one.
         CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::triple_des(DATA_LENGTH + 8),
-        CKM_AES_GCM | CKM_AES_GMAC => seal(DATA_LENGTH, aead(true)),
+        CKM_AES_GCM | CKM_AES_GMAC => build_aead_operation(DATA_LENGTH, select_aead(true)),
         // This mechanism also generates its IV.
         CLOUDHSM_AES_GCM => {
-            let (mut seal, mut iv) = (seal(DATA_LENGTH, aead(true)), [0; 12]);
+            let (mut seal, mut iv) = (build_aead_operation(DATA_LENGTH, select_aead(true)), [0; 12]);
             // SAFETY: the pointer and the length belong to the same array.
             Box::new(move || seal() && unsafe { aws::RAND_bytes(iv.as_mut_ptr(), iv.len()) } == 1)
         }
-        CKM_AES_CCM => raw::ccm(DATA_LENGTH),
-        CKM_CHACHA20_POLY1305 => seal(DATA_LENGTH, aead(false)),
-        CKM_CHACHA20 => raw::chacha20(DATA_LENGTH),
+        CKM_AES_CCM => raw::build_ccm_operation(DATA_LENGTH),
+        CKM_CHACHA20_POLY1305 => build_aead_operation(DATA_LENGTH, select_aead(false)),
+        CKM_CHACHA20 => raw::build_chacha20_operation(DATA_LENGTH),
         CKM_AES_CMAC | CKM_AES_CMAC_GENERAL | CKM_AES_XCBC_MAC | CKM_AES_XCBC_MAC_96 => {
-            raw::cmac(DATA_LENGTH)
+            raw::build_cmac_operation(DATA_LENGTH)
         }
         CKM_AES_KEY_WRAP
         | CKM_AES_KEY_WRAP_PAD
@@ -93,7 +96,7 @@ fn primitive(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
 }
 
 /// Generates a key that suits the mechanism.
-fn key(at: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
+fn key(fixture: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     let (maker, length) = match kind {
         CKM_CHACHA20 | CKM_CHACHA20_POLY1305 => (CKM_CHACHA20_KEY_GEN, None),
         CKM_AES_XTS => (CKM_AES_XTS_KEY_GEN, Some(64)),
@@ -106,15 +109,15 @@ fn key(at: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     };
     let length = length.map(|length| number(CKA_VALUE_LEN, length));
     let attributes: Vec<_> = length.into_iter().chain([yes(CKA_ENCRYPT), yes(CKA_SIGN)]).collect();
-    at.module.generate(at.session, maker, &attributes).expect("a key")
+    fixture.module.generate(fixture.session, maker, &attributes).expect("a key")
 }
 
 /// Returns the operation through our module: the Init call and the single-part call.
-fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
-    let (module, session) = (&at.module, at.session);
+fn ours(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
+    let (module, session) = (&fixture.module, fixture.session);
     let mut with = if kind == CKM_AES_CCM { ccm(DATA_LENGTH) } else { mechanism(kind) };
     let (mut data, mut out, size) = ([5u8; DATA_LENGTH], [0u8; 2 * DATA_LENGTH], DATA_LENGTH as CK_ULONG);
-    let key = if flags & CKF_DIGEST == 0 { key(at, kind) } else { 0 };
+    let key = if flags & CKF_DIGEST == 0 { key(fixture, kind) } else { 0 };
     Box::new(move || {
         let (data, mut capacity, out) = (data.as_mut_ptr(), out.len() as CK_ULONG, out.as_mut_ptr());
         let (begun, done) = if flags & CKF_DIGEST != 0 {
@@ -132,7 +135,7 @@ fn ours(at: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Opera
 }
 
 /// Returns the mechanism's name in the C headers.
-fn candidate(kind: CK_MECHANISM_TYPE) -> String {
+fn lookup_mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
     let headers =
         [include_str!("../../../include/pkcs11.h"), include_str!("../../../include/strongroom.h")].concat();
     let numbers = [format!(" {kind:#x}UL"), format!(" (CKM_VENDOR_DEFINED | {:#x}UL)", kind & 0xffff)];
@@ -142,36 +145,37 @@ fn candidate(kind: CK_MECHANISM_TYPE) -> String {
 }
 
 /// Measures the microseconds per operation of the raw primitive and of our module.
-fn micros_per_call(at: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
+fn micros_per_call(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
     let mut info = CK_MECHANISM_INFO::default();
-    assert_eq!(call!(at.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-    let rates = median_rates(&mut [Some(primitive(kind)?), Some(ours(at, kind, info.flags))], quick);
+    assert_eq!(call!(fixture.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
+    let rates =
+        median_rates(&mut [Some(build_raw_operation(kind)?), Some(ours(fixture, kind, info.flags))], quick);
     Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
 }
 
 /// The child process: prints a line for each mechanism. Returns false if any exceeds the overhead target.
-pub fn measure() -> bool {
-    let (at, mut count, mut kept) = (relaxed_fixture(), 0, true);
-    assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
+pub fn print_call_overheads() -> bool {
+    let (fixture, mut count, mut kept) = (relaxed_fixture(), 0, true);
+    assert_eq!(call!(fixture.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
-    assert_eq!(call!(at.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
+    assert_eq!(call!(fixture.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
     println!("\nMicroseconds for 64 bytes:             raw    ours    more");
     for kind in kinds {
-        let Some(mut found) = micros_per_call(at, kind, true) else { continue };
+        let Some(mut found) = micros_per_call(fixture, kind, true) else { continue };
         // A mechanism that looks slow in the quick measurement is measured again at full length.
         if found[1] - found[0] > MAX_OVERHEAD_MICROS {
-            found = micros_per_call(at, kind, false).expect("repeat the measurement");
+            found = micros_per_call(fixture, kind, false).expect("repeat the measurement");
         }
         let [raw, ours] = found;
         let broken = if ours - raw > MAX_OVERHEAD_MICROS { "  BROKEN PROMISE" } else { "" };
-        println!("  {:<34}{raw:>6.2}{ours:>8.2}{:>8.2}{broken}", candidate(kind), ours - raw);
+        println!("  {:<34}{raw:>6.2}{ours:>8.2}{:>8.2}{broken}", lookup_mechanism_name(kind), ours - raw);
         kept &= broken.is_empty();
     }
     kept
 }
 
 /// Runs the overhead measurement in a child process, for the module at `path`.
-pub fn calls(path: &str, missed_targets: &mut Vec<String>) {
+pub fn measure_call_overhead(path: &str, missed_targets: &mut Vec<String>) {
     let this = std::env::current_exe().expect("path of the current executable");
     let kept = Command::new(this).arg("--calls").env("STRONGROOM_MODULE", path).status().expect("a process");
     if !kept.success() {

@@ -26,7 +26,7 @@ use std::time::Duration;
 use subject::Subject;
 use task::{KeyPairType::*, Task, Task::*};
 
-const PASS_TIME: Duration = Duration::from_millis(150);
+const PASS_DURATION: Duration = Duration::from_millis(150);
 
 /// The benchmarks: name, task, and the target for our minimum throughput relative to the raw primitive (0 for no
 /// target).
@@ -99,7 +99,7 @@ fn run_pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
 
 /// Runs alternating passes, and returns each subject's median rate, or `None` if it does not support the task.
 fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>> {
-    let (passes, length) = if quick { (3, PASS_TIME / 5) } else { (7, PASS_TIME) };
+    let (passes, length) = if quick { (3, PASS_DURATION / 5) } else { (7, PASS_DURATION) };
     let mut rates = vec![Vec::new(); subjects.len()];
     for _ in 0..passes {
         for (subject, rates) in subjects.iter_mut().zip(&mut rates) {
@@ -114,7 +114,7 @@ fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Opti
 }
 
 /// Runs the rows of `BENCHMARKS` whose name contains `only`. Our module is also measured with a token key.
-fn measure(subjects: &[Subject], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
+fn run_benchmarks(subjects: &[Subject], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
     let openssl = openssl::Openssl::load();
     let names = ["aws-lc", "openssl", "rustcrypto"].into_iter();
     let names = names.chain(subjects.iter().map(|subject| &subject.name[..])).map(str::to_owned).collect();
@@ -137,7 +137,9 @@ fn measure(subjects: &[Subject], quick: bool, only: &str, missed_targets: &mut V
         if let Some(over) = of_raw.into_iter().flatten().reduce(f64::min).filter(|over| over < promise) {
             missed_targets.push(format!("{name}: {over:.2} of raw, promised {promise:.2}"));
         }
-        if let Some((ours, best)) = line.ours().zip(line.best_peer()).filter(|(ours, best)| ours < best) {
+        if let Some((ours, best)) =
+            line.our_rate().zip(line.best_peer_rate()).filter(|(ours, best)| ours < best)
+        {
             missed_targets.push(format!("{name}: {:.2} of the best peer", ours / best));
         }
         report.add(line);
@@ -166,9 +168,9 @@ impl Arguments {
                 ("--quick", _) => read.quick = true,
                 ("--objects", _) => read.objects = all.next().and_then(|number| number.parse().ok()),
                 ("--out", _) => read.out = all.next().map(PathBuf::from),
-                ("--calls", _) => std::process::exit(i32::from(!calls::measure())),
+                ("--calls", _) => std::process::exit(i32::from(!calls::print_call_overheads())),
                 ("--worker", _) => {
-                    scale::worker(&all.next().expect("a module"));
+                    scale::run_signing_worker(&all.next().expect("a module"));
                     std::process::exit(0);
                 }
                 ("--trips", _) => {
@@ -176,7 +178,7 @@ impl Arguments {
                     std::process::exit(0);
                 }
                 ("--echo", _) => {
-                    trip::echo(&all.next().expect("two lengths"));
+                    trip::run_echo_process(&all.next().expect("two lengths"));
                     std::process::exit(0);
                 }
                 (_, Some((name, path))) => read.modules.push((name.to_owned(), path.to_owned())),
@@ -197,13 +199,13 @@ fn main() {
     // one of the sections below.
     let only = std::env::var("ONLY").unwrap_or_default();
     let is_selected = |part: &str| part.contains(&only) && !quick;
-    let report = measure(&subjects, quick, &only, &mut missed_targets);
+    let report = run_benchmarks(&subjects, quick, &only, &mut missed_targets);
     if let Some(directory) = out {
         std::fs::write(directory.join("speed.json"), report.json()).expect("speed.json");
         std::fs::write(directory.join("speed.svg"), report.svg_chart()).expect("speed.svg");
     }
     if is_selected("calls") {
-        calls::calls(path, &mut missed_targets);
+        calls::measure_call_overhead(path, &mut missed_targets);
     }
     if is_selected("threads") {
         scale::threads(&subjects, &mut missed_targets);

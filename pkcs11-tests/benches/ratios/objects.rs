@@ -18,7 +18,7 @@ const PEER_KEY_COUNT: usize = 10_000;
 const WRITER_THREADS: usize = 8;
 
 /// Runs `f`, and returns its duration in microseconds.
-fn timed(f: impl FnOnce()) -> f64 {
+fn measure_micros(f: impl FnOnce()) -> f64 {
     let start = Instant::now();
     f();
     start.elapsed().as_secs_f64() * 1e6
@@ -80,7 +80,7 @@ fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
 
 /// Reinitialises the module and flushes recent writes to disk, because a million new keys keep the machine busy for a
 /// while.
-fn settle(subject: &mut Subject) {
+fn restart_and_sync_disk(subject: &mut Subject) {
     subject.restart(true);
     // SAFETY: `sync` has no preconditions.
     unsafe { libc::sync() };
@@ -99,13 +99,13 @@ fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
     let mut times = [const { Vec::new() }; 5];
     for number in &numbers {
         let mut key = 0;
-        times[0].push(timed(|| key = found(subject, *number)));
+        times[0].push(measure_micros(|| key = found(subject, *number)));
         let keys = Keys { public: key, private: key };
-        times[3].push(timed(|| drop(subject.operation(subject.session, gcm, keys).expect("a use"))));
-        times[1].push(timed(|| assert_eq!(found(subject, *number), key)));
-        times[2].push(timed(|| read_four_attributes(subject, key)));
+        times[3].push(measure_micros(|| drop(subject.operation(subject.session, gcm, keys).expect("a use"))));
+        times[1].push(measure_micros(|| assert_eq!(found(subject, *number), key)));
+        times[2].push(measure_micros(|| read_four_attributes(subject, key)));
     }
-    let list = timed(|| {
+    let list = measure_micros(|| {
         assert_eq!(call!(subject.module, C_FindObjectsInit, subject.session, null_mut(), 0), CKR_OK);
         let (mut some, mut count, mut all) = (vec![0; 10_000], 1, 0);
         while count > 0 {
@@ -121,7 +121,7 @@ fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
     });
     for _ in 0..rounds.min(31) {
         subject.finalize();
-        times[4].push(timed(|| subject.initialize_and_open()));
+        times[4].push(measure_micros(|| subject.initialize_and_open()));
     }
     subject.log_in(PIN);
     let [first_find, repeated_find, attributes, first_use, start] = times.map(median);
@@ -129,7 +129,7 @@ fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
 }
 
 /// Generates the keys numbered from `have` to `wanted`, with several threads for our module.
-fn fill(subject: &Subject, have: usize, wanted: usize) {
+fn generate_keys(subject: &Subject, have: usize, wanted: usize) {
     let next = AtomicUsize::new(have);
     std::thread::scope(|scope| {
         for _ in 0..if subject.name == "strongroom" { WRITER_THREADS } else { 1 } {
@@ -156,9 +156,9 @@ pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mu
         let many = if number == 0 { max_objects } else { PEER_KEY_COUNT };
         let mut have = 0;
         let both = [SMALL_KEY_COUNT, many].map(|wanted| {
-            let filled = timed(|| fill(subject, have, wanted)) / 1e6;
+            let filled = measure_micros(|| generate_keys(subject, have, wanted)) / 1e6;
             have = wanted;
-            settle(subject);
+            restart_and_sync_disk(subject);
             let times = measure_timings(subject, wanted);
             print!("  {:<14}{wanted:>8} keys", subject.name);
             times.rows().iter().for_each(|(what, time, _)| print!("  {what} {time:.1}"));
@@ -193,16 +193,18 @@ pub fn measure_durable_writes(subject: &Subject, missed_targets: &mut Vec<String
             .expect("a file");
     let (mut waits, mut keys) = (Vec::new(), Vec::new());
     for number in 0..101 {
-        waits.push(timed(|| {
+        waits.push(measure_micros(|| {
             file.write_all(&[7; 4096]).expect("written");
             file.sync_data().expect("on disk");
         }));
-        keys.push(timed(|| subject.generate_token_key(subject.session, &format!("durable {number}"))));
+        keys.push(measure_micros(|| {
+            subject.generate_token_key(subject.session, &format!("durable {number}"))
+        }));
     }
     let (wait, key) = (median(waits), median(keys));
     let begun = Instant::now();
     let many = 2_000;
-    fill(subject, 1 << 30, (1 << 30) + many);
+    generate_keys(subject, 1 << 30, (1 << 30) + many);
     let rate = many as f64 / begun.elapsed().as_secs_f64();
     let over = rate * key / 1e6;
     println!(

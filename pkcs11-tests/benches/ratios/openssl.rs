@@ -73,15 +73,15 @@ impl Openssl {
     /// Returns the OpenSSL operation for a task, or `None` if the task is not compared.
     pub fn operation(&'static self, task: Task) -> Option<Operation<'static>> {
         Some(match task {
-            Task::Sign(KeyPairType::Ed25519) => self.ed25519(false),
-            Task::Verify(KeyPairType::Ed25519) => self.ed25519(true),
+            Task::Sign(KeyPairType::Ed25519) => self.build_ed25519_operation(false),
+            Task::Verify(KeyPairType::Ed25519) => self.build_ed25519_operation(true),
             Task::Sign(KeyPairType::MlDsa65) | Task::Verify(KeyPairType::MlDsa65) => return None,
             Task::Sign(pair) => self.signature(pair, false),
             Task::Verify(pair) => self.signature(pair, true),
-            Task::Encrypt(size) => self.gcm(size),
+            Task::Encrypt(size) => self.build_gcm_operation(size),
             Task::Digest(size) => self.digest(size),
-            Task::Hmac(size) => self.hmac(size),
-            Task::Random(size) => self.random(size),
+            Task::Hmac(size) => self.build_hmac_operation(size),
+            Task::Random(size) => self.build_random_operation(size),
             _ => return None,
         })
     }
@@ -130,7 +130,7 @@ impl Openssl {
         }
     }
 
-    fn ed25519(&'static self, verify: bool) -> Operation<'static> {
+    fn build_ed25519_operation(&'static self, verify: bool) -> Operation<'static> {
         let (key, message, mut signature) = (self.key(c"ED25519", None, None), [7u8; 32], [0u8; 64]);
         // SAFETY: the key is never freed, and the buffers outlive the calls.
         let sign = move |signature: &mut [u8; 64]| unsafe {
@@ -155,7 +155,7 @@ impl Openssl {
         })
     }
 
-    fn gcm(&'static self, size: usize) -> Operation<'static> {
+    fn build_gcm_operation(&'static self, size: usize) -> Operation<'static> {
         let (key, mut iv, plain, mut sealed) = ([1u8; 32], [0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
         // SAFETY: the context is never freed, and the buffers outlive the calls.
         unsafe {
@@ -181,7 +181,7 @@ impl Openssl {
         })
     }
 
-    fn hmac(&'static self, size: usize) -> Operation<'static> {
+    fn build_hmac_operation(&'static self, size: usize) -> Operation<'static> {
         let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 32]);
         // SAFETY: the output buffer has the 32 bytes that HMAC-SHA-256 writes.
         Box::new(move || unsafe {
@@ -190,7 +190,7 @@ impl Openssl {
         })
     }
 
-    fn random(&'static self, size: usize) -> Operation<'static> {
+    fn build_random_operation(&'static self, size: usize) -> Operation<'static> {
         let mut out = vec![0u8; size];
         // SAFETY: the pointer and the length belong to the same buffer.
         Box::new(move || unsafe { (self.RAND_bytes)(out.as_mut_ptr(), size as c_int) == 1 })

@@ -89,19 +89,19 @@ impl Subject {
     /// Returns the task as an operation on the caller's session, or `None` if the module does not support it.
     pub fn operation(&self, session: CK_SESSION_HANDLE, task: Task, key: Keys) -> Option<Operation<'_>> {
         let mut operation = match task {
-            Task::Sign(pair) => self.sign(session, pair.mechanisms().1, key, pair.message()),
-            Task::Hmac(size) => self.sign(session, CKM_SHA256_HMAC, key, vec![5; size]),
-            Task::Verify(pair) => self.verify(session, pair, key)?,
-            Task::Agree => self.agree(session, key)?,
-            Task::X25519 => self.agree(session, key)?,
-            Task::DecryptOaep => self.decrypt(session, key)?,
-            Task::Decapsulate => self.decapsulate(session, key)?,
-            Task::WrapKey(kind) => self.wrap(session, key, kind)?,
-            Task::UnwrapKey(kind) => self.unwrap(session, key, kind)?,
-            Task::Derive(kind) => self.derive(session, key, mechanism(kind)),
-            Task::Encrypt(size) => self.encrypt(session, key, size),
+            Task::Sign(pair) => self.build_sign_operation(session, pair.mechanisms().1, key, pair.message()),
+            Task::Hmac(size) => self.build_sign_operation(session, CKM_SHA256_HMAC, key, vec![5; size]),
+            Task::Verify(pair) => self.build_verify_operation(session, pair, key)?,
+            Task::Agree => self.build_ecdh_operation(session, key)?,
+            Task::X25519 => self.build_ecdh_operation(session, key)?,
+            Task::DecryptOaep => self.build_decrypt_operation(session, key)?,
+            Task::Decapsulate => self.build_decapsulate_operation(session, key)?,
+            Task::WrapKey(kind) => self.build_wrap_operation(session, key, kind)?,
+            Task::UnwrapKey(kind) => self.build_unwrap_operation(session, key, kind)?,
+            Task::Derive(kind) => self.build_derive_operation(session, key, mechanism(kind)),
+            Task::Encrypt(size) => self.build_encrypt_operation(session, key, size),
             Task::Digest(size) => self.digest(session, size),
-            Task::Random(size) => self.random(session, size),
+            Task::Random(size) => self.build_random_operation(session, size),
             Task::Session => Box::new(|| {
                 let mut session = 0;
                 let opened = call!(self.module, C_OpenSession, self.slot, RW, null_mut(), None, &mut session);
@@ -115,7 +115,7 @@ impl Subject {
         operation().then_some(operation)
     }
 
-    fn sign(
+    fn build_sign_operation(
         &self,
         session: CK_SESSION_HANDLE,
         kind: CK_MECHANISM_TYPE,
@@ -133,7 +133,12 @@ impl Subject {
         })
     }
 
-    fn verify(&self, session: CK_SESSION_HANDLE, pair: KeyPairType, key: Keys) -> Option<Operation<'_>> {
+    fn build_verify_operation(
+        &self,
+        session: CK_SESSION_HANDLE,
+        pair: KeyPairType,
+        key: Keys,
+    ) -> Option<Operation<'_>> {
         let (mut mechanism, mut data) = (parameterless_mechanism(pair.mechanisms().1), pair.message());
         let (mut signature, input, size) = (vec![0u8; 4096], data.as_mut_ptr(), length(&data));
         let mut capacity = if pair == KeyPairType::Ed25519 { 64 } else { length(&signature) };
@@ -148,7 +153,7 @@ impl Subject {
     }
 
     /// Returns an operation that derives a shared secret and destroys it.
-    fn agree(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
+    fn build_ecdh_operation(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
         let point = self.module.attribute(session, key.public, CKA_EC_POINT).ok()?;
         // Strips the OCTET STRING header, which not all modules accept.
         let mut mechanism = ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", &point[2..]);
@@ -165,7 +170,7 @@ impl Subject {
         }))
     }
 
-    fn decrypt(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
+    fn build_decrypt_operation(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
         let mut mechanism = with(
             CKM_RSA_PKCS_OAEP,
             CK_RSA_PKCS_OAEP_PARAMS {
@@ -189,7 +194,7 @@ impl Subject {
     }
 
     /// Returns an operation that decapsulates a secret and destroys it.
-    fn decapsulate(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
+    fn build_decapsulate_operation(&self, session: CK_SESSION_HANDLE, key: Keys) -> Option<Operation<'_>> {
         let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let (sealed, _) = self.module.encapsulate(session, key.public, &attributes).ok()?;
         Some(Box::new(move || {
@@ -199,7 +204,12 @@ impl Subject {
     }
 
     /// Returns an operation that derives a key and destroys it.
-    fn derive(&self, session: CK_SESSION_HANDLE, key: Keys, mut by: CK_MECHANISM) -> Operation<'_> {
+    fn build_derive_operation(
+        &self,
+        session: CK_SESSION_HANDLE,
+        key: Keys,
+        mut by: CK_MECHANISM,
+    ) -> Operation<'_> {
         let attributes =
             [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
         Box::new(move || {
@@ -211,7 +221,7 @@ impl Subject {
     }
 
     /// Returns an operation that unwraps a key and destroys it.
-    fn unwrap(
+    fn build_unwrap_operation(
         &self,
         session: CK_SESSION_HANDLE,
         key: Keys,
@@ -233,7 +243,12 @@ impl Subject {
         }))
     }
 
-    fn wrap(&self, session: CK_SESSION_HANDLE, key: Keys, kind: CK_MECHANISM_TYPE) -> Option<Operation<'_>> {
+    fn build_wrap_operation(
+        &self,
+        session: CK_SESSION_HANDLE,
+        key: Keys,
+        kind: CK_MECHANISM_TYPE,
+    ) -> Option<Operation<'_>> {
         let wrapped = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
         let inner = self.module.generate(session, CKM_AES_KEY_GEN, &wrapped).ok()?;
         let mut mechanism = parameterless_mechanism(kind);
@@ -245,7 +260,7 @@ impl Subject {
         }))
     }
 
-    fn encrypt(&self, session: CK_SESSION_HANDLE, key: Keys, size: usize) -> Operation<'_> {
+    fn build_encrypt_operation(&self, session: CK_SESSION_HANDLE, key: Keys, size: usize) -> Operation<'_> {
         let (mut iv, mut data, mut sealed) = ([0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
         Box::new(move || {
             increment_nonce(&mut iv);
@@ -280,7 +295,7 @@ impl Subject {
         })
     }
 
-    fn random(&self, session: CK_SESSION_HANDLE, size: usize) -> Operation<'_> {
+    fn build_random_operation(&self, session: CK_SESSION_HANDLE, size: usize) -> Operation<'_> {
         let mut out = vec![0; size];
         Box::new(move || {
             call!(self.module, C_GenerateRandom, session, out.as_mut_ptr(), length(&out)) == CKR_OK

@@ -12,34 +12,34 @@ pub fn operation(task: Task) -> Option<Operation<'static>> {
     Some(match task {
         Task::Sign(pair) => signature(pair, false),
         Task::Verify(pair) => signature(pair, true),
-        Task::Agree => agree(),
-        Task::DecryptOaep => decrypt_oaep(),
-        Task::Decapsulate => decapsulate(),
-        Task::X25519 => x25519(),
+        Task::Agree => build_ecdh_operation(),
+        Task::DecryptOaep => build_oaep_operation(),
+        Task::Decapsulate => build_decapsulate_operation(),
+        Task::X25519 => build_x25519_operation(),
         Task::WrapKey(CKM_AES_KEY_WRAP) => wrap_key(32),
         Task::WrapKey(_) => wrap_key_padded(),
         Task::UnwrapKey(kind) => unwrap_key(kind == CKM_AES_KEY_WRAP_KWP),
-        Task::Derive(kind) => derive(kind == CKM_HKDF_DERIVE),
-        Task::Encrypt(size) => seal(size, aead(true)),
+        Task::Derive(kind) => build_kdf_operation(kind == CKM_HKDF_DERIVE),
+        Task::Encrypt(size) => build_aead_operation(size, select_aead(true)),
         Task::Digest(size) => digest(sha256(), size),
-        Task::Hmac(size) => hmac(sha256(), size),
-        Task::Random(size) => random(size),
+        Task::Hmac(size) => build_hmac_operation(sha256(), size),
+        Task::Random(size) => build_random_operation(size),
         Task::Session | Task::SessionInfo => return None,
     })
 }
 
 fn signature(pair: KeyPairType, verify: bool) -> Operation<'static> {
     match pair {
-        KeyPairType::Rsa(bits) => rsa(bits, verify),
-        KeyPairType::P256 => ecdsa(aws::NID_X9_62_prime256v1, 32, verify),
-        KeyPairType::P384 => ecdsa(aws::NID_secp384r1, 48, verify),
-        KeyPairType::Ed25519 => ed25519(verify),
-        KeyPairType::MlDsa65 => ml_dsa(verify),
+        KeyPairType::Rsa(bits) => build_rsa_operation(bits, verify),
+        KeyPairType::P256 => build_ecdsa_operation(aws::NID_X9_62_prime256v1, 32, verify),
+        KeyPairType::P384 => build_ecdsa_operation(aws::NID_secp384r1, 48, verify),
+        KeyPairType::Ed25519 => build_ed25519_operation(verify),
+        KeyPairType::MlDsa65 => build_ml_dsa_operation(verify),
     }
 }
 
 /// Generates an RSA key of this size.
-fn rsa_key(bits: u64) -> *mut aws::RSA {
+fn generate_rsa_key(bits: u64) -> *mut aws::RSA {
     // SAFETY: the handles are newly created and are never freed.
     unsafe {
         let (key, exponent) = (aws::RSA_new(), aws::BN_new());
@@ -49,8 +49,8 @@ fn rsa_key(bits: u64) -> *mut aws::RSA {
     }
 }
 
-fn rsa(bits: u64, verify: bool) -> Operation<'static> {
-    let (key, digest, mut signature, mut length) = (rsa_key(bits), [7u8; 32], [0u8; 1024], 0);
+fn build_rsa_operation(bits: u64, verify: bool) -> Operation<'static> {
+    let (key, digest, mut signature, mut length) = (generate_rsa_key(bits), [7u8; 32], [0u8; 1024], 0);
     // SAFETY: the key is never freed, and the buffers outlive the calls.
     let sign = move |signature: &mut [u8; 1024], length: &mut u32| unsafe {
         aws::RSA_sign(aws::NID_sha256, digest.as_ptr(), 32, signature.as_mut_ptr(), length, key) == 1
@@ -65,7 +65,7 @@ fn rsa(bits: u64, verify: bool) -> Operation<'static> {
     })
 }
 
-fn ecdsa(curve: i32, size: usize, verify: bool) -> Operation<'static> {
+fn build_ecdsa_operation(curve: i32, size: usize, verify: bool) -> Operation<'static> {
     let (digest, mut signature, mut length) = ([7u8; 48], [0u8; 160], 0);
     // SAFETY: the key is never freed, and the buffers outlive the calls.
     unsafe {
@@ -84,7 +84,7 @@ fn ecdsa(curve: i32, size: usize, verify: bool) -> Operation<'static> {
     }
 }
 
-fn ed25519(verify: bool) -> Operation<'static> {
+fn build_ed25519_operation(verify: bool) -> Operation<'static> {
     let (mut public, mut private, mut signature, message) = ([0u8; 32], [0u8; 64], [0u8; 64], [7u8; 32]);
     // SAFETY: the buffers have the documented sizes.
     unsafe {
@@ -102,7 +102,7 @@ fn ed25519(verify: bool) -> Operation<'static> {
 }
 
 /// ML-DSA over a precomputed message representative.
-fn ml_dsa(verify: bool) -> Operation<'static> {
+fn build_ml_dsa_operation(verify: bool) -> Operation<'static> {
     let (seed, representative, mut signature) = ([7u8; 32], [7u8; 64], vec![0u8; 3309]);
     // SAFETY: the key and contexts are never freed, and the buffers outlive the calls.
     unsafe {
@@ -126,7 +126,7 @@ fn ml_dsa(verify: bool) -> Operation<'static> {
 }
 
 /// ECDH on P-256, including decoding the peer's point.
-fn agree() -> Operation<'static> {
+fn build_ecdh_operation() -> Operation<'static> {
     let (mut point, mut shared) = ([0u8; 65], [0u8; 32]);
     // SAFETY: the key and the point are never freed, and the buffers outlive the calls.
     unsafe {
@@ -143,7 +143,7 @@ fn agree() -> Operation<'static> {
     }
 }
 
-fn x25519() -> Operation<'static> {
+fn build_x25519_operation() -> Operation<'static> {
     let (mut public, mut private, mut shared) = ([0u8; 32], [0u8; 32], [0u8; 32]);
     // SAFETY: the buffers have the documented sizes.
     unsafe {
@@ -152,8 +152,8 @@ fn x25519() -> Operation<'static> {
     }
 }
 
-fn decrypt_oaep() -> Operation<'static> {
-    let (key, secret, mut sealed, mut length) = (rsa_key(2048), [5u8; 32], [0u8; 256], 0);
+fn build_oaep_operation() -> Operation<'static> {
+    let (key, secret, mut sealed, mut length) = (generate_rsa_key(2048), [5u8; 32], [0u8; 256], 0);
     let padding = aws::RSA_PKCS1_OAEP_PADDING;
     // SAFETY: the key is never freed, and the buffers outlive the calls.
     unsafe {
@@ -167,7 +167,7 @@ fn decrypt_oaep() -> Operation<'static> {
     }
 }
 
-fn decapsulate() -> Operation<'static> {
+fn build_decapsulate_operation() -> Operation<'static> {
     let (mut sealed, mut shared) = (vec![0u8; 1088], [0u8; 32]);
     // SAFETY: the key and contexts are never freed, and the buffers outlive the calls.
     unsafe {
@@ -240,7 +240,7 @@ fn unwrap_key(padded: bool) -> Operation<'static> {
     }
 }
 
-fn derive(by_hkdf: bool) -> Operation<'static> {
+fn build_kdf_operation(by_hkdf: bool) -> Operation<'static> {
     let (secret, text, mut out) = ([1u8; 48], b"text", [0u8; 32]);
     // SAFETY: each length matches the buffer that it is passed with.
     Box::new(move || unsafe {
@@ -253,12 +253,12 @@ fn derive(by_hkdf: bool) -> Operation<'static> {
     })
 }
 
-pub fn aead(gcm: bool) -> *const aws::EVP_AEAD {
+pub fn select_aead(gcm: bool) -> *const aws::EVP_AEAD {
     // SAFETY: both functions only return a pointer to a static table.
     unsafe { if gcm { aws::EVP_aead_aes_256_gcm() } else { aws::EVP_aead_chacha20_poly1305() } }
 }
 
-pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
+pub fn build_aead_operation(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
     let (key, mut iv, plain, mut sealed) = ([1u8; 32], [0u8; 12], vec![5u8; size], vec![0u8; size + 16]);
     // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
@@ -274,9 +274,9 @@ pub fn seal(size: usize, kind: *const aws::EVP_AEAD) -> Operation<'static> {
 }
 
 /// Returns an encryption operation that sets the IV again for each message.
-pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
+pub fn build_cipher_operation(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
     // XTS requires the two halves of the key to differ.
-    let key: [u8; 64] = std::array::from_fn(|place| place as u8);
+    let key: [u8; 64] = std::array::from_fn(|index| index as u8);
     let (iv, plain, mut sealed) = ([7u8; 16], vec![5u8; size], vec![0u8; size + 16]);
     // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
@@ -291,7 +291,7 @@ pub fn cipher(kind: *const aws::EVP_CIPHER, size: usize) -> Operation<'static> {
 }
 
 /// AES-256-CCM, which needs the data length in advance.
-pub fn ccm(size: usize) -> Operation<'static> {
+pub fn build_ccm_operation(size: usize) -> Operation<'static> {
     let (key, iv, plain, mut sealed) = ([1u8; 32], [7u8; 12], vec![5u8; size], vec![0u8; size]);
     // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
@@ -310,7 +310,7 @@ pub fn ccm(size: usize) -> Operation<'static> {
     }
 }
 
-pub fn chacha20(size: usize) -> Operation<'static> {
+pub fn build_chacha20_operation(size: usize) -> Operation<'static> {
     let (key, iv, plain, mut sealed) = ([1u8; 32], [7u8; 12], vec![5u8; size], vec![0u8; size]);
     // SAFETY: both buffers are `size` bytes long.
     Box::new(move || unsafe {
@@ -333,7 +333,7 @@ pub fn digest(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
     })
 }
 
-pub fn hmac(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
+pub fn build_hmac_operation(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
     let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 64]);
     // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
@@ -349,7 +349,7 @@ pub fn hmac(kind: *const aws::EVP_MD, size: usize) -> Operation<'static> {
 }
 
 /// CMAC with AES-256.
-pub fn cmac(size: usize) -> Operation<'static> {
+pub fn build_cmac_operation(size: usize) -> Operation<'static> {
     let (key, data, mut mac) = ([1u8; 32], vec![5u8; size], [0u8; 16]);
     // SAFETY: the context is never freed, and the buffers outlive the calls.
     unsafe {
@@ -364,7 +364,7 @@ pub fn cmac(size: usize) -> Operation<'static> {
     }
 }
 
-fn random(size: usize) -> Operation<'static> {
+fn build_random_operation(size: usize) -> Operation<'static> {
     let mut out = vec![0u8; size];
     // SAFETY: the pointer and the length belong to the same buffer.
     Box::new(move || unsafe { aws::RAND_bytes(out.as_mut_ptr(), out.len()) == 1 })

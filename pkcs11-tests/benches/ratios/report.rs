@@ -32,22 +32,22 @@ fn format_rate(rate: Option<f64>) -> String {
 }
 
 impl ResultRow {
-    pub fn ours(&self) -> Option<f64> {
+    pub fn our_rate(&self) -> Option<f64> {
         self.rates[LIBRARY_COUNT]
     }
 
     /// Returns our rate divided by that of another subject.
     pub fn ratio_to(&self, other: usize) -> Option<f64> {
-        Some(self.ours()? / self.rates[other]?)
+        Some(self.our_rate()? / self.rates[other]?)
     }
 
     /// Returns our overhead per operation over the raw primitive, in microseconds.
     pub fn overhead_micros(&self) -> Option<f64> {
-        Some(1e6 / self.ours()? - 1e6 / self.rates[0]?)
+        Some(1e6 / self.our_rate()? - 1e6 / self.rates[0]?)
     }
 
     /// Returns the rate of the fastest other module.
-    pub fn best_peer(&self) -> Option<f64> {
+    pub fn best_peer_rate(&self) -> Option<f64> {
         self.rates[LIBRARY_COUNT + 1..].iter().flatten().copied().reduce(f64::max)
     }
 }

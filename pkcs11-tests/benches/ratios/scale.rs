@@ -65,9 +65,9 @@ pub fn threads(subjects: &[Subject], missed_targets: &mut Vec<String>) {
 
 /// A worker process on the shared token: signs for a while on as many threads as the variable `THREADS` says, and
 /// prints its rate.
-pub fn worker(path: &str) {
+pub fn run_signing_worker(path: &str) {
     let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
-    let subject = Subject::join("strongroom", path);
+    let subject = Subject::load_with_existing_token("strongroom", path);
     let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     println!("{:.0}", signing_rate(&subject, Keys { public: 0, private }, threads));
 }
@@ -81,8 +81,8 @@ pub fn measure_process_scaling(ours: &Subject, path: &str, missed_targets: &mut 
             Command::new(this).args(["--worker", path]).stdout(Stdio::piped()).spawn().expect("a process")
         };
         let workers: Vec<_> = (0..count).map(start).collect();
-        let rates = workers.into_iter().map(|worker| {
-            let output = worker.wait_with_output().expect("wait for the worker");
+        let rates = workers.into_iter().map(|child| {
+            let output = child.wait_with_output().expect("wait for the worker");
             String::from_utf8_lossy(&output.stdout).trim().parse::<f64>().expect("a rate")
         });
         rates.sum()

@@ -31,7 +31,7 @@ impl Server {
 }
 
 /// Starts our service with its socket in this directory. Returns it, and a client configuration for it.
-pub fn serve(module: &Path, directory: &Path) -> (Server, PathBuf) {
+pub fn start_service(module: &Path, directory: &Path) -> (Server, PathBuf) {
     let (socket, config) = (directory.join("ours"), directory.join("client.toml"));
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
         .expect("configuration");
@@ -47,7 +47,7 @@ impl Drop for Server {
 }
 
 /// Measures the signatures per second of a process that loads this module, with this environment variable set.
-fn rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 {
+fn measure_signing_rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 {
     let one = || {
         let mut worker = Command::new(std::env::current_exe().expect("path of the current executable"));
         worker.arg("--worker").arg(module).env("THREADS", threads.to_string()).envs(variable.clone());
@@ -83,15 +83,15 @@ fn idle(socket: &Path, process: u32) -> u64 {
 /// Measures the round trips per second of 256 bytes to another thread over a socket, which is the OS's minimum cost for
 /// a call.
 fn echo() -> f64 {
-    let (mut near, mut far) = UnixStream::pair().expect("a pair");
+    let (mut client, mut peer) = UnixStream::pair().expect("a pair");
     std::thread::spawn(move || {
         let mut bytes = [0; 256];
-        while far.read_exact(&mut bytes).is_ok() && far.write_all(&bytes).is_ok() {}
+        while peer.read_exact(&mut bytes).is_ok() && peer.write_all(&bytes).is_ok() {}
     });
     let (start, mut trips, mut bytes) = (Instant::now(), 0, [0; 256]);
     while start.elapsed() < Duration::from_secs(1) {
-        near.write_all(&bytes).expect("there");
-        near.read_exact(&mut bytes).expect("back");
+        client.write_all(&bytes).expect("there");
+        client.read_exact(&mut bytes).expect("back");
         trips += 1;
     }
     f64::from(trips) / start.elapsed().as_secs_f64()
@@ -101,7 +101,7 @@ pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<Stri
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let module = Path::new(path);
     let directory = tempfile::tempdir().expect("temporary directory");
-    let (server, config) = serve(module, directory.path());
+    let (server, config) = start_service(module, directory.path());
     let (socket, other) = (directory.path().join("ours"), directory.path().join("theirs"));
     let mut command = Command::new("p11-kit");
     let command = command.args(["server", "--foreground", "--name"]).arg(&other);
@@ -110,15 +110,15 @@ pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<Stri
         Command::new("sh").args(["-c", "dpkg -L p11-kit-modules | grep /p11-kit-client.so$"]).output();
     let client = PathBuf::from(String::from_utf8_lossy(&found.expect("dpkg").stdout).trim());
     let kit = |socket: &Path| Some(("P11_KIT_SERVER_ADDRESS", format!("unix:path={}", socket.display())));
-    let ways = [
+    let setups = [
         ("in the program", module, None),
         ("at the service", module, Some(("STRONGROOM_CONFIG", config.display().to_string()))),
         ("there, by p11-kit", &client, kit(&socket)),
         ("p11-kit server", &client, kit(&other)),
     ];
     println!("\nP-256 sign a second by 1 and 8 threads of a process, with the key:");
-    let rates = ways.map(|(name, module, variable)| {
-        let rates = [1, 8].map(|threads| rate(module, variable.clone(), threads));
+    let rates = setups.map(|(name, module, variable)| {
+        let rates = [1, 8].map(|threads| measure_signing_rate(module, variable.clone(), threads));
         println!("  {name:<18}{:>9.0}{:>9.0}", rates[0], rates[1]);
         rates
     });

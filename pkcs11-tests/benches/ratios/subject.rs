@@ -32,24 +32,24 @@ impl Subject {
     /// token is used as it is.
     pub fn load(name: &str, path: &str) -> Subject {
         let own = std::env::var("BENCH_PIN").ok().filter(|_| name != "strongroom");
-        let mut subject = Self::initialized(name, path);
+        let mut subject = Self::load_and_initialize(name, path);
         match &own {
-            Some(_) => subject.open(),
-            None => subject.make_token(),
+            Some(_) => subject.open_session(),
+            None => subject.create_token(),
         }
         subject.log_in(own.as_ref().map_or(PIN, |pin| pin.as_bytes()));
         subject
     }
 
     /// Loads and initialises the module, and logs in to a token that another process made.
-    pub fn join(name: &str, path: &str) -> Subject {
-        let mut subject = Self::initialized(name, path);
-        subject.open();
+    pub fn load_with_existing_token(name: &str, path: &str) -> Subject {
+        let mut subject = Self::load_and_initialize(name, path);
+        subject.open_session();
         subject.log_in(PIN);
         subject
     }
 
-    fn initialized(name: &str, path: &str) -> Subject {
+    fn load_and_initialize(name: &str, path: &str) -> Subject {
         let module = Module::load_from(Path::new(path));
         let mut subject = Subject { name: name.into(), module, slot: 0, session: 0 };
         subject.initialize();
@@ -57,7 +57,7 @@ impl Subject {
         subject
     }
 
-    fn make_token(&mut self) {
+    fn create_token(&mut self) {
         let mut label = [b' '; 32];
         label[..5].copy_from_slice(b"bench");
         // The initial officer PINs. NSS has none, and its token already exists.
@@ -72,7 +72,7 @@ impl Subject {
             assert_eq!(made, CKR_OK, "{}: C_InitToken", self.name);
             self.slot = self.first_slot();
         }
-        self.open();
+        self.open_session();
         self.login(CKU_SO, officer);
         let output = |what, done: pkcs11_tests::Result<()>| {
             done.unwrap_or_else(|e| panic!("{}: {what}: {e:#x}", self.name));
@@ -111,7 +111,7 @@ impl Subject {
         assert_eq!(code, CKR_OK, "{}: C_Initialize", self.name);
     }
 
-    fn open(&mut self) {
+    fn open_session(&mut self) {
         self.session = self.new_session();
     }
 
@@ -153,7 +153,7 @@ impl Subject {
         self.initialize();
         // Looks the slot up again, because SoftHSM2's slot IDs can change on reinitialisation.
         self.slot = self.first_slot();
-        self.open();
+        self.open_session();
     }
 
     /// Generates an AES token key.

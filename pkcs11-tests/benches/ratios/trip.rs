@@ -2,7 +2,7 @@
 //! echo.
 
 use crate::scale::SHARED_KEY_LABEL;
-use crate::service::serve;
+use crate::service::start_service;
 use crate::subject::Subject;
 use crate::task::{KeyPairType, Task};
 use cryptoki_sys::CKO_PRIVATE_KEY;
@@ -33,7 +33,7 @@ struct Worker {
 
 /// The main loop of a [`Worker`]: reads the index of a task, and calls it `CALLS_PER_PASS` times.
 pub fn worker(path: &str) {
-    let subject = Subject::join("strongroom", path);
+    let subject = Subject::load_with_existing_token("strongroom", path);
     let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     let operation = |(_, task, ..): &(_, Task, _, _)| {
         subject.operation(subject.new_session(), *task, Keys { public: 0, private }).expect("an operation")
@@ -49,12 +49,13 @@ pub fn worker(path: &str) {
 
 /// The echo process: reads requests and writes responses of the given lengths on standard input, a socket, until it
 /// closes.
-pub fn echo(lengths: &str) {
+pub fn run_echo_process(lengths: &str) {
     let mut stream =
         UnixStream::from(std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned().expect("a socket"));
-    let (ask, answer) = lengths.split_once(' ').expect("two lengths");
-    let [mut ask, answer] = [ask, answer].map(|length| vec![7; length.parse().expect("a length")]);
-    while stream.read_exact(&mut ask).is_ok() && stream.write_all(&answer).is_ok() {}
+    let (request, response) = lengths.split_once(' ').expect("two lengths");
+    let [mut request, response] =
+        [request, response].map(|length| vec![7; length.parse().expect("a length")]);
+    while stream.read_exact(&mut request).is_ok() && stream.write_all(&response).is_ok() {}
 }
 
 /// Returns the CPU time that a process has used so far.
@@ -76,21 +77,25 @@ impl Worker {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a worker");
         let (commands, replies) = (child.stdin.take().expect("stdin"), child.stdout.take().expect("stdout"));
         let mut worker = Worker { child, commands, replies: BufReader::new(replies) };
-        worker.answer();
+        worker.wait_for_reply();
         worker
     }
 
-    fn answer(&mut self) {
-        assert_ne!(self.replies.read_line(&mut String::new()).expect("the worker's reply"), 0, "the worker ended");
+    fn wait_for_reply(&mut self) {
+        assert_ne!(
+            self.replies.read_line(&mut String::new()).expect("the worker's reply"),
+            0,
+            "the worker ended"
+        );
     }
 
     /// Runs one batch, and returns the CPU seconds per call, including the service's.
-    fn pass(&mut self, work: usize, service: Option<u32>) -> f64 {
+    fn run_batch(&mut self, work: usize, service: Option<u32>) -> f64 {
         let all = [Some(self.child.id()), service];
         let now = || all.iter().flatten().map(|process| process_cpu_time(*process)).sum::<Duration>();
         let before = now();
         writeln!(self.commands, "{work}").expect("a word");
-        self.answer();
+        self.wait_for_reply();
         (now() - before).as_secs_f64() / CALLS_PER_PASS as f64
     }
 }
@@ -103,15 +108,15 @@ impl Drop for Worker {
 }
 
 /// Measures the CPU seconds of one request and response between two processes that do nothing else.
-fn bare([ask, answer]: [usize; 2]) -> f64 {
+fn bare([request, response]: [usize; 2]) -> f64 {
     let (mut near, far) = UnixStream::pair().expect("a pair");
     let mut other = Command::new(std::env::current_exe().expect("path of the current executable"));
-    let other = other.args(["--echo", &format!("{ask} {answer}")]).stdin(OwnedFd::from(far)).spawn();
+    let other = other.args(["--echo", &format!("{request} {response}")]).stdin(OwnedFd::from(far)).spawn();
     let mut other = other.expect("an echo");
-    let (ask, mut answer) = (vec![7; ask], vec![0; answer]);
+    let (request, mut response) = (vec![7; request], vec![0; response]);
     let mut trip = || {
-        near.write_all(&ask).expect("there");
-        near.read_exact(&mut answer).expect("back");
+        near.write_all(&request).expect("there");
+        near.read_exact(&mut response).expect("back");
     };
     trip();
     let now = || process_cpu_time(std::process::id()) + process_cpu_time(other.id());
@@ -126,13 +131,14 @@ fn bare([ask, answer]: [usize; 2]) -> f64 {
 pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let (module, directory) = (Path::new(path), tempfile::tempdir().expect("temporary directory"));
-    let (server, config) = serve(module, directory.path());
+    let (server, config) = start_service(module, directory.path());
     let (mut here, mut there) = (Worker::start(module, None), Worker::start(module, Some(&config)));
     println!("\nMicroseconds of processor time for a call there, here, and for a bare echo:");
     for (number, (name, _, lengths, promised)) in MEASURED_CALLS.into_iter().enumerate() {
         let mut rounds: Vec<[f64; 4]> = (0..ROUNDS)
             .map(|_| {
-                let all = [there.pass(number, Some(server.id())), here.pass(number, None), bare(lengths)];
+                let all =
+                    [there.run_batch(number, Some(server.id())), here.run_batch(number, None), bare(lengths)];
                 let [there, here, bare] = all.map(|seconds| seconds * 1e6);
                 [(there - here) / bare, there, here, bare]
             })

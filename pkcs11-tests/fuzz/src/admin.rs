@@ -42,7 +42,7 @@ fn call(client: &mut Client, message: &[u8]) -> Option<bool> {
     let response = read_frame(&client.stream)?;
     let limits = DecodeLimits::new(usize::MAX, |_| Ok(()));
     let mut reader = Reader::new(&response, &limits);
-    Fields::read(&mut reader).and_then(|_| reader.end()).expect("a well-formed response");
+    Fields::read(&mut reader).and_then(|_| reader.check_fully_consumed()).expect("a well-formed response");
     Some(response[1..].starts_with(b"\x65value"))
 }
 

@@ -16,6 +16,6 @@ pub fn run(input: &[u8]) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let token = Token::new(Fixture::new("backup", |_| {}).config);
     let officer = token.log_in(Role::Officer, None, PASSWORD).unwrap();
-    token.found_cluster(access(&officer), "one").unwrap();
+    token.create_cluster(access(&officer), "one").unwrap();
     fuzzing::seeds(&token, access(&officer), &FILE)
 }

@@ -28,14 +28,14 @@ pub fn run(input: &[u8]) {
     if let Some(invitation) = Invitation::parse(&text) {
         assert_eq!(Invitation::parse(&invitation.to_string()), Some(invitation));
     }
-    if let Ok(line) = pasted::invitation(&text) {
+    if let Ok(line) = pasted::parse_enrolment_line(&text) {
         let mut invitation = line.invitation;
-        checksum::add(&mut invitation);
-        let found = pasted::invitation(&format!("strongroom enroll {invitation}")).unwrap();
+        checksum::embed_checksums(&mut invitation);
+        let found = pasted::parse_enrolment_line(&format!("strongroom enroll {invitation}")).unwrap();
         assert_eq!((found.invitation, found.verdict), (invitation, ChecksumVerdict::Intact));
     }
-    if let Ok(keys) = pasted::host_keys(&text) {
-        assert_eq!(pasted::host_keys(&checksum::trust_line(&keys)).unwrap(), keys);
+    if let Ok(keys) = pasted::parse_host_keys(&text) {
+        assert_eq!(pasted::parse_host_keys(&checksum::format_trust_line(&keys)).unwrap(), keys);
     }
 }
 
@@ -44,8 +44,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ["hsm-a.example:9466", "192.0.2.1:9466", "[2001:db8::1]:7"].map(|host| Address::tls(host).unwrap());
     let mut invitation = Invitation { hosts: hosts.to_vec(), slot: 3, code: [5; 16], host: [0xfb; 32] };
     let without_checksum = invitation.to_string();
-    checksum::add(&mut invitation);
-    let trust = checksum::trust_line(&[[1; 32], [0xfe; 32]]);
+    checksum::embed_checksums(&mut invitation);
+    let trust = checksum::format_trust_line(&[[1; 32], [0xfe; 32]]);
     let old_trust = format!("keys:{}", trust.rsplit(':').next().unwrap());
     let forms = |line: String| {
         let wrapped =

@@ -14,9 +14,9 @@ static TOKEN: Mutex<Option<Token>> = Mutex::new(None);
 /// Gives the token every kind of record: members, an epoch, a tombstone, key versions and restrictions.
 fn create_cluster(token: &Token) {
     let officer = token.log_in(Role::Officer, None, PASSWORD).unwrap();
-    token.found_cluster(access(&officer), "one").unwrap();
+    token.create_cluster(access(&officer), "one").unwrap();
     token.approve_join(access(&officer), &PendingJoin::new("two").unwrap().request).unwrap();
-    let epoch = token.new_epoch(access(&officer)).unwrap();
+    let epoch = token.propose_epoch(access(&officer)).unwrap();
     token.store_epoch(access(&officer), &token.store().unwrap(), &epoch).unwrap();
     let user = token.log_in(Role::User, None, PASSWORD).unwrap();
     let find = |label| token.find(access(&user), &vec![text(CKA_LABEL, label)]).unwrap();
@@ -37,7 +37,13 @@ pub fn run(input: &[u8]) {
 
 /// Reads the records, because most of them are decoded only when they are used. Any of this may fail.
 fn use_token(token: &Token) {
-    let _ = (token.info(), token.users(), token.members(), token.client_ids(), token.epoch());
+    let _ = (
+        token.info(),
+        token.users(),
+        token.members(),
+        token.client_ids(),
+        token.epoch_and_stale_record_count(),
+    );
     for (role, name) in [(Role::Officer, "so"), (Role::User, "user")] {
         let Ok(login) = token.log_in(role, Some(name), PASSWORD) else { continue };
         for object in token.find(access(&login), &Vec::new()).unwrap_or_default() {

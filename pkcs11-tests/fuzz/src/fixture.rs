@@ -81,7 +81,7 @@ fn create_token(config: SlotConfig, customize: fn(&Token)) {
     for name in ["user", "bob"] {
         token.create_user(access(&officer), name, Role::User, PASSWORD).unwrap();
     }
-    let application = host.application().unwrap();
+    let application = host.create_application().unwrap();
     application.initialize().unwrap();
     application.run(|| create_keys(&Session::new(LocalSession::new(application.library(), 0, usize::MAX))));
     drop(application);

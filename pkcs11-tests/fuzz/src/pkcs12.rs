@@ -62,7 +62,7 @@ fn to_ber(der: &[u8]) -> Vec<u8> {
         OCTET_STRING if one.contents.len() > 100 => [&[0x24, 0x80], one.whole, &[0, 0]].concat(),
         _ => one.whole.to_vec(),
     };
-    ber::parse_all(der).unwrap().iter().flat_map(convert).collect()
+    ber::parse_all_elements(der).unwrap().iter().flat_map(convert).collect()
 }
 
 fn openssl(arguments: &str) -> Vec<u8> {

@@ -105,7 +105,7 @@ pub fn call_key_functions(recorder: &CallRecorder) -> TestKeys {
 fn call_derive_functions(recorder: &CallRecorder) {
     let (module, session, mut key) = (&recorder.module, recorder.session.get(), 0);
     let (mut by, length) = (kdf(CKM_HKDF_DERIVE, b"text"), [number(CKA_VALUE_LEN, 32)]);
-    let (base, mut list) = (module.derivation_key(session), template(&length));
+    let (base, mut list) = (module.generate_derivation_key(session), template(&length));
     shown!(recorder, C_DeriveKey, session, &mut by, base, list.as_mut_ptr(), 1, &mut key);
     let pair = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768);
     let (mut by, mut out, mut length) = (mechanism(CKM_AES_KEY_GEN), [0; 1088], 1088);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 pub struct CliFixture {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// Asserts that a command succeeded, and returns its standard output.
@@ -28,7 +28,7 @@ impl Default for CliFixture {
 impl CliFixture {
     /// Creates a token with an officer, the default user `user`, and the users alice and bob.
     pub fn new() -> CliFixture {
-        let vault = CliFixture { folder: tempfile::tempdir().expect("temporary directory") };
+        let vault = CliFixture { directory: tempfile::tempdir().expect("temporary directory") };
         vault.configure("");
         vault.checked_output(&["cluster", "activate"]);
         for name in ["user", "alice", "bob"] {
@@ -44,11 +44,11 @@ impl CliFixture {
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Builds a `strongroom` command that runs in this directory. Its environment has the passwords of the users and of
@@ -57,8 +57,8 @@ impl CliFixture {
         let mut command = cli::program();
         command
             .args(arguments)
-            .current_dir(self.folder())
-            .env("HOME", self.folder())
+            .current_dir(self.directory())
+            .env("HOME", self.directory())
             .env("STRONGROOM_CONFIG", "strongroom.toml")
             .env("STRONGROOM_OFFICER_PASSWORD", "correct-horse")
             .env("STRONGROOM_PASSWORD", "battery-staple")
@@ -82,7 +82,7 @@ impl CliFixture {
         let tool = Path::new(own.get_program()).parent().expect("the executable's directory").to_owned();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut shell = Command::new("bash");
-        shell.args(["-euo", "pipefail", "-c", commands]).current_dir(self.folder()).stdin(Stdio::null());
+        shell.args(["-euo", "pipefail", "-c", commands]).current_dir(self.directory()).stdin(Stdio::null());
         shell.envs(own.get_envs().filter_map(|(name, value)| Some((name, value?))));
         shell.env("PATH", format!("{}:{path}", tool.display()));
         String::from_utf8_lossy(&stdout_of_success(commands, shell.output().expect("bash"))).into_owned()
@@ -98,9 +98,9 @@ impl CliFixture {
 
     /// Runs a command with `--json`, and returns the `data` field of its output.
     pub fn json(&self, arguments: &[&str]) -> Json {
-        let answer: Json =
+        let response: Json =
             serde_json::from_str(&self.checked_output(&[arguments, &["--json"]].concat())).expect("JSON");
-        answer["data"].clone()
+        response["data"].clone()
     }
 
     /// The rows of `key list`.
@@ -123,7 +123,7 @@ impl CliFixture {
     /// Runs a program in this directory, and returns its output.
     pub fn ran(&self, program: &str, arguments: &[&str]) -> Vec<u8> {
         let mut command = Command::new(program);
-        let ran = command.args(arguments).current_dir(self.folder()).stdin(Stdio::null()).output();
+        let ran = command.args(arguments).current_dir(self.directory()).stdin(Stdio::null()).output();
         let ran = ran.unwrap_or_else(|error| panic!("{program} must be installed: {error}"));
         stdout_of_success(&format!("{program} {}", arguments.join(" ")), ran)
     }
@@ -132,7 +132,7 @@ impl CliFixture {
     pub fn pkcs11_tool(&self, arguments: &[&str]) -> String {
         let mut command = Command::new("pkcs11-tool");
         command.arg("--module").arg(module_path().canonicalize().expect("the module"));
-        command.args(["--login", "--pin", "battery-staple"]).args(arguments).current_dir(self.folder());
+        command.args(["--login", "--pin", "battery-staple"]).args(arguments).current_dir(self.directory());
         let ran = command.env("STRONGROOM_CONFIG", "strongroom.toml").output();
         String::from_utf8_lossy(&stdout_of_success(&arguments.join(" "), ran.expect("pkcs11-tool")))
             .into_owned()

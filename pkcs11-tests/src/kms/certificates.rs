@@ -11,7 +11,7 @@ impl Certificates {
     /// The proxy's host name.
     pub const HOST: &str = "keys.example.com";
     /// The name that KMS has in its certificate.
-    pub const KMS: &str = "cks.kms.eu-central-1.amazonaws.com";
+    pub const KMS_SUBJECT_NAME: &str = "cks.kms.eu-central-1.amazonaws.com";
 
     /// Creates the CA `ca` and the service's certificate `proxy`.
     pub fn new(directory: &Path) -> Certificates {
@@ -26,13 +26,17 @@ impl Certificates {
     }
 
     pub fn root(&self, name: &str) {
-        self.openssl(&format!("req -x509 {KEY} -keyout {name}.key -out {name}.pem -days 2 -subj /CN={name}"));
+        self.openssl(&format!(
+            "req -x509 {NEW_KEY_OPTIONS} -keyout {name}.key -out {name}.pem -days 2 -subj /CN={name}"
+        ));
     }
 
     /// Issues a certificate for a host name from the CA `root`. Existing files are replaced one by one with atomic
     /// renames, as ACME clients do.
     pub fn issue(&self, name: &str, host: &str, root: &str) {
-        self.openssl(&format!("req -new {KEY} -keyout {name}.new.key -out {name}.csr -subj /CN={host}"));
+        self.openssl(&format!(
+            "req -new {NEW_KEY_OPTIONS} -keyout {name}.new.key -out {name}.csr -subj /CN={host}"
+        ));
         let usage = format!("subjectAltName=DNS:{host}\nextendedKeyUsage=serverAuth,clientAuth\n");
         std::fs::write(self.path(&format!("{name}.usage")), usage).expect("file");
         self.openssl(&format!(
@@ -45,12 +49,12 @@ impl Certificates {
         }
     }
 
-    fn openssl(&self, words: &str) {
+    fn openssl(&self, arguments: &str) {
         let mut command = Command::new("openssl");
-        command.current_dir(&self.0).args(words.split_whitespace()).stdin(Stdio::null());
+        command.current_dir(&self.0).args(arguments.split_whitespace()).stdin(Stdio::null());
         let ran = command.output().expect("openssl; ci/install openssl");
-        assert!(ran.status.success(), "{words}: {}", String::from_utf8_lossy(&ran.stderr));
+        assert!(ran.status.success(), "{arguments}: {}", String::from_utf8_lossy(&ran.stderr));
     }
 }
 
-const KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+const NEW_KEY_OPTIONS: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";

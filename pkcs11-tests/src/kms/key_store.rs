@@ -28,15 +28,15 @@ impl KeyStore {
     /// Creates the fixture, passing `options` as extra arguments to `kms create-store`.
     pub fn with_options(options: &[&str]) -> KeyStore {
         let vault = CliFixture::new();
-        let certificates = Certificates::new(vault.folder());
+        let certificates = Certificates::new(vault.directory());
         let pay = create_store(&vault, "pay", options);
         vault.checked_output(&["kms", "add-key", "pay", "orders"]);
         KeyStore { vault, certificates, pay }
     }
 
     /// Builds the command `strongroom kms serve`, with extra arguments.
-    pub fn command(&self, words: &[&str]) -> Command {
-        self.vault.command(&[&["kms", "serve"], words].concat())
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        self.vault.command(&[&["kms", "serve"], arguments].concat())
     }
 
     pub fn serve(&self) -> Proxy {
@@ -58,5 +58,5 @@ pub fn create_store(vault: &CliFixture, name: &str, options: &[&str]) -> Externa
 
 /// Sets a request's ID, so that its line can be found in the log.
 pub fn with_request_id(request: Request, id: &str) -> Request {
-    request.with(|body| body["requestMetadata"]["kmsRequestId"] = id.into())
+    request.edit_body(|body| body["requestMetadata"]["kmsRequestId"] = id.into())
 }

@@ -23,7 +23,8 @@ pub struct Proxy {
 impl Proxy {
     /// Runs `command` and waits until the proxy is ready. The address and certificate arguments are added here.
     pub fn start(command: Command, certificates: &Certificates) -> Proxy {
-        Proxy::try_start(command, certificates).unwrap_or_else(|output| panic!("the proxy did not start: {output}"))
+        Proxy::try_start(command, certificates)
+            .unwrap_or_else(|output| panic!("the proxy did not start: {output}"))
     }
 
     /// Like `start`, but returns the proxy's output as the error if it fails to start.

@@ -43,7 +43,7 @@ impl Request {
     }
 
     /// Changes the body's JSON.
-    pub fn with(mut self, change: impl FnOnce(&mut Value)) -> Request {
+    pub fn edit_body(mut self, change: impl FnOnce(&mut Value)) -> Request {
         let mut body = serde_json::from_slice(&self.body).expect("JSON");
         change(&mut body);
         self.body = body.to_string().into_bytes();
@@ -55,7 +55,8 @@ impl Request {
         let date = date(self.time.unwrap_or_else(SystemTime::now));
         let mut headers = vec![("host".to_owned(), host.to_owned()), ("x-amz-date".to_owned(), date.clone())];
         headers.extend(self.headers.iter().cloned());
-        let authorization = self.authorization.clone().unwrap_or_else(|| self.authorize(&date, &headers));
+        let authorization =
+            self.authorization.clone().unwrap_or_else(|| self.build_authorization_header(&date, &headers));
         if !authorization.is_empty() {
             headers.push(("authorization".into(), authorization));
         }
@@ -64,7 +65,7 @@ impl Request {
         [format!("{} {} HTTP/1.1\r\n{lines}\r\n", self.method, self.path).as_bytes(), &self.body].concat()
     }
 
-    fn authorize(&self, date: &str, headers: &[(String, String)]) -> String {
+    fn build_authorization_header(&self, date: &str, headers: &[(String, String)]) -> String {
         let scope = format!("{}/{}/{}/aws4_request", &date[..8], self.region, self.service);
         format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={}, Signature={}",
@@ -83,7 +84,7 @@ impl Request {
         let canonical = format!("{}\n{path}\n{query}\n{lines}\n{signed}\n{body}", self.method);
         let text = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hex(&Sha256::digest(canonical)));
         let first = format!("AWS4{}", self.secret).into_bytes();
-        hex(&scope.split('/').chain([&*text]).fold(first, |key, part| mac(&key, part)))
+        hex(&scope.split('/').chain([&*text]).fold(first, |key, part| hmac_sha256(&key, part)))
     }
 }
 
@@ -92,7 +93,7 @@ fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
 }
 
-fn mac(key: &[u8], text: &str) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
     let keyed = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     keyed.chain_update(text).finalize().into_bytes().to_vec()
 }

@@ -63,7 +63,7 @@ impl Command {
     }
 
     /// Returns whether the command changes only a key's restrictions.
-    fn restricts(&self) -> bool {
+    fn is_restriction(&self) -> bool {
         matches!(
             self,
             Command::Unshare(..)
@@ -166,13 +166,13 @@ impl KeyTarget {
 pub fn random_step(rng: &mut SeededRng, model: &Model) -> Step {
     let slots: Vec<_> = (0..model.tokens.len()).map(|slot| (slot, possible_commands(model, slot))).collect();
     let able: Vec<_> = slots.iter().filter(|(_, kinds)| !kinds.is_empty()).collect();
-    let (slot, kinds) = able[rng.below(able.len())];
-    let kind = &kinds[rng.below(kinds.len())];
-    (*slot, kind[rng.below(kind.len())])
+    let (slot, kinds) = able[rng.next_below(able.len())];
+    let kind = &kinds[rng.next_below(kinds.len())];
+    (*slot, kind[rng.next_below(kind.len())])
 }
 
 /// Returns whether cluster tests may use the command. They run on the real clock and take no backups.
-fn in_cluster(command: &Command) -> bool {
+fn is_allowed_in_cluster(command: &Command) -> bool {
     !matches!(command, Command::BackUp | Command::Restore(_) | Command::NextDay)
 }
 
@@ -188,8 +188,8 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
             continue;
         }
         named.push(KeyTarget { key, which: VersionSelector::All });
-        let there = token.versions.iter().filter(|(id, version)| id.0 == key && !version.deleted);
-        named.extend(there.map(|(id, _)| KeyTarget { key, which: VersionSelector::One(id.1) }));
+        let existing = token.versions.iter().filter(|(id, version)| id.0 == key && !version.deleted);
+        named.extend(existing.map(|(id, _)| KeyTarget { key, which: VersionSelector::One(id.1) }));
         match token.version_in_state(key, VersionState::Pending) {
             None => rotations.extend([Command::Rotate(key), Command::RetireNow(key)]),
             Some(_) => rotations.extend([Command::Finish(key), Command::RetireNow(key)]),
@@ -207,7 +207,7 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
     let (today, whole) = (model.today, |one: KeyTarget| one.which == VersionSelector::All);
     let others = |owner: User| USERS.into_iter().filter(move |user| *user != owner);
     // Do not restore keys that have changed owner since the backup.
-    let is_theirs = |(id, then): &(&VersionId, &Version)| {
+    let has_same_owner = |(id, then): &(&VersionId, &Version)| {
         let mut now = token.versions.iter().filter(|(other, _)| other.0 == id.0);
         now.all(|(_, now)| now.owner == then.owner)
     };
@@ -215,7 +215,11 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
         then.keys().any(|id| id.0 == key && token.versions[id].deleted)
     };
     let restored = token.backups.last().into_iter().flat_map(|then| {
-        then.iter().filter(is_theirs).map(|(id, _)| *id).filter(|id| misses(id.0, then)).collect::<Vec<_>>()
+        then.iter()
+            .filter(has_same_owner)
+            .map(|(id, _)| *id)
+            .filter(|id| misses(id.0, then))
+            .collect::<Vec<_>>()
     });
     let kinds = vec![
         creations,
@@ -248,14 +252,14 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
     ];
     let is_left = |command: &Command| match (slot, model.relation) {
         // A clone receives keys and grants only from the first token.
-        (1, TokenRelation::Clones) => command.restricts(),
+        (1, TokenRelation::Clones) => command.is_restriction(),
         (_, TokenRelation::Clones) => *command != Command::Heal,
-        (1, TokenRelation::Partitioned) => command.restricts(),
+        (1, TokenRelation::Partitioned) => command.is_restriction(),
         // A grant on one host may lose a conflict with a change on the other. Only restrictions always survive.
         (_, TokenRelation::Partitioned) => {
-            !matches!(command, Command::Create(_) | Command::Share(..)) && in_cluster(command)
+            !matches!(command, Command::Create(_) | Command::Share(..)) && is_allowed_in_cluster(command)
         }
-        (_, TokenRelation::Connected) => in_cluster(command),
+        (_, TokenRelation::Connected) => is_allowed_in_cluster(command),
     };
     let left = kinds.into_iter().map(|kind| kind.into_iter().filter(is_left).collect::<Vec<_>>());
     left.filter(|kind| !kind.is_empty()).collect()

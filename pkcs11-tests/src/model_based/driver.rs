@@ -2,7 +2,7 @@
 //! and each user's resulting access is probed through the module.
 
 use super::commands::{ArgumentNames, Step};
-use super::environment::{self, SECRETS, TestEnvironment};
+use super::environment::{self, PASSWORD_VARIABLES, TestEnvironment};
 use super::model::{AccessFact, Day, KeyUse, Model, Slot, USERS, User, VersionId};
 use super::rules::Rule;
 use crate::cli::{self, RunCommand};
@@ -45,7 +45,7 @@ impl std::fmt::Display for ModelMismatch {
 
 /// What users could do with a token after a command, and what failed.
 #[derive(Default)]
-struct Observed {
+struct ObservedAccess {
     can: BTreeSet<AccessFact>,
     cannot: BTreeSet<AccessFact>,
 }
@@ -82,7 +82,7 @@ impl<S: TestEnvironment> ModelDriver<S> {
         let config = self.site.begin();
         self.known = ObservedKeys::default();
         for (user, role) in USERS.iter().zip(&mut self.users) {
-            let password = SECRETS[1].1;
+            let password = PASSWORD_VARIABLES[1].1;
             role.send(&format!("begin {}|{user}:{password}|{}", config.display(), self.site.tokens()));
         }
         self.users.iter_mut().for_each(|role| assert_eq!(role.read_response(), "ready"));
@@ -122,7 +122,10 @@ impl<S: TestEnvironment> ModelDriver<S> {
         let options = [environment::slot_options(slot), by].concat();
         let script = [&["strongroom".to_owned()], &options[..], &script].concat();
         let mut shell = cli::program();
-        shell.current_dir(self.site.directory()).envs(SECRETS).envs(self.site.environment(model.today));
+        shell
+            .current_dir(self.site.directory())
+            .envs(PASSWORD_VARIABLES)
+            .envs(self.site.environment(model.today));
         shell.env("STRONGROOM_CONFIG", "config.toml");
         self.known.script.push(script.join(" "));
         let done = shell.args(options).args(words).run();
@@ -134,26 +137,34 @@ impl<S: TestEnvironment> ModelDriver<S> {
     }
 
     /// Probes what each user can do. `data` holds the ciphertexts from before the last command.
-    fn observe(&mut self, slot: Slot, data: &Ciphertexts, model: &Model) -> Result<Observed, ModelMismatch> {
+    fn observe(
+        &mut self,
+        slot: Slot,
+        data: &Ciphertexts,
+        model: &Model,
+    ) -> Result<ObservedAccess, ModelMismatch> {
         let ciphertexts: String = data.values().map(|data| format!("|{data}")).collect();
         self.users.iter_mut().for_each(|role| role.send(&format!("try {slot}{ciphertexts}")));
-        let answers: Vec<Value> = self
+        let responses: Vec<Value> = self
             .users
             .iter_mut()
             .map(|role| serde_json::from_str(&role.read_response()).expect("JSON"))
             .collect();
-        for (user, answer) in USERS.iter().zip(&answers) {
-            for one in list(&answer["found"]) {
-                self.known.record_version(slot, user, (word(&one[0]), word(&one[1])), model)?;
+        for (user, response) in USERS.iter().zip(&responses) {
+            for one in json_array(&response["found"]) {
+                self.known.record_version(slot, user, (json_string(&one[0]), json_string(&one[1])), model)?;
             }
         }
-        let mut observed = Observed::default();
-        for (user, answer) in USERS.iter().zip(&answers) {
-            self.known.read(user, answer, data, &mut observed);
+        let mut observed = ObservedAccess::default();
+        for (user, response) in USERS.iter().zip(&responses) {
+            self.known.record_response(user, response, data, &mut observed);
         }
-        let made = answers.iter().flat_map(|answer| list(&answer["makes"]));
+        let made = responses.iter().flat_map(|response| json_array(&response["makes"]));
         for one in made.filter(|one| one[1] != "") {
-            self.known.data.entry(self.known.ids[word(&one[0])]).or_insert_with(|| word(&one[1]).to_owned());
+            self.known
+                .data
+                .entry(self.known.ids[json_string(&one[0])])
+                .or_insert_with(|| json_string(&one[1]).to_owned());
         }
         Ok(observed)
     }
@@ -166,11 +177,11 @@ impl<S: TestEnvironment> ModelDriver<S> {
     }
 }
 
-fn list(value: &Value) -> &[Value] {
+fn json_array(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn word(value: &Value) -> &str {
+fn json_string(value: &Value) -> &str {
     value.as_str().expect("a text")
 }
 
@@ -190,31 +201,38 @@ impl ObservedKeys {
         });
         let version = known.ok_or_else(|| ModelMismatch::UnknownKey(user, label.to_owned()))?;
         if self.ids.insert(id.to_owned(), version).is_none() {
-            self.script.push(format!("{}=$(id {label})", variable(version)));
+            self.script.push(format!("{}=$(id {label})", shell_variable_name(version)));
         }
         self.labels.insert((slot, version), label.to_owned());
         Ok(())
     }
 
-    fn read(&self, user: User, answer: &Value, data: &Ciphertexts, observed: &mut Observed) {
-        let version = |one: &Value| self.ids[word(&one[0])];
-        for one in list(&answer["found"]).iter().filter(|one| word(&one[1]) == version(one).0) {
+    fn record_response(
+        &self,
+        user: User,
+        response: &Value,
+        data: &Ciphertexts,
+        observed: &mut ObservedAccess,
+    ) {
+        let version = |one: &Value| self.ids[json_string(&one[0])];
+        for one in json_array(&response["found"]).iter().filter(|one| json_string(&one[1]) == version(one).0)
+        {
             observed.can.insert(AccessFact::Finds(user, version(one)));
         }
-        for one in list(&answer["makes"]) {
+        for one in json_array(&response["makes"]) {
             observed.can.insert(AccessFact::CanUse(user, KeyUse::EncryptOrSign, version(one)));
         }
-        for (id, does) in data.keys().zip(list(&answer["opens"])) {
+        for (id, does) in data.keys().zip(json_array(&response["opens"])) {
             observed.add(does == true, AccessFact::CanUse(user, KeyUse::Decrypt, *id));
         }
-        for one in list(&answer["went_on"]) {
+        for one in json_array(&response["went_on"]) {
             let what = if one[1] == true { KeyUse::EncryptOrSign } else { KeyUse::Decrypt };
             observed.add(one[2] == true, AccessFact::CanContinue(user, what, version(one)));
         }
     }
 }
 
-impl Observed {
+impl ObservedAccess {
     fn add(&mut self, can: bool, fact: AccessFact) {
         if can { &mut self.can } else { &mut self.cannot }.insert(fact);
     }
@@ -250,7 +268,7 @@ impl<S: TestEnvironment> ArgumentNames for CommandNames<'_, S> {
 
     fn id(&self, version: VersionId) -> String {
         let found = self.known.ids.iter().find(|(_, known)| **known == version).expect("an id");
-        if self.for_script { format!("${}", variable(version)) } else { found.0.clone() }
+        if self.for_script { format!("${}", shell_variable_name(version)) } else { found.0.clone() }
     }
 
     fn date(&self, day: Day) -> String {
@@ -258,6 +276,6 @@ impl<S: TestEnvironment> ArgumentNames for CommandNames<'_, S> {
     }
 }
 
-fn variable((key, number): VersionId) -> String {
+fn shell_variable_name((key, number): VersionId) -> String {
     format!("{key}_{number}")
 }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The passwords that every command receives in its environment.
-pub const SECRETS: [(&str, &str); 5] = [
+pub const PASSWORD_VARIABLES: [(&str, &str); 5] = [
     ("STRONGROOM_OFFICER_PASSWORD", "87654321"),
     ("STRONGROOM_PASSWORD", "12345678"),
     ("STRONGROOM_DESTINATION_PIN", "12345678"),
@@ -19,7 +19,7 @@ pub const SECRETS: [(&str, &str); 5] = [
 ];
 
 /// Environment variables.
-pub type Variables = Vec<(String, String)>;
+pub type EnvironmentVariables = Vec<(String, String)>;
 
 pub trait TestEnvironment {
     /// Resets to tokens without keys. Returns the configuration for the users' processes.
@@ -32,9 +32,9 @@ pub trait TestEnvironment {
     /// Formats a day as a date, such as 2030-01-02.
     fn date(&self, day: Day) -> String;
     /// Returns the environment for a command that runs on this day.
-    fn environment(&self, today: Day) -> Variables;
+    fn environment(&self, today: Day) -> EnvironmentVariables;
     /// Returns the environment for the users' processes, which run across several days.
-    fn users_environment(&self) -> Variables;
+    fn users_environment(&self) -> EnvironmentVariables;
     /// Waits until changes have replicated to all reachable tokens.
     fn settle(&mut self, _relation: TokenRelation) {}
     /// Returns the preamble of the reproduction script.
@@ -57,7 +57,7 @@ pub struct TokenCopies<'a> {
     count: u32,
     /// The service through which users access the token, if any. Each sequence starts a new one.
     service: Option<Service>,
-    is_at_service: bool,
+    uses_service: bool,
 }
 
 /// Each sequence starts at noon, so that real elapsed time never crosses midnight.
@@ -83,19 +83,21 @@ pub fn format_date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()[..10].to_owned()
 }
 
-const SLOTS: [&str; 2] = ["[[slot]]\\npath = \"token.db\"", "[[slot]]\\nid = 1\\npath = \"clone.db\""];
-const KDF: &str = "\\n[slot.kdf]\\nmemory_kib = 8192\\npasses = 1\\n";
+const SLOT_CONFIGS: [&str; 2] = ["[[slot]]\\npath = \"token.db\"", "[[slot]]\\nid = 1\\npath = \"clone.db\""];
+const KDF_CONFIG: &str = "\\n[slot.kdf]\\nmemory_kib = 8192\\npasses = 1\\n";
 
 impl TemplateTokens {
     pub fn new(tokens: usize) -> TemplateTokens {
-        TemplateTokens::prepared(tokens, &[])
+        TemplateTokens::with_setup_commands(tokens, &[])
     }
 
     /// Creates the tokens, and runs the `extra` commands (space-separated arguments) before the first token is cloned.
-    pub fn prepared(tokens: usize, extra: &[String]) -> TemplateTokens {
+    pub fn with_setup_commands(tokens: usize, extra: &[String]) -> TemplateTokens {
         let (directory, config) = cheap_config();
-        let text: String =
-            SLOTS[..tokens].iter().map(|slot| format!("{slot}{KDF}").replace("\\n", "\n")).collect();
+        let text: String = SLOT_CONFIGS[..tokens]
+            .iter()
+            .map(|slot| format!("{slot}{KDF_CONFIG}").replace("\\n", "\n"))
+            .collect();
         std::fs::write(&config, text).expect("configuration");
         let mut commands = vec!["cluster activate".to_owned()];
         commands.extend(USERS.map(|user| format!("user create {user}")));
@@ -106,7 +108,7 @@ impl TemplateTokens {
         }
         for arguments in &commands {
             let mut command = cli::program();
-            command.current_dir(directory.path()).args(arguments.split(' ')).envs(SECRETS);
+            command.current_dir(directory.path()).args(arguments.split(' ')).envs(PASSWORD_VARIABLES);
             let done = command.env("STRONGROOM_CONFIG", &config).run();
             assert!(done.status.success(), "{arguments}: {}", String::from_utf8_lossy(&done.stderr));
         }
@@ -127,20 +129,27 @@ impl TemplateTokens {
     /// The lines of a shell script that makes the same tokens.
     pub fn script(&self) -> Vec<String> {
         let mut lines = vec!["cd $(mktemp -d); export STRONGROOM_CONFIG=$PWD/config.toml".to_owned()];
-        lines.push(format!("export {}", SECRETS.map(|(name, value)| format!("{name}={value}")).join(" ")));
-        lines.extend(SLOTS[..self.tokens].iter().map(|slot| format!("printf '{slot}{KDF}' >>config.toml")));
+        lines.push(format!(
+            "export {}",
+            PASSWORD_VARIABLES.map(|(name, value)| format!("{name}={value}")).join(" ")
+        ));
+        lines.extend(
+            SLOT_CONFIGS[..self.tokens]
+                .iter()
+                .map(|slot| format!("printf '{slot}{KDF_CONFIG}' >>config.toml")),
+        );
         lines.extend(self.commands.iter().map(|arguments| format!("strongroom {arguments}")));
         lines
     }
 
     pub fn copies(&self) -> TokenCopies<'_> {
         let directory = tempfile::tempdir().expect("temporary directory");
-        TokenCopies { fresh: self, directory, count: 0, service: None, is_at_service: false }
+        TokenCopies { fresh: self, directory, count: 0, service: None, uses_service: false }
     }
 
     /// Like `copies`, but users reach the token through `strongroom serve` instead of opening it in-process.
-    pub fn copies_at_service(&self) -> TokenCopies<'_> {
-        TokenCopies { is_at_service: true, ..self.copies() }
+    pub fn copies_behind_service(&self) -> TokenCopies<'_> {
+        TokenCopies { uses_service: true, ..self.copies() }
     }
 }
 
@@ -163,7 +172,7 @@ impl TestEnvironment for TokenCopies<'_> {
         self.fresh.copy_to(&self.directory());
         self.set_clock(0);
         let config = self.directory().join("config.toml");
-        if !self.is_at_service {
+        if !self.uses_service {
             return config;
         }
         let service = Service::start_with(&config, &self.users_environment());
@@ -183,18 +192,18 @@ impl TestEnvironment for TokenCopies<'_> {
     fn perform_event(&mut self, command: &Command, today: Day) -> String {
         assert_eq!(*command, Command::NextDay);
         self.set_clock(today + 1);
-        clock_line(today + 1)
+        format_faketime_export(today + 1)
     }
 
     fn date(&self, day: Day) -> String {
         format_date(noon(day))
     }
 
-    fn environment(&self, today: Day) -> Variables {
+    fn environment(&self, today: Day) -> EnvironmentVariables {
         clock::shifted_clock_env(&clock_offset(today))
     }
 
-    fn users_environment(&self) -> Variables {
+    fn users_environment(&self) -> EnvironmentVariables {
         self.set_clock(0);
         let mut variables = clock::shifted_clock_env("");
         variables.retain(|(name, _)| name != "FAKETIME");
@@ -210,17 +219,20 @@ impl TestEnvironment for TokenCopies<'_> {
             r#"id() { strongroom --json --user alice key info "$1" | grep -o '"id":"[^"]*' | cut -c7-; }"#
                 .into(),
         );
-        if self.is_at_service {
+        if self.uses_service {
             lines.push("# Here users reach the token through `strongroom serve`.".into());
         }
         if has_dates {
-            lines.extend([format!("export LD_PRELOAD={}", clock::faketime_library()), clock_line(0)]);
+            lines.extend([
+                format!("export LD_PRELOAD={}", clock::faketime_library()),
+                format_faketime_export(0),
+            ]);
         }
         lines
     }
 }
 
-fn clock_line(day: Day) -> String {
+fn format_faketime_export(day: Day) -> String {
     format!("export FAKETIME='@{} 12:00:00'", format_date(noon(day)))
 }
 

@@ -136,7 +136,7 @@ impl Model {
             VersionState::Retired { signs_until } => signs_until.is_none_or(|last| last < self.today),
             VersionState::Active | VersionState::Pending => false,
         };
-        token.has(user, id)
+        token.has_access(user, id)
             && !token.statements.is_suspended(id)
             && begins
             && match what {
@@ -158,7 +158,7 @@ impl Model {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreShared);
                 let token = &mut self.tokens[slot];
                 token.statements.record(key.key, scope, Restriction::Shared(user, true));
-                token.each(key.key, scope, |version| version.users.extend([user]));
+                token.update_versions(key.key, scope, |version| version.users.extend([user]));
             }
             Command::Unshare(key, user) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreUnshared);
@@ -174,11 +174,11 @@ impl Model {
             }
             Command::SetValidity(key, first, last) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreDated);
-                let ends = self.is_enabled(Rule::ReplacedPairEnds);
+                let ends = self.is_enabled(Rule::RetiredPairStopsSigning);
                 let token = &mut self.tokens[slot];
                 token.statements.record(key.key, scope, Restriction::FirstDay(first));
                 token.statements.record(key.key, scope, Restriction::LastDay(last));
-                token.each(key.key, scope, |version| match &mut version.state {
+                token.update_versions(key.key, scope, |version| match &mut version.state {
                     VersionState::Retired { signs_until: Some(day) } if !ends => {
                         *day = last.unwrap_or(Day::MAX)
                     }
@@ -188,7 +188,7 @@ impl Model {
             // The key stays shared with the same users.
             Command::Transfer(key, to) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreTransferred);
-                self.tokens[slot].each(key.key, scope, |version| {
+                self.tokens[slot].update_versions(key.key, scope, |version| {
                     version.users.remove(to);
                     version.owner = to;
                     version.transfers += 1;
@@ -196,18 +196,18 @@ impl Model {
             }
             Command::Delete(key) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreDeleted);
-                self.tokens[slot].each(key.key, scope, |version| version.deleted = true);
+                self.tokens[slot].update_versions(key.key, scope, |version| version.deleted = true);
             }
             Command::Rotate(key) => drop(self.new_version(slot, key, VersionState::Pending)),
-            Command::Finish(key) => self.finish(slot, key),
+            Command::Finish(key) => self.finish_rotation(slot, key),
             Command::RetireNow(key) => {
-                self.replace(slot, key);
-                self.end_signatures(slot, key);
+                self.replace_active_version(slot, key);
+                self.disable_signing(slot, key);
             }
             Command::BackUp => {
-                let there = self.tokens[slot].versions.iter().filter(|(_, version)| !version.deleted);
-                let there = there.map(|(id, version)| (*id, version.clone())).collect();
-                self.tokens[slot].backups.push(there);
+                let existing = self.tokens[slot].versions.iter().filter(|(_, version)| !version.deleted);
+                let existing = existing.map(|(id, version)| (*id, version.clone())).collect();
+                self.tokens[slot].backups.push(existing);
             }
             Command::Restore((key, _)) => self.restore(slot, key),
             Command::Replicate(key) => self.replicate(key),
@@ -228,8 +228,8 @@ impl Model {
             (VersionSelector::All, _) if !self.is_enabled(all) => {
                 Scope::One(at(VersionState::Active).expect("an active version"))
             }
-            (VersionSelector::All, Some(waits)) if !self.is_enabled(Rule::WaitingVersionFollows) => {
-                Scope::AllBut(waits)
+            (VersionSelector::All, Some(pending)) if !self.is_enabled(Rule::PendingVersionIsIncluded) => {
+                Scope::AllBut(pending)
             }
             (VersionSelector::All, _) => Scope::All,
         }
@@ -254,7 +254,7 @@ impl Model {
     }
 
     /// Creates a new active version, and retires the active and pending ones.
-    fn replace(&mut self, slot: Slot, key: Key) {
+    fn replace_active_version(&mut self, slot: Slot, key: Key) {
         let new = self.new_version(slot, key, VersionState::Active);
         for (id, version) in &mut self.tokens[slot].versions {
             if id.0 == key && id.1 != new && !matches!(version.state, VersionState::Retired { .. }) {
@@ -265,25 +265,26 @@ impl Model {
 
     /// Activates the pending version for all users of the old one. Applications that still use the old certificate can
     /// sign until the end of the next day.
-    fn finish(&mut self, slot: Slot, key: Key) {
+    fn finish_rotation(&mut self, slot: Slot, key: Key) {
         let (tomorrow, token) = (self.today + 1, &mut self.tokens[slot]);
         let [old, new] = [VersionState::Active, VersionState::Pending]
             .map(|state| token.version_in_state(key, state).expect("a version"));
         token.statements.replace(key, old, new, tomorrow - 1);
-        let mut put = |number, state| token.each(key, Scope::One(number), |version| version.state = state);
+        let mut put =
+            |number, state| token.update_versions(key, Scope::One(number), |version| version.state = state);
         put(old, VersionState::Retired { signs_until: Some(tomorrow) });
         put(new, VersionState::Active);
         let users = token.versions[&(key, old)].users.clone();
-        token.each(key, Scope::One(new), |version| {
+        token.update_versions(key, Scope::One(new), |version| {
             let others = users.iter().filter(|user| **user != version.owner);
             version.users.extend(others.copied());
         });
     }
 
     /// Stops all versions of a compromised key from signing, because an attacker who has one could have the others too.
-    fn end_signatures(&mut self, slot: Slot, key: Key) {
-        let all = self.is_enabled(Rule::StolenKeysSignNoMore);
-        self.tokens[slot].each(key, Scope::All, |version| {
+    fn disable_signing(&mut self, slot: Slot, key: Key) {
+        let all = self.is_enabled(Rule::CompromisedVersionsCannotSign);
+        self.tokens[slot].update_versions(key, Scope::All, |version| {
             if let VersionState::Retired { signs_until } = &mut version.state
                 && all
             {
@@ -294,7 +295,7 @@ impl Model {
 
     /// Restores a key's deleted versions from the last backup. Restrictions set since the backup still apply.
     fn restore(&mut self, slot: Slot, key: Key) {
-        let earlier = self.is_enabled(Rule::RestoredVersionIsEarlier);
+        let earlier = self.is_enabled(Rule::RestoredVersionStaysRetired);
         let unshared = self.is_enabled(Rule::RestoreKeepsUnshared);
         let suspended = self.is_enabled(Rule::RestoreKeepsSuspension);
         let token = &mut self.tokens[slot];
@@ -335,14 +336,16 @@ impl Model {
             self.tokens[0].version_in_state(key, VersionState::Active)
         };
         let forgets = !self.is_enabled(Rule::ClonesKeepRestrictions);
-        let [here, there] = &mut self.tokens[..] else { return };
+        let [source_token, clone_token] = &mut self.tokens[..] else { return };
         if forgets {
-            there.statements = Statements::new(1);
+            clone_token.statements = Statements::new(1);
         }
-        there.statements.merge(&here.statements, |about| about == key);
-        for (id, version) in here.versions.iter().filter(|(id, version)| id.0 == key && !version.deleted) {
+        clone_token.statements.merge(&source_token.statements, |about| about == key);
+        for (id, version) in
+            source_token.versions.iter().filter(|(id, version)| id.0 == key && !version.deleted)
+        {
             if only.is_none_or(|only| only == id.1) {
-                there
+                clone_token
                     .versions
                     .entry(*id)
                     .and_modify(|known| known.apply_replicated(version))
@@ -391,7 +394,7 @@ impl Model {
         for (id, user) in token.versions.keys().flat_map(|id| USERS.map(|user| (*id, user))) {
             let mut add = |holds: bool, fact| holds.then(|| facts.insert(fact));
             add(
-                token.has(user, id) && token.versions[&id].state == VersionState::Active,
+                token.has_access(user, id) && token.versions[&id].state == VersionState::Active,
                 AccessFact::Finds(user, id),
             );
             add(
@@ -451,7 +454,7 @@ impl Token {
     }
 
     /// Returns whether the version exists and the user owns it or has been granted access.
-    pub fn has(&self, user: User, id: VersionId) -> bool {
+    pub fn has_access(&self, user: User, id: VersionId) -> bool {
         let version = &self.versions[&id];
         let is_shared = version.users.contains(user) && !self.statements.is_unshared(user, id);
         !version.deleted && (version.owner == user || is_shared)
@@ -464,8 +467,10 @@ impl Token {
     }
 
     /// Applies `change` to the undeleted versions in `scope`.
-    fn each(&mut self, key: Key, scope: Scope, change: impl Fn(&mut Version)) {
-        let there = self.versions.iter_mut().filter(|(_, version)| !version.deleted);
-        there.filter(|(id, _)| id.0 == key && scope.has(id.1)).for_each(|(_, version)| change(version));
+    fn update_versions(&mut self, key: Key, scope: Scope, change: impl Fn(&mut Version)) {
+        let existing = self.versions.iter_mut().filter(|(_, version)| !version.deleted);
+        existing
+            .filter(|(id, _)| id.0 == key && scope.includes(id.1))
+            .for_each(|(_, version)| change(version));
     }
 }

@@ -18,17 +18,17 @@ pub enum Rule {
     AllAreTransferred,
     AllAreDeleted,
     /// A command that names a key also applies to its pending version.
-    WaitingVersionFollows,
+    PendingVersionIsIncluded,
     /// A new version inherits the old one's restrictions.
     RotationKeepsSuspension,
     RotationKeepsFirstDay,
     RotationKeepsLastDay,
     /// A retired key pair signs until the end of the next day, regardless of later validity dates.
-    ReplacedPairEnds,
+    RetiredPairStopsSigning,
     /// After `--retire-now`, no earlier version signs.
-    StolenKeysSignNoMore,
+    CompromisedVersionsCannotSign,
     /// A retired version that is restored from a backup stays retired.
-    RestoredVersionIsEarlier,
+    RestoredVersionStaysRetired,
     /// A restored version keeps its latest restrictions.
     RestoreKeepsUnshared,
     RestoreKeepsSuspension,
@@ -40,7 +40,7 @@ pub enum Rule {
     HostsKeepRestrictions,
 }
 
-const fn all(key: Key) -> KeyTarget {
+const fn all_versions(key: Key) -> KeyTarget {
     KeyTarget { key, which: VersionSelector::All }
 }
 
@@ -48,9 +48,9 @@ const fn one(key: Key, number: u32) -> KeyTarget {
     KeyTarget { key, which: VersionSelector::One(number) }
 }
 
-const ORDERS: KeyTarget = all(SECRET_KEY_NAME);
-const WEB: KeyTarget = all(SIGNING_KEY_NAME);
-const FIRST: KeyTarget = one(SECRET_KEY_NAME, 1);
+const ORDERS: KeyTarget = all_versions(SECRET_KEY_NAME);
+const WEB: KeyTarget = all_versions(SIGNING_KEY_NAME);
+const FIRST_ORDERS_VERSION: KeyTarget = one(SECRET_KEY_NAME, 1);
 
 impl Rule {
     /// The rules for a single token, each with a sequence whose last step exposes a violation.
@@ -69,7 +69,12 @@ impl Rule {
         (Rule::AllAreSuspended, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Suspend(ORDERS)]),
         (
             Rule::AllAreResumed,
-            &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Suspend(FIRST), Resume(ORDERS)],
+            &[
+                Create(SECRET_KEY_NAME),
+                RetireNow(SECRET_KEY_NAME),
+                Suspend(FIRST_ORDERS_VERSION),
+                Resume(ORDERS),
+            ],
         ),
         (
             Rule::AllAreDated,
@@ -81,7 +86,7 @@ impl Rule {
         ),
         (Rule::AllAreDeleted, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Delete(ORDERS)]),
         (
-            Rule::WaitingVersionFollows,
+            Rule::PendingVersionIsIncluded,
             &[Create(SIGNING_KEY_NAME), Share(WEB, "bob"), Rotate(SIGNING_KEY_NAME), Unshare(WEB, "bob")],
         ),
         (
@@ -102,7 +107,7 @@ impl Rule {
             ],
         ),
         (
-            Rule::ReplacedPairEnds,
+            Rule::RetiredPairStopsSigning,
             &[
                 Create(SIGNING_KEY_NAME),
                 Rotate(SIGNING_KEY_NAME),
@@ -113,7 +118,7 @@ impl Rule {
             ],
         ),
         (
-            Rule::StolenKeysSignNoMore,
+            Rule::CompromisedVersionsCannotSign,
             &[
                 Create(SIGNING_KEY_NAME),
                 Rotate(SIGNING_KEY_NAME),
@@ -122,12 +127,12 @@ impl Rule {
             ],
         ),
         (
-            Rule::RestoredVersionIsEarlier,
+            Rule::RestoredVersionStaysRetired,
             &[
                 Create(SECRET_KEY_NAME),
                 BackUp,
                 RetireNow(SECRET_KEY_NAME),
-                Delete(FIRST),
+                Delete(FIRST_ORDERS_VERSION),
                 Restore((SECRET_KEY_NAME, 1)),
             ],
         ),
@@ -186,7 +191,7 @@ impl Rule {
     )];
 
     /// Parses a comma-separated list of rule names.
-    pub fn named(names: &str) -> Vec<Rule> {
+    pub fn parse_list(names: &str) -> Vec<Rule> {
         let of_tokens = Rule::TOKEN_RULES.iter().map(|row| row.0);
         let of_others = Rule::CLONE_RULES.iter().chain(&Rule::CLUSTER_RULES).map(|row| row.0);
         let all: Vec<_> = of_tokens.chain(of_others).collect();

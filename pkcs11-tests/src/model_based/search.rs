@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SEQUENCE_LENGTH: usize = 14;
 
 /// Generates the random sequence for a seed.
-fn sequence(seed: u64, mut model: Model) -> Vec<Step> {
+fn generate_sequence(seed: u64, mut model: Model) -> Vec<Step> {
     let mut rng = SeededRng(seed);
     let next = |_| {
         let (slot, command) = commands::random_step(&mut rng, &model);
@@ -24,7 +24,7 @@ fn sequence(seed: u64, mut model: Model) -> Vec<Step> {
 
 /// Runs a sequence on fresh tokens, skipping commands that do not apply. Returns the first mismatch and the number of
 /// commands up to it.
-pub fn play<S: TestEnvironment>(
+pub fn run_sequence<S: TestEnvironment>(
     driver: &mut ModelDriver<S>,
     steps: &[Step],
     mut model: Model,
@@ -56,11 +56,11 @@ pub(super) fn shrink<T: Clone>(mut steps: Vec<T>, mut still_fails: impl FnMut(&[
 
 /// Runs the sequence for a seed. On a mismatch, prints the shortest sequence that reproduces it.
 fn seed_matches_model<S: TestEnvironment>(driver: &mut ModelDriver<S>, seed: u64, model: &Model) -> bool {
-    let mut steps = sequence(seed, model.clone());
-    let Err((length, mut wrong)) = play(driver, &steps, model.clone()) else { return true };
+    let mut steps = generate_sequence(seed, model.clone());
+    let Err((length, mut wrong)) = run_sequence(driver, &steps, model.clone()) else { return true };
     steps.truncate(length);
     let (kind, mut script) = (std::mem::discriminant(&wrong), driver.script());
-    shrink(steps, |fewer| match play(driver, fewer, model.clone()) {
+    shrink(steps, |fewer| match run_sequence(driver, fewer, model.clone()) {
         Err((_, again)) if std::mem::discriminant(&again) == kind => {
             (wrong, script) = (again, driver.script());
             true
@@ -78,7 +78,7 @@ pub fn search<S: TestEnvironment + Send>(drivers: Vec<ModelDriver<S>>, model: &M
 
 /// Tries `count` seeds, with one thread for each worker. Panics unless all pass. The environment variable `PROMISES`
 /// multiplies the count, and `PROMISES_SEED` sets the first seed.
-pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&mut P, u64) -> bool + Sync) {
+pub(super) fn try_seeds<P: Send>(states: Vec<P>, count: u64, passes: impl Fn(&mut P, u64) -> bool + Sync) {
     let (first, count) = (env_setting("PROMISES_SEED", 1), count * env_setting("PROMISES", 1));
     let (next, broken) = (AtomicU64::new(first), AtomicU64::new(0));
     let work = |mut player: P| {
@@ -88,7 +88,7 @@ pub(super) fn try_seeds<P: Send>(players: Vec<P>, count: u64, passes: impl Fn(&m
         }
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = players.into_iter().map(|player| scope.spawn(|| work(player))).collect();
+        let workers: Vec<_> = states.into_iter().map(|player| scope.spawn(|| work(player))).collect();
         workers.into_iter().for_each(|worker| worker.join().expect("a worker"));
     });
     assert_eq!(broken.into_inner(), 0, "some of the {count} sequences violate an invariant");

@@ -41,7 +41,7 @@ pub struct Statements {
 }
 
 impl Scope {
-    pub fn has(self, number: u32) -> bool {
+    pub fn includes(self, number: u32) -> bool {
         match self {
             Scope::All => true,
             Scope::One(one) => one == number,
@@ -61,34 +61,45 @@ impl Statements {
     }
 
     /// Returns the statements about a version that have not been superseded.
-    fn of(&self, id: VersionId, is_about: impl Fn(&Restriction) -> bool) -> Vec<Restriction> {
-        let is_meant = |(_, one): &(&StatementId, &Statement)| {
-            one.key == id.0 && one.scope.has(id.1) && is_about(&one.about)
+    fn current_restrictions(
+        &self,
+        id: VersionId,
+        is_about: impl Fn(&Restriction) -> bool,
+    ) -> Vec<Restriction> {
+        let is_relevant = |(_, one): &(&StatementId, &Statement)| {
+            one.key == id.0 && one.scope.includes(id.1) && is_about(&one.about)
         };
-        let meant: Vec<_> = self.known.iter().filter(is_meant).collect();
+        let relevant: Vec<_> = self.known.iter().filter(is_relevant).collect();
         let is_replaced =
-            |name: &StatementId| meant.iter().any(|(_, later)| later.predecessors.contains(name));
-        meant.iter().filter(|(name, _)| !is_replaced(name)).map(|(_, one)| one.about).collect()
+            |name: &StatementId| relevant.iter().any(|(_, later)| later.predecessors.contains(name));
+        relevant.iter().filter(|(name, _)| !is_replaced(name)).map(|(_, one)| one.about).collect()
     }
 
     pub fn is_unshared(&self, user: User, id: VersionId) -> bool {
-        let output = self.of(id, |about| matches!(about, Restriction::Shared(with, _) if *with == user));
+        let output = self
+            .current_restrictions(id, |about| matches!(about, Restriction::Shared(with, _) if *with == user));
         output.contains(&Restriction::Shared(user, false))
     }
 
     pub fn is_suspended(&self, id: VersionId) -> bool {
-        self.of(id, |about| matches!(about, Restriction::Suspended(_)))
+        self.current_restrictions(id, |about| matches!(about, Restriction::Suspended(_)))
             .contains(&Restriction::Suspended(true))
     }
 
     pub fn first_day(&self, id: VersionId) -> Option<Day> {
         let day = |about: &Restriction| if let Restriction::FirstDay(day) = about { *day } else { None };
-        self.of(id, |about| matches!(about, Restriction::FirstDay(_))).iter().filter_map(day).max()
+        self.current_restrictions(id, |about| matches!(about, Restriction::FirstDay(_)))
+            .iter()
+            .filter_map(day)
+            .max()
     }
 
     pub fn last_day(&self, id: VersionId) -> Option<Day> {
         let day = |about: &Restriction| if let Restriction::LastDay(day) = about { *day } else { None };
-        self.of(id, |about| matches!(about, Restriction::LastDay(_))).iter().filter_map(day).min()
+        self.current_restrictions(id, |about| matches!(about, Restriction::LastDay(_)))
+            .iter()
+            .filter_map(day)
+            .min()
     }
 
     /// Gives a new version its predecessor's restrictions. An end date that has already passed is not inherited, so
@@ -131,7 +142,7 @@ impl Statements {
 
     /// Merges another token's statements about the selected keys.
     pub fn merge(&mut self, other: &Statements, is_about: impl Fn(Key) -> bool) {
-        let heard = other.known.iter().filter(|(_, one)| is_about(one.key));
-        self.known.extend(heard.map(|(name, one)| (*name, one.clone())));
+        let received = other.known.iter().filter(|(_, one)| is_about(one.key));
+        self.known.extend(received.map(|(name, one)| (*name, one.clone())));
     }
 }

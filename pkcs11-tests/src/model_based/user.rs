@@ -49,7 +49,7 @@ impl Operation {
     fn begin(self, module: &Module, begun: &mut ActiveOperation, key: CK_OBJECT_HANDLE) -> bool {
         let (mut ecb, mut ecdsa) = (mechanism(CKM_AES_ECB), mechanism(CKM_ECDSA_SHA256));
         let (session, mut data) = (begun.session, PLAINTEXT);
-        let answer = match self {
+        let code = match self {
             Operation::EncryptInParts => call!(module, C_EncryptInit, session, &mut ecb, key),
             Operation::DecryptInParts | Operation::Decrypt => {
                 call!(module, C_DecryptInit, session, &mut ecb, key)
@@ -61,7 +61,7 @@ impl Operation {
                 call!(module, C_CopyObject, session, key, list.as_mut_ptr(), 1, &mut begun.copy)
             }
         };
-        answer == CKR_OK
+        code == CKR_OK
             && match self {
                 Operation::SignInParts => {
                     call!(module, C_SignUpdate, session, data.as_mut_ptr(), 16) == CKR_OK
@@ -76,25 +76,25 @@ impl Operation {
     fn resume(self, module: &Module, begun: &ActiveOperation) -> (bool, bool) {
         let (session, mut data, mut out, mut length) = (begun.session, PLAINTEXT, [0; 80], 80);
         let (data, out, length) = (data.as_mut_ptr(), out.as_mut_ptr(), &mut length);
-        let answer = match self {
+        let code = match self {
             Operation::EncryptInParts => call!(module, C_EncryptUpdate, session, data, 16, out, length),
             Operation::DecryptInParts => call!(module, C_DecryptUpdate, session, data, 16, out, length),
             Operation::Decrypt => call!(module, C_Decrypt, session, data, 16, out, length),
             Operation::Sign => call!(module, C_Sign, session, data, 16, out, length),
             Operation::SignInParts => call!(module, C_SignFinal, session, out, length),
             Operation::EncryptWithCopy => {
-                let goes_on =
-                    cipher(module, session, begun.copy, KeyUse::EncryptOrSign, &PLAINTEXT).is_some();
-                return (goes_on, goes_on);
+                let succeeded =
+                    crypt_block(module, session, begun.copy, KeyUse::EncryptOrSign, &PLAINTEXT).is_some();
+                return (succeeded, succeeded);
             }
         };
-        let goes_on = answer == CKR_OK;
-        (goes_on, goes_on && matches!(self, Operation::EncryptInParts | Operation::DecryptInParts))
+        let succeeded = code == CKR_OK;
+        (succeeded, succeeded && matches!(self, Operation::EncryptInParts | Operation::DecryptInParts))
     }
 }
 
 /// Encrypts or decrypts one block in a single-part operation.
-pub(super) fn cipher(
+pub(super) fn crypt_block(
     module: &Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
@@ -156,7 +156,7 @@ impl UserSession {
     }
 
     /// Probes all keys and operations. `data` holds all existing ciphertexts.
-    fn try_all(&mut self, module: &Module, data: &[[u8; 16]]) -> Value {
+    fn probe_all_keys(&mut self, module: &Module, data: &[[u8; 16]]) -> Value {
         let went_on = self.resume(module);
         let found = self.find(module);
         let (mut makes, mut opens) = (Vec::new(), vec![false; data.len()]);
@@ -166,11 +166,11 @@ impl UserSession {
                 makes.extend(signs.then(|| json!([id, ""])));
                 continue;
             }
-            if let Some(made) = cipher(module, self.session, key, KeyUse::EncryptOrSign, &PLAINTEXT) {
+            if let Some(made) = crypt_block(module, self.session, key, KeyUse::EncryptOrSign, &PLAINTEXT) {
                 makes.push(json!([id, hex(&made)]));
             }
             for (data, opens) in data.iter().zip(&mut opens) {
-                *opens |= cipher(module, self.session, key, KeyUse::Decrypt, data) == Some(PLAINTEXT);
+                *opens |= crypt_block(module, self.session, key, KeyUse::Decrypt, data) == Some(PLAINTEXT);
             }
         }
         self.begin(module);
@@ -226,14 +226,14 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(text: &str) -> [u8; 16] {
+fn decode_hex_block(text: &str) -> [u8; 16] {
     u128::from_str_radix(text, 16).expect("16 bytes in hex").to_be_bytes()
 }
 
 /// The main loop of a user's process. It is called from the ignored test named in `ModelDriver::new`.
-pub fn play() {
+pub fn run_user_process() {
     let module = Module::load();
-    let mut seats: Vec<UserSession> = Vec::new();
+    let mut sessions: Vec<UserSession> = Vec::new();
     role::serve_requests(|word, rest| match word {
         // The request's arguments are `CONFIGURATION|PIN|NUMBER OF SLOTS`.
         "begin" => {
@@ -241,15 +241,15 @@ pub fn play() {
             call!(module, C_Finalize, null_mut());
             module.initialize(Path::new(config)).expect("C_Initialize");
             let slots = slots.parse().expect("a number");
-            seats = (0..slots).map(|slot| UserSession::new(&module, slot, pin)).collect();
+            sessions = (0..slots).map(|slot| UserSession::new(&module, slot, pin)).collect();
             "ready".to_owned()
         }
         // The request's arguments are `SLOT|CIPHERTEXT|CIPHERTEXT…`.
         "try" => {
             let mut parts = rest.split('|');
             let slot: usize = parts.next().and_then(|slot| slot.parse().ok()).expect("a slot");
-            let data: Vec<_> = parts.map(unhex).collect();
-            seats[slot].try_all(&module, &data).to_string()
+            let data: Vec<_> = parts.map(decode_hex_block).collect();
+            sessions[slot].probe_all_keys(&module, &data).to_string()
         }
         other => panic!("{other}"),
     });

@@ -14,7 +14,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Creates a transport key, and exports its public key to `transport.pem`.
-fn transport(vault: &CliFixture, label: &str) {
+fn create_transport_key(vault: &CliFixture, label: &str) {
     vault.checked_output(&["key", "transport", "create", "--label", label]);
     // The command refuses to overwrite a file.
     let _ = std::fs::remove_file(vault.path("transport.pem"));
@@ -22,28 +22,28 @@ fn transport(vault: &CliFixture, label: &str) {
 }
 
 /// Wraps a file for `transport.pem` using only openssl, as a customer would.
-fn wrap_by_openssl(vault: &CliFixture, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
+fn wrap_with_openssl(vault: &CliFixture, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
     vault.openssl(&format!("rand -out between {bytes}"));
-    let between = hex(&vault.read("between"));
+    let ephemeral_key = hex(&vault.read("between"));
     let oaep =
         format!("-pkeyopt rsa_padding_mode:oaep -pkeyopt rsa_oaep_md:{hash} -pkeyopt rsa_mgf1_md:{hash}");
     vault.openssl(&format!("pkeyutl -encrypt -pubin -inkey transport.pem {oaep} -in between -out first"));
     let cipher = format!("-id-aes{}-wrap-pad", bytes * 8);
-    vault.openssl(&format!("enc {cipher} -iv A65959A6 -K {between} -in {file} -out second"));
+    vault.openssl(&format!("enc {cipher} -iv A65959A6 -K {ephemeral_key} -in {file} -out second"));
     [vault.read("first"), vault.read("second")].concat()
 }
 
 #[test]
 fn keys_wrapped_by_openssl_are_imported() {
     let vault = CliFixture::new();
-    transport(&vault, "way");
+    create_transport_key(&vault, "way");
     for ((class, algorithm, mechanism, name), (hash, bytes)) in
         KEY_TYPES.into_iter().zip([("sha256", 32), ("sha1", 16), ("sha512", 24)])
     {
         vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
         vault.openssl(&format!("pkcs8 -topk8 -nocrypt -in {name}.pem -outform DER -out {name}.der"));
         vault.openssl(&format!("pkey -inform DER -in {name}.der -pubout -out {name}.pub"));
-        let blob = wrap_by_openssl(&vault, &format!("{name}.der"), hash, bytes);
+        let blob = wrap_with_openssl(&vault, &format!("{name}.der"), hash, bytes);
         vault.write("blob", blob);
         let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", class];
         vault.checked_output(&[&import[..], &["--label", name, "--hash-function", hash]].concat());
@@ -65,7 +65,7 @@ fn keys_wrapped_by_openssl_are_imported() {
     }
     // Import an AES key, and check that openssl decrypts what the key encrypts.
     vault.openssl("rand -out aes 32");
-    vault.write("blob", wrap_by_openssl(&vault, "aes", "sha256", 32));
+    vault.write("blob", wrap_with_openssl(&vault, "aes", "sha256", 32));
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "aes"];
     vault.checked_output(&[&import[..], &["--label", "aes", "--delete-transport"]].concat());
     let iv = "00112233445566778899aabbccddeeff";
@@ -75,7 +75,10 @@ fn keys_wrapped_by_openssl_are_imported() {
     let key = hex(&vault.read("aes"));
     assert_eq!(vault.openssl(&format!("enc -d -aes-256-cbc -K {key} -iv {iv} -in sealed")), b"text");
     let left = vault.keys();
-    assert!(left.iter().all(|key| key["label"] != "way"), "the transport key should have been deleted: {left:?}");
+    assert!(
+        left.iter().all(|key| key["label"] != "way"),
+        "the transport key should have been deleted: {left:?}"
+    );
     assert_eq!(vault.audit_events("unwrap").len(), 4);
     assert_eq!(vault.audit_events("destroy").len(), 2);
     let unwrapped = &vault.audit_events("unwrap")[0];
@@ -109,8 +112,10 @@ fn openssl_unwraps_keys_wrapped_by_token() {
     vault.write("second", &wrapped[384..]);
     let oaep = "-pkeyopt rsa_padding_mode:oaep -pkeyopt rsa_oaep_md:sha256";
     vault.openssl(&format!("pkeyutl -decrypt -inkey receiver.key {oaep} -in first -out between"));
-    let between = hex(&vault.read("between"));
-    vault.openssl(&format!("enc -d -id-aes256-wrap-pad -iv A65959A6 -K {between} -in second -out out.der"));
+    let ephemeral_key = hex(&vault.read("between"));
+    vault.openssl(&format!(
+        "enc -d -id-aes256-wrap-pad -iv A65959A6 -K {ephemeral_key} -in second -out out.der"
+    ));
     let opened = vault.openssl("pkey -inform DER -in out.der -pubout");
     assert_eq!(
         String::from_utf8(opened).expect("PEM").trim_end(),
@@ -134,11 +139,11 @@ fn openssl_unwraps_keys_wrapped_by_token() {
 }
 
 #[test]
-fn wrap_for_works_without_a_token() {
+fn wrap_for_command_works_without_a_token() {
     let vault = CliFixture::new();
-    transport(&vault, "way");
+    create_transport_key(&vault, "way");
     let customer = tempfile::tempdir().expect("a temporary directory");
-    let alone = |words: &[&str]| {
+    let run_without_token = |words: &[&str]| {
         let mut command = vault.command(words);
         let ran =
             command.current_dir(customer.path()).env_remove("STRONGROOM_CONFIG").env("HOME", customer.path());
@@ -152,7 +157,7 @@ fn wrap_for_works_without_a_token() {
     let own = vault.path("own.pem");
     let blob = vault.path("blob");
     let (own, blob) = (own.to_str().expect("path"), blob.to_str().expect("path"));
-    alone(&[
+    run_without_token(&[
         "key",
         "wrap-for",
         "transport.pem",
@@ -182,7 +187,17 @@ fn wrap_for_works_without_a_token() {
     // Wrap and import a hex-encoded secret key.
     std::fs::write(customer.path().join("key.hex"), "00112233 44556677\n8899aabbccddeeff\n").expect("file");
     std::fs::remove_file(blob).expect("remove");
-    alone(&["key", "wrap-for", "transport.pem", "key.hex", "--secret", "--encoding", "hex", "--path", blob]);
+    run_without_token(&[
+        "key",
+        "wrap-for",
+        "transport.pem",
+        "key.hex",
+        "--secret",
+        "--encoding",
+        "hex",
+        "--path",
+        blob,
+    ]);
     let import = ["key", "import", "wrapped", "blob", "--transport", "way", "--key-type-class", "aes"];
     vault.checked_output(&import);
     assert_eq!(vault.json(&["key", "info", "blob"])["size"], 128);
@@ -191,11 +206,11 @@ fn wrap_for_works_without_a_token() {
 #[test]
 fn invalid_wrapped_keys_are_not_imported() {
     let vault = CliFixture::new();
-    transport(&vault, "first");
+    create_transport_key(&vault, "first");
     vault.openssl("rand -out aes 32");
-    let blob = wrap_by_openssl(&vault, "aes", "sha256", 32);
+    let blob = wrap_with_openssl(&vault, "aes", "sha256", 32);
     vault.write("blob", &blob);
-    transport(&vault, "second");
+    create_transport_key(&vault, "second");
     let before = vault.keys();
     let import = |transport: &str, class: &str| {
         let words = ["key", "import", "wrapped", "blob", "--transport", transport, "--key-type-class", class];
@@ -210,9 +225,9 @@ fn invalid_wrapped_keys_are_not_imported() {
     for class in ["rsa-private", "ec-private", "ed25519-private"] {
         import("first", class);
     }
-    for place in [0, 200, 384, blob.len() - 1] {
+    for position in [0, 200, 384, blob.len() - 1] {
         let mut changed = blob.clone();
-        changed[place] ^= 4;
+        changed[position] ^= 4;
         vault.write("blob", &changed);
         import("first", "aes");
     }

@@ -2,15 +2,15 @@
 //! `CKA_ID`.
 
 use pkcs11_tests::cli::CliFixture;
-use pkcs11_tests::clock::SHIFTED;
+use pkcs11_tests::clock::SHIFTED_CLOCK_SHELL_FUNCTION;
 use pkcs11_tests::service::Service;
 
-fn text(bytes: Vec<u8>) -> String {
+fn decode_utf8(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
 /// Creates a token with the key `web`, and an openssl CA in the files `root.key` and `root.crt`.
-fn vault_with_ca() -> CliFixture {
+fn create_token_with_ca() -> CliFixture {
     let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out root.key");
     vault.openssl("req -x509 -new -key root.key -subj /CN=root -days 3000 -out root.crt");
@@ -19,7 +19,7 @@ fn vault_with_ca() -> CliFixture {
 }
 
 /// Issues a certificate for `key` from the CA `root`, and writes it to `file`.
-fn issue(vault: &CliFixture, key: &str, days: u32, file: &str) {
+fn issue_certificate(vault: &CliFixture, key: &str, days: u32, file: &str) {
     let _ = std::fs::remove_file(vault.path("request"));
     vault.checked_output(&[
         "certificate",
@@ -36,7 +36,7 @@ fn issue(vault: &CliFixture, key: &str, days: u32, file: &str) {
 }
 
 /// Returns the label and expiry time of each certificate.
-fn certificates(vault: &CliFixture) -> Vec<(String, String)> {
+fn list_certificates(vault: &CliFixture) -> Vec<(String, String)> {
     let all = vault.json(&["certificate", "list"]);
     let all = all["certificates"].as_array().expect("a list").clone();
     let field = |row: &serde_json::Value, name: &str| row[name].as_str().expect("text").to_owned();
@@ -45,45 +45,45 @@ fn certificates(vault: &CliFixture) -> Vec<(String, String)> {
 
 #[test]
 fn renewed_certificate_replaces_the_old_one() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     for (days, file) in [(10, "first.crt"), (20, "second.crt"), (5, "early.crt"), (30, "third.crt")] {
-        issue(&vault, "web", days, file);
+        issue_certificate(&vault, "web", days, file);
     }
     vault.checked_output(&["certificate", "import", "first.crt", "--label", "www"]);
-    let first = certificates(&vault);
+    let first = list_certificates(&vault);
     vault.checked_output(&["certificate", "import", "second.crt"]);
-    let second = certificates(&vault);
+    let second = list_certificates(&vault);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert!(second[0].0 == "www" && second[0].1 > first[0].1, "{second:?}");
     // A reissued certificate replaces the old one even if it expires earlier. With `--beside`, both are kept.
     vault.checked_output(&["certificate", "import", "early.crt"]);
-    let reissued = certificates(&vault);
+    let reissued = list_certificates(&vault);
     assert!(reissued.len() == 1 && reissued[0].0 == "www" && reissued[0].1 < first[0].1, "{reissued:?}");
     vault.checked_output(&["certificate", "import", "second.crt", "--label", "www", "--beside"]);
     vault.checked_output(&["certificate", "import", "third.crt", "--label", "www", "--beside"]);
-    assert_eq!(certificates(&vault).len(), 3);
+    assert_eq!(list_certificates(&vault).len(), 3);
     // Programs use the first certificate that they find, so the one that expires last must come first.
     let tool = ["--list-objects", "--type", "cert"];
     let found = vault.pkcs11_tool(&tool);
     assert_eq!(found.matches("Certificate Object").count(), 3, "{found}");
     let read = ["--read-object", "--type", "cert", "--label", "www", "--output-file", "found.der"];
     vault.pkcs11_tool(&read);
-    let end = |words: &str| text(vault.openssl(words));
+    let end = |words: &str| decode_utf8(vault.openssl(words));
     assert_eq!(end("x509 -in found.der -noout -enddate"), end("x509 -in third.crt -noout -enddate"));
 }
 
 #[test]
 fn import_keeps_certificates_of_other_keys() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     vault.checked_output(&["key", "create", "other"]);
-    issue(&vault, "web", 10, "web.crt");
-    issue(&vault, "other", 20, "other.crt");
+    issue_certificate(&vault, "web", 10, "web.crt");
+    issue_certificate(&vault, "other", 20, "other.crt");
     vault.checked_output(&["certificate", "import", "web.crt"]);
     vault.checked_output(&["certificate", "import", "other.crt"]);
-    assert_eq!(certificates(&vault).len(), 2, "certificates of different keys should both be kept");
+    assert_eq!(list_certificates(&vault).len(), 2, "certificates of different keys should both be kept");
     // Even if the chain is in the wrong order, each certificate gets the `CKA_ID` of its own key.
     let chain = ["root.crt", "renewed.crt"];
-    issue(&vault, "web", 30, chain[1]);
+    issue_certificate(&vault, "web", 30, chain[1]);
     let both = chain.map(|file| std::fs::read_to_string(vault.path(file)).expect("a certificate")).concat();
     vault.write("chain.pem", both);
     vault.checked_output(&["certificate", "import", "chain.pem"]);
@@ -95,22 +95,22 @@ fn import_keeps_certificates_of_other_keys() {
 
 #[test]
 fn imported_certificate_gets_the_id_of_its_key() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     // Generate a key pair without a `CKA_ID`, as OpenBao's manual does.
     vault.pkcs11_tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "shop"]);
     let shop = vault.json(&["key", "info", "shop"])["key_id"].clone();
     assert_eq!(shop.as_str().map(str::len), Some(40));
     vault.pkcs11_tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "till", "--id", "07"]);
     for (key, id) in [("shop", shop), ("till", "07".into())] {
-        issue(&vault, key, 10, "one.crt");
+        issue_certificate(&vault, key, 10, "one.crt");
         vault.openssl("x509 -in one.crt -outform der -out one.der");
         // The id that NSS computes: the SHA-1 of the modulus.
-        let modulus = text(vault.openssl("x509 -in one.crt -noout -modulus"));
+        let modulus = decode_utf8(vault.openssl("x509 -in one.crt -noout -modulus"));
         let modulus = modulus.trim().strip_prefix("Modulus=").expect("a modulus");
         let bytes = (0..modulus.len()).step_by(2).map(|at| u8::from_str_radix(&modulus[at..at + 2], 16));
         std::fs::write(vault.path("modulus"), bytes.collect::<Result<Vec<_>, _>>().expect("hex"))
             .expect("file");
-        let digest = text(vault.openssl("dgst -sha1 -r modulus"));
+        let digest = decode_utf8(vault.openssl("dgst -sha1 -r modulus"));
         let computed = digest.split(' ').next().expect("a digest");
         let write = ["--write-object", "one.der", "--type", "cert", "--label", key, "--id", computed];
         vault.pkcs11_tool(&write);
@@ -123,9 +123,9 @@ fn imported_certificate_gets_the_id_of_its_key() {
 /// Every user can see the public key of a pending version, and could obtain a certificate for it.
 #[test]
 fn another_users_certificate_does_not_finish_a_rotation() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     vault.checked_output(&["key", "rotate", "web"]);
-    issue(&vault, "web.next", 10, "next.crt");
+    issue_certificate(&vault, "web.next", 10, "next.crt");
     vault.checked_output(&["certificate", "import", "next.crt", "--user", "bob"]);
     assert_eq!(vault.json(&["key", "rotate", "web"])["waits"], true);
     let output = vault.checked_output(&["key", "rotate", "web"]);
@@ -152,11 +152,11 @@ const SHELL_FUNCTIONS: &str = r#"
 
 /// Runs shell commands, which must succeed, and returns their standard output and standard error.
 fn run_script(vault: &CliFixture, commands: &str) -> String {
-    vault.run_shell(&format!("{SHIFTED}\n{SHELL_FUNCTIONS}\n{{ {commands}\n}} 2>&1"))
+    vault.run_shell(&format!("{SHIFTED_CLOCK_SHELL_FUNCTION}\n{SHELL_FUNCTIONS}\n{{ {commands}\n}} 2>&1"))
 }
 
-fn labels(vault: &CliFixture) -> Vec<String> {
-    certificates(vault).into_iter().map(|(label, _)| label).collect()
+fn list_certificate_labels(vault: &CliFixture) -> Vec<String> {
+    list_certificates(vault).into_iter().map(|(label, _)| label).collect()
 }
 
 /// Asserts that the certificate `web` equals the one in `file`, and matches the key `web`. `tool` is `strongroom` or
@@ -170,7 +170,7 @@ fn assert_current_certificate(vault: &CliFixture, tool: &str, file: &str) {
 
 #[test]
 fn certificate_from_new_issuer_replaces_but_cross_certificate_does_not() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     let output = run_script(
         &vault,
         "openssl req -x509 -new -key root.key -subj /CN=R2 -out r2.crt
@@ -184,19 +184,19 @@ fn certificate_from_new_issuer_replaces_but_cross_certificate_does_not() {
         "openssl x509 -in root.crt -CA r2.crt -CAkey root.key -out cross.crt
          strongroom certificate import root.crt; strongroom certificate import cross.crt",
     );
-    assert_eq!(labels(&vault), ["root", "root", "web"]);
+    assert_eq!(list_certificate_labels(&vault), ["root", "root", "web"]);
 }
 
 #[test]
 fn expired_or_future_certificate_does_not_replace_a_valid_one() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     let output = run_script(
         &vault,
         "issue web now.crt; issue web future.crt +60d; issue web past.crt -100d
          for one in now future past; do strongroom certificate import $one.crt --label web; done",
     );
     assert!(output.contains("is not valid before") && output.contains("expired at"), "{output}");
-    assert_eq!(labels(&vault), ["web", "web.expired", "web.upcoming"]);
+    assert_eq!(list_certificate_labels(&vault), ["web", "web.expired", "web.upcoming"]);
     assert_current_certificate(&vault, "strongroom", "now.crt");
     // A search by `CKA_ID` returns the currently valid certificate first, even though its validity only began today.
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
@@ -204,30 +204,30 @@ fn expired_or_future_certificate_does_not_replace_a_valid_one() {
     run_script(&vault, "openssl x509 -in found.der | cmp - now.crt");
     assert!(vault.expect_failure(1, &["certificate", "import", "future.crt"]).contains("there already"));
     run_script(&vault, "later +61d certificate import future.crt");
-    assert_eq!(labels(&vault), ["web"]);
+    assert_eq!(list_certificate_labels(&vault), ["web"]);
     assert_current_certificate(&vault, "strongroom", "future.crt");
 }
 
 #[test]
 fn a_valid_certificate_takes_the_label_from_a_future_one() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     run_script(
         &vault,
         "issue web now.crt; issue web future.crt +20d; strongroom certificate import future.crt",
     );
-    assert_eq!(labels(&vault), ["web"]);
+    assert_eq!(list_certificate_labels(&vault), ["web"]);
     let output = run_script(&vault, "strongroom certificate import now.crt");
     assert!(output.contains("is called web.upcoming now") && !output.contains("another alias"), "{output}");
-    assert_eq!(labels(&vault), ["web", "web.upcoming"]);
+    assert_eq!(list_certificate_labels(&vault), ["web", "web.upcoming"]);
     assert_current_certificate(&vault, "strongroom", "now.crt");
     run_script(&vault, "later +21d certificate import future.crt");
-    assert_eq!(labels(&vault), ["web"]);
+    assert_eq!(list_certificate_labels(&vault), ["web"]);
     assert_current_certificate(&vault, "strongroom", "future.crt");
     // Import both certificates from one file, in either order.
     run_script(&vault, "strongroom certificate delete web");
     for files in ["future.crt now.crt", "now.crt future.crt"] {
         run_script(&vault, &format!("cat {files} >both.pem; strongroom certificate import both.pem"));
-        assert_eq!(labels(&vault), ["web", "web.upcoming"]);
+        assert_eq!(list_certificate_labels(&vault), ["web", "web.upcoming"]);
         assert_current_certificate(&vault, "strongroom", "now.crt");
         run_script(&vault, "for one in web web.upcoming; do strongroom certificate delete $one; done");
     }
@@ -235,7 +235,7 @@ fn a_valid_certificate_takes_the_label_from_a_future_one() {
 
 #[test]
 fn a_ca_signs_with_its_valid_certificate() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     run_script(
         &vault,
         "strongroom key create ca; strongroom certificate request web --host w --out w.csr
@@ -257,7 +257,7 @@ fn a_ca_signs_with_its_valid_certificate() {
 
 #[test]
 fn expired_or_future_certificate_does_not_finish_a_rotation() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     run_script(
         &vault,
         "issue web old.crt; strongroom certificate import old.crt; strongroom key rotate web
@@ -290,7 +290,7 @@ fn expired_or_future_certificate_does_not_finish_a_rotation() {
 
 #[test]
 fn certificates_are_replicated_to_a_clone_with_their_key() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     run_script(&vault, "issue web 1.crt -2d; strongroom certificate import 1.crt; clone");
     run_script(&vault, "issue web 2.crt -1d; strongroom certificate import 2.crt; replicate web");
     assert_current_certificate(&vault, "far", "2.crt");
@@ -313,7 +313,7 @@ fn certificates_are_replicated_to_a_clone_with_their_key() {
 
 #[test]
 fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     let output = run_script(
         &vault,
         "issue web 1.crt; strongroom certificate import 1.crt --user bob; clone
@@ -325,7 +325,7 @@ fn another_users_certificate_is_not_replicated_or_paired_with_the_new_key() {
 
 #[test]
 fn doctor_reports_a_certificate_that_does_not_match_its_key() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     let id = vault.json(&["key", "info", "web"])["key_id"].as_str().expect("an id").to_owned();
     run_script(&vault, "strongroom key create other; issue other other.crt");
     for (options, shared) in [(format!("--label x --id {id}"), "CKA_ID"), ("--label web".into(), "label")] {
@@ -334,13 +334,13 @@ fn doctor_reports_a_certificate_that_does_not_match_its_key() {
             &format!("strongroom certificate import other.crt {options}; strongroom doctor --quick || true"),
         );
         assert!(output.contains("do not match") && output.contains(&format!("by {shared})")), "{output}");
-        vault.checked_output(&["certificate", "delete", &labels(&vault)[0]]);
+        vault.checked_output(&["certificate", "delete", &list_certificate_labels(&vault)[0]]);
     }
 }
 
 #[test]
 fn doctor_reports_a_key_version_pending_for_over_a_week() {
-    let vault = vault_with_ca();
+    let vault = create_token_with_ca();
     run_script(
         &vault,
         "for key in data done; do strongroom key create $key --type AES-256; strongroom key rotate $key; done

@@ -8,9 +8,9 @@ mod requests;
 
 use pkcs11_tests::cli::CliFixture;
 
-const KINDS: [&str; 7] = ["P-256", "P-384", "P-521", "RSA-2048", "Ed25519", "EC:secp256r1", "rsa:3072"];
+const KEY_TYPES: [&str; 7] = ["P-256", "P-384", "P-521", "RSA-2048", "Ed25519", "EC:secp256r1", "rsa:3072"];
 
-fn text(bytes: Vec<u8>) -> String {
+fn decode_utf8(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
@@ -19,7 +19,7 @@ fn openssl_verifies_requests_and_certificates() {
     let vault = CliFixture::new();
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out root.key");
     vault.openssl("req -x509 -new -key root.key -subj /CN=root -days 30 -out root.crt");
-    for (number, kind) in KINDS.into_iter().enumerate() {
+    for (number, kind) in KEY_TYPES.into_iter().enumerate() {
         let label = format!("key {number}");
         vault.checked_output(&["key", "create", &label, "--type", kind]);
         let names = ["--host", "www.example.org", "192.0.2.1", "2001:db8::1"];
@@ -27,7 +27,7 @@ fn openssl_verifies_requests_and_certificates() {
         let request =
             [&["certificate", "request", &label, "--out", "request"][..], &subject, &names].concat();
         vault.checked_output(&request);
-        let shown = text(vault.openssl("req -in request -verify -noout -text"));
+        let shown = decode_utf8(vault.openssl("req -in request -verify -noout -text"));
         for part in ["O = \"Example, Inc.\", CN = www.example.org", "DNS:www.example.org", "192.0.2.1"] {
             assert!(shown.contains(part), "{kind}: {shown}");
         }
@@ -41,7 +41,9 @@ fn openssl_verifies_requests_and_certificates() {
         let own = ["certificate", "self-sign", &label, "--days", "10", "--out", "own.crt"];
         vault.checked_output(&[&own[..], &names].concat());
         vault.openssl("verify -CAfile own.crt -check_ss_sig -x509_strict -verify_ip 192.0.2.1 own.crt");
-        assert!(text(vault.openssl("x509 -in own.crt -noout -subject")).contains("CN = www.example.org"));
+        assert!(
+            decode_utf8(vault.openssl("x509 -in own.crt -noout -subject")).contains("CN = www.example.org")
+        );
         std::fs::remove_file(vault.path("request")).expect("file");
         std::fs::remove_file(vault.path("own.crt")).expect("file");
     }
@@ -54,7 +56,7 @@ fn self_signed_ca_certificate_verifies() {
     let ca = ["certificate", "self-sign", "ca", "--ca", "--subject", "/O=Example/CN=root", "--days", "36500"];
     vault.write("ca.crt", vault.checked_output(&ca) + "\n");
     vault.openssl("verify -CAfile ca.crt -check_ss_sig -x509_strict ca.crt");
-    let shown = text(vault.openssl("x509 -in ca.crt -noout -text"));
+    let shown = decode_utf8(vault.openssl("x509 -in ca.crt -noout -text"));
     assert!(shown.contains("CA:TRUE") && shown.contains("Subject: O = Example, CN = root"), "{shown}");
     vault.checked_output(&["key", "create", "secret", "--type", "aes"]);
     assert!(vault.expect_failure(1, &["certificate", "request", "secret"]).contains("is not a key pair"));
@@ -137,7 +139,7 @@ fn restricted_keys_can_sign_certificates() {
         let label = format!("key-{number}");
         generate_restricted_pair(&vault, &label, kind, attribute);
         vault.write("request", vault.checked_output(&["certificate", "request", &label]) + "\n");
-        let shown = text(vault.openssl("req -in request -verify -noout -text"));
+        let shown = decode_utf8(vault.openssl("req -in request -verify -noout -text"));
         assert!(shown.contains(&format!("Signature Algorithm: {signed}")), "{attribute}: {shown}");
         vault.write("own.crt", vault.checked_output(&["certificate", "self-sign", &label]) + "\n");
         vault.openssl("verify -CAfile own.crt -check_ss_sig -x509_strict own.crt");
@@ -160,7 +162,7 @@ fn mechanism_option_selects_signature_algorithm() {
         let own = ["certificate", "self-sign", key, "--mechanism", mechanism];
         vault.write("own.crt", vault.checked_output(&own) + "\n");
         vault.openssl("verify -CAfile own.crt -check_ss_sig own.crt");
-        assert!(text(vault.openssl("x509 -in own.crt -noout -text")).contains(signed), "{mechanism}");
+        assert!(decode_utf8(vault.openssl("x509 -in own.crt -noout -text")).contains(signed), "{mechanism}");
     }
     let request = ["certificate", "request", "rsa", "--mechanism"];
     for mechanism in ["ecdsa-sha256", "sha1-rsa-pkcs", "aes-cmac", "nothing"] {
@@ -173,11 +175,13 @@ fn documented_key_export_commands_work() {
     let vault = CliFixture::new();
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/certificates.md");
     let page = std::fs::read_to_string(page).expect("the page");
-    let part =
-        page.split("\n## ").find(|part| part.starts_with("Exporting a private key")).expect("the section on exporting a private key");
+    let part = page
+        .split("\n## ")
+        .find(|part| part.starts_with("Exporting a private key"))
+        .expect("the section on exporting a private key");
     let commands: String =
         part.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     vault.run_shell(&commands);
-    let outside = text(vault.openssl("pkey -in portable.pem -pubout"));
+    let outside = decode_utf8(vault.openssl("pkey -in portable.pem -pubout"));
     assert_eq!(outside.trim_end(), vault.checked_output(&["key", "export", "portable"]));
 }

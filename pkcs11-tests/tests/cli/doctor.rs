@@ -5,15 +5,15 @@ use pkcs11_tests::clock::shifted_clock_env;
 use serde_json::Value as Json;
 
 /// Runs a command with a shifted clock and returns its JSON output. The command may fail.
-fn run_with_clock_shift(vault: &CliFixture, shift: &str, words: &[&str]) -> Json {
-    let mut command = vault.command(&[words, &["--json"]].concat());
+fn run_with_clock_shift(vault: &CliFixture, shift: &str, args: &[&str]) -> Json {
+    let mut command = vault.command(&[args, &["--json"]].concat());
     let output = command.envs(shifted_clock_env(shift)).run();
-    let answer: Json = serde_json::from_slice(&output.stdout).expect("JSON");
-    answer.get("shown").unwrap_or(&answer["data"]).clone()
+    let response: Json = serde_json::from_slice(&output.stdout).expect("JSON");
+    response.get("shown").unwrap_or(&response["data"]).clone()
 }
 
 /// Returns the state and the message of the named `doctor` check, or `None` if it is not reported.
-fn doctor_finding(vault: &CliFixture, shift: &str, name: &str) -> Option<(String, String)> {
+fn run_doctor_check(vault: &CliFixture, shift: &str, name: &str) -> Option<(String, String)> {
     let all = run_with_clock_shift(vault, shift, &["doctor", "--quick"]);
     let found = all["findings"].as_array().expect("findings").iter().find(|one| one["check"] == name)?;
     let text = |field: &str| found[field].as_str().expect("text").to_owned();
@@ -31,7 +31,7 @@ fn expiring_certificate_is_reported() {
     {
         let listed = run_with_clock_shift(&vault, shift, &["certificate", "list"]);
         assert_eq!(listed["certificates"][0]["state"], state, "{shift}");
-        let found = doctor_finding(&vault, shift, "slot 0: certificates");
+        let found = run_doctor_check(&vault, shift, "slot 0: certificates");
         let named = found.is_some_and(|(_, found)| found.starts_with(&format!("{state}: web (")));
         assert_eq!(named, state.starts_with("expire"), "{shift}");
     }
@@ -46,12 +46,12 @@ fn final_login_attempt_is_reported() {
         command.env("STRONGROOM_PASSWORD", format!("wrong-{number}")).run();
     };
     (0..3).for_each(guess);
-    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: passwords"), None);
+    assert_eq!(run_doctor_check(&vault, "+0d", "slot 0: passwords"), None);
     guess(3);
-    let (state, found) = doctor_finding(&vault, "+0d", "slot 0: passwords").expect("a finding");
+    let (state, found) = run_doctor_check(&vault, "+0d", "slot 0: passwords").expect("a finding");
     assert!(state == "look" && found.contains("alice"), "{found}");
     vault.checked_output(&["key", "list", "--user", "alice"]);
-    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: passwords"), None);
+    assert_eq!(run_doctor_check(&vault, "+0d", "slot 0: passwords"), None);
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn future_dated_backup_does_not_hide_an_overdue_one() {
     let key = key.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
     vault.checked_output(&["backup", "schedule", "--every", "24h", "--recipient", key]);
     vault.checked_output(&["backup", "create", "--scheduled"]);
-    assert_eq!(doctor_finding(&vault, "+0d", "slot 0: backups").expect("a finding").0, "ok");
+    assert_eq!(run_doctor_check(&vault, "+0d", "slot 0: backups").expect("a finding").0, "ok");
     run_with_clock_shift(&vault, "+5000d", &["backup", "create", "--scheduled"]);
-    let (state, found) = doctor_finding(&vault, "+0d", "slot 0: backups").expect("a finding");
+    let (state, found) = run_doctor_check(&vault, "+0d", "slot 0: backups").expect("a finding");
     assert!(state == "look" && found.contains("the future"), "{found}");
-    assert_eq!(doctor_finding(&vault, "+5d", "slot 0: backups").expect("a finding").0, "wrong");
+    assert_eq!(run_doctor_check(&vault, "+5d", "slot 0: backups").expect("a finding").0, "wrong");
     assert_eq!(
         run_with_clock_shift(&vault, "+0d", &["backup", "list"])["backups"]
             .as_array()

@@ -43,17 +43,17 @@ fn init_creates_a_token_and_suggests_working_commands() {
 #[test]
 fn default_user_is_chosen_without_user_option() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let done = |line: &str| {
+    let run_ok = |line: &str| {
         let ran = run_shell(home.path(), line);
         assert!(ran.status.success(), "{line}: {}", combined_output(&ran));
         combined_output(&ran)
     };
-    done("strongroom cluster activate && strongroom user create alice");
-    done("strongroom key create signing");
-    assert!(done("strongroom key list").contains("alice"));
-    done("STRONGROOM_PIN=12345678 strongroom key info signing");
+    run_ok("strongroom cluster activate && strongroom user create alice");
+    run_ok("strongroom key create signing");
+    assert!(run_ok("strongroom key list").contains("alice"));
+    run_ok("STRONGROOM_PIN=12345678 strongroom key info signing");
     // The default user takes precedence. Someone who forgets `--user` gets a hint.
-    done("strongroom user create user");
+    run_ok("strongroom user create user");
     let wrong = combined_output(&run_shell(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
     assert!(wrong.contains("The password of user is wrong") && wrong.contains("--user NAME"), "{wrong}");
 }
@@ -185,9 +185,9 @@ fn everyday_commands_give_informative_output() {
 #[ignore = "needs root"]
 fn as_root_a_group_shares_a_token() {
     let (first, second, group) = (64001, 64002, 60);
-    let place = tempfile::tempdir().expect("a temporary directory");
-    let at = |name: &str| place.path().join(name);
-    std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o755)).expect("mode");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let at = |name: &str| temp_dir.path().join(name);
+    std::fs::set_permissions(temp_dir.path(), PermissionsExt::from_mode(0o755)).expect("mode");
     pkcs11_tests::copy_tool(&at("strongroom"));
     let config = "[[slot]]\npath = \"hsm/token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
     std::fs::write(at("config.toml"), config).expect("file");
@@ -197,41 +197,43 @@ fn as_root_a_group_shares_a_token() {
         // Use the strictest common umask.
         command.args(["bash", "-c", "umask 077; exec \"$0\" \"$@\""]).arg(at("strongroom")).args(words);
         command
-            .current_dir(place.path())
+            .current_dir(temp_dir.path())
             .env("STRONGROOM_CONFIG", at("config.toml"))
-            .env("HOME", place.path());
+            .env("HOME", temp_dir.path());
         command.env("STRONGROOM_OFFICER_PASSWORD", "87654321").env("STRONGROOM_PASSWORD", "12345678");
         command.stdin(Stdio::null()).output().expect("setpriv")
     };
-    let done = |user, words: &[&str]| {
+    let run_ok = |user, words: &[&str]| {
         let ran = run(user, group, words);
         assert!(ran.status.success(), "{user} {words:?}: {}", combined_output(&ran));
     };
-    done(0, &["init"]);
-    done(0, &["slot", "share", &group.to_string()]);
+    run_ok(0, &["init"]);
+    run_ok(0, &["slot", "share", &group.to_string()]);
     std::fs::write(at("words"), "a long passphrase").expect("file");
     for (user, label) in [(first, "one"), (second, "two"), (first, "three")] {
-        done(user, &["key", "create", label]);
-        done(user, &["crypto", "sign", "--key-label", "one", "--data", "text"]);
-        done(user, &["backup", "create", "--passphrase-file", "words"]);
+        run_ok(user, &["key", "create", label]);
+        run_ok(user, &["crypto", "sign", "--key-label", "one", "--data", "text"]);
+        run_ok(user, &["backup", "create", "--passphrase-file", "words"]);
         std::fs::write(at("key.pem"), generate_pem_key()).expect("file");
-        done(user, &["key", "import", "key.pem", "--label", &format!("{label} too")]);
-        done(user, &["doctor", "--quick"]);
+        run_ok(user, &["key", "import", "key.pem", "--label", &format!("{label} too")]);
+        run_ok(user, &["doctor", "--quick"]);
     }
-    done(0, &["seal", "rotate"]);
-    done(second, &["key", "list"]);
+    run_ok(0, &["seal", "rotate"]);
+    run_ok(second, &["key", "list"]);
     // Give the user outside the group a token in their home directory.
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("create the directory");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
-        let stranger = combined_output(&run(64003, 64003, command));
+        let outsider_output = combined_output(&run(64003, 64003, command));
         for expected in ["may not read the token", "strongroom slot share", "Your own token is intact"] {
-            assert!(stranger.contains(expected), "{command:?}: {stranger}");
+            assert!(outsider_output.contains(expected), "{command:?}: {outsider_output}");
         }
     }
     std::fs::remove_dir_all(at(".local")).expect("remove the directory");
     let is_shared = |path: &Path| {
-        for entry in std::fs::read_dir(path).expect("read the directory").map(|entry| entry.expect("entry").path()) {
+        for entry in
+            std::fs::read_dir(path).expect("read the directory").map(|entry| entry.expect("entry").path())
+        {
             let file = std::fs::metadata(&entry).expect("file");
             let is_seal = entry.extension().is_some_and(|end| end == "seal");
             let mode = if is_seal { 0o640 } else { 0o660 };
@@ -243,11 +245,14 @@ fn as_root_a_group_shares_a_token() {
     is_shared(&at("hsm/backups"));
     // A restored token belongs to the group again.
     std::fs::remove_file(at("hsm/token.db")).expect("file");
-    let backup =
-        std::fs::read_dir(at("hsm/backups")).expect("read the directory").next().expect("backup").expect("entry");
+    let backup = std::fs::read_dir(at("hsm/backups"))
+        .expect("read the directory")
+        .next()
+        .expect("backup")
+        .expect("entry");
     let backup = backup.path();
-    done(first, &["backup", "restore", backup.to_str().expect("path"), "--passphrase-file", "words"]);
-    done(second, &["key", "list"]);
+    run_ok(first, &["backup", "restore", backup.to_str().expect("path"), "--passphrase-file", "words"]);
+    run_ok(second, &["key", "list"]);
     is_shared(&at("hsm"));
     // The group may read the seal file only if root owns that file. PostgreSQL has the same rule for its key files.
     chown(at("hsm/token.seal"), Some(first), None).expect("chown");
@@ -259,41 +264,44 @@ fn as_root_a_group_shares_a_token() {
 #[ignore = "needs root"]
 fn as_root_the_owner_keeps_everything() {
     const OWNER: u32 = 64001;
-    let place = tempfile::tempdir().expect("a temporary directory");
-    let at = |name: &str| place.path().join(name);
-    chown(place.path(), Some(OWNER), Some(OWNER)).expect("chown");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let at = |name: &str| temp_dir.path().join(name);
+    chown(temp_dir.path(), Some(OWNER), Some(OWNER)).expect("chown");
     pkcs11_tests::copy_tool(&at("strongroom"));
     std::fs::copy(pkcs11_tests::module_path(), at("libstrongroom.so")).expect("the module");
     std::fs::write(at("words"), "a long passphrase").expect("file");
     std::fs::write(at("key.pem"), generate_pem_key()).expect("file");
     let config = "log = \"log\"\ntrace = \"trace\"\n[[slot]]\npath = \"token.db\"\n";
     std::fs::write(at("config.toml"), config).expect("file");
-    let done = |user: u32, line: &str| {
+    let run_ok = |user: u32, line: &str| {
         let mut command = Command::new("setpriv");
         command.args([format!("--reuid={user}"), format!("--regid={user}"), "--clear-groups".into()]);
-        command.args(["bash", "-c", &format!("umask 077; {line}")]).current_dir(place.path());
-        command.env("STRONGROOM_CONFIG", at("config.toml")).env("HOME", place.path());
+        command.args(["bash", "-c", &format!("umask 077; {line}")]).current_dir(temp_dir.path());
+        command.env("STRONGROOM_CONFIG", at("config.toml")).env("HOME", temp_dir.path());
         command.env("STRONGROOM_OFFICER_PASSWORD", "87654321").env("STRONGROOM_PASSWORD", "12345678");
         let ran = command.stdin(Stdio::null()).output().expect("setpriv");
         assert!(ran.status.success(), "{user} {line}: {}", combined_output(&ran));
     };
-    done(OWNER, "./strongroom init");
+    run_ok(OWNER, "./strongroom init");
     std::fs::remove_file(at("token.db-reserve")).expect("reserve");
-    let before: Vec<_> = std::fs::read_dir(place.path()).expect("read the directory").flatten().collect();
+    let before: Vec<_> = std::fs::read_dir(temp_dir.path()).expect("read the directory").flatten().collect();
     let before: Vec<_> = before.iter().map(std::fs::DirEntry::path).collect();
     for user in [0, OWNER] {
-        done(user, "./strongroom key import key.pem --skip-existing");
-        done(user, "./strongroom backup create --passphrase-file words");
-        done(user, "./strongroom backup create --passphrase-file words --folder far/away");
+        run_ok(user, "./strongroom key import key.pem --skip-existing");
+        run_ok(user, "./strongroom backup create --passphrase-file words");
+        run_ok(user, "./strongroom backup create --passphrase-file words --folder far/away");
         // Load the module, which writes the log and the trace.
-        done(user, "pkcs11-tool --module ./libstrongroom.so --list-slots");
+        run_ok(user, "pkcs11-tool --module ./libstrongroom.so --list-slots");
     }
-    let mut folders = vec![place.path().to_owned()];
+    let mut directories = vec![temp_dir.path().to_owned()];
     let mut made = 0;
-    while let Some(directory) = folders.pop() {
-        for entry in std::fs::read_dir(directory).expect("read the directory").map(|entry| entry.expect("entry").path()) {
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory)
+            .expect("read the directory")
+            .map(|entry| entry.expect("entry").path())
+        {
             let found = std::fs::metadata(&entry).expect("entry");
-            folders.extend(found.is_dir().then(|| entry.clone()));
+            directories.extend(found.is_dir().then(|| entry.clone()));
             if !before.contains(&entry) {
                 made += 1;
                 assert_eq!((found.uid(), found.gid()), (OWNER, OWNER), "{}", entry.display());
@@ -303,8 +311,8 @@ fn as_root_the_owner_keeps_everything() {
     assert_eq!(made, 7 + 4, "unexpected number of new token files, backups and directories");
     // Root restores a token that was lost.
     ["token.db", "token.db-reserve"].iter().for_each(|name| std::fs::remove_file(at(name)).expect("file"));
-    done(0, "./strongroom backup restore $(ls backups/* | head -1) --passphrase-file words");
-    done(OWNER, "./strongroom key list");
+    run_ok(0, "./strongroom backup restore $(ls backups/* | head -1) --passphrase-file words");
+    run_ok(OWNER, "./strongroom key list");
 }
 
 /// Generates an Ed25519 private key with openssl, and returns it as PEM.

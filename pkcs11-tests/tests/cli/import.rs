@@ -16,7 +16,7 @@ fn generate_key_pair(vault: &CliFixture, name: &str, algorithm: &str) {
 
 const EC_P256: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
 
-fn labels(vault: &CliFixture) -> Vec<String> {
+fn list_key_labels(vault: &CliFixture) -> Vec<String> {
     vault.keys().iter().map(|key| key["label"].as_str().expect("label").to_owned()).collect()
 }
 
@@ -138,8 +138,9 @@ fn pkcs12_imports_keys_with_their_certificates() {
     assert!(vault.expect_failure(1, &["certificate", "import", "modern.pem"]).contains("it contains keys"));
     vault.checked_output(&["certificate", "import", "root.crt", "--label", "trust anchor"]);
     vault.checked_output(&["certificate", "export", "trust anchor"]);
-    let stranger = vault.expect_failure(1, &["certificate", "delete", "trust anchor", "--user", "bob"]);
-    assert!(stranger.contains("Only the user who imported it"), "{stranger}");
+    let other_user_error =
+        vault.expect_failure(1, &["certificate", "delete", "trust anchor", "--user", "bob"]);
+    assert!(other_user_error.contains("Only the user who imported it"), "{other_user_error}");
 }
 
 #[test]
@@ -148,75 +149,76 @@ fn invalid_pkcs12_files_are_rejected() {
     generate_key_pair(&vault, "key", EC_P256);
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -days 30 -out own.crt");
     let export = "pkcs12 -export -inkey key.pem -in own.crt -passout pass:secret";
-    let before = labels(&vault);
-    let refused = |name: &str, what: &str| {
+    let before = list_key_labels(&vault);
+    let assert_rejected = |name: &str, what: &str| {
         let output = vault.expect_failure(1, &["key", "import", "pkcs12", name]);
         assert!(output.contains(what), "{name}: {output}");
-        assert_eq!(labels(&vault), before, "{name}");
+        assert_eq!(list_key_labels(&vault), before, "{name}");
     };
     vault.openssl(&format!("{export} -nomac -out nomac.p12"));
-    refused("nomac.p12", "it has no MAC");
+    assert_rejected("nomac.p12", "it has no MAC");
     vault.openssl(&format!("{export} -legacy -certpbe PBE-SHA1-RC4-128 -out rc4.p12"));
-    refused("rc4.p12", "protected in a way that is not supported");
+    assert_rejected("rc4.p12", "protected in a way that is not supported");
     generate_key_pair(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
     vault.openssl("pkcs12 -export -inkey curve.pem -nocerts -passout pass:secret -out curve.p12");
-    refused("curve.p12", "the curve brainpoolP256t1");
+    assert_rejected("curve.p12", "the curve brainpoolP256t1");
     vault.openssl(&format!("{export} -out good.p12"));
     let good = vault.read("good.p12");
     for length in (0..good.len()).step_by(97).chain([good.len() - 1]) {
         vault.write("cut.p12", &good[..length]);
-        refused("cut.p12", if length == 0 { "empty" } else { "it is truncated" });
+        assert_rejected("cut.p12", if length == 0 { "empty" } else { "it is truncated" });
     }
-    for place in (0..good.len()).step_by(53) {
+    for position in (0..good.len()).step_by(53) {
         let mut changed = good.clone();
-        changed[place] ^= 1;
+        changed[position] ^= 1;
         vault.write("changed.p12", &changed);
-        refused("changed.p12", "nothing was imported");
+        assert_rejected("changed.p12", "nothing was imported");
     }
     vault.write("more.p12", [&good[..], b"x"].concat());
-    refused("more.p12", "1 more byte(s) follow");
+    assert_rejected("more.p12", "1 more byte(s) follow");
     vault.checked_output(&["key", "import", "pkcs12", "good.p12"]);
 }
 
 /// Returns a copy of `bytes` with the first occurrence of `pattern` replaced.
-fn replace_first(whole: &[u8], what: &[u8], with: &[u8]) -> Vec<u8> {
-    let at = whole.windows(what.len()).position(|window| window == what).expect("the pattern to replace");
-    [&whole[..at], with, &whole[at + what.len()..]].concat()
+fn replace_first(bytes: &[u8], pattern: &[u8], replacement: &[u8]) -> Vec<u8> {
+    let at =
+        bytes.windows(pattern.len()).position(|window| window == pattern).expect("the pattern to replace");
+    [&bytes[..at], replacement, &bytes[at + pattern.len()..]].concat()
 }
 
 #[test]
 fn keys_that_fail_validation_are_rejected() {
     let vault = CliFixture::new();
-    let refused = |name: &str, what: &str| {
+    let assert_rejected = |name: &str, what: &str| {
         let output = vault.expect_failure(1, &["key", "import", "pem", name]);
         assert!(output.contains(what), "{name}: {output}");
-        assert!(labels(&vault).is_empty(), "{name}");
+        assert!(list_key_labels(&vault).is_empty(), "{name}");
     };
     generate_key_pair(&vault, "one", EC_P256);
     generate_key_pair(&vault, "two", EC_P256);
     let der = |name: &str| vault.openssl(&format!("ec -in {name}.pem -outform DER"));
     let point = |name: &str| vault.openssl(&format!("ec -in {name}.pem -pubout -outform DER"))[26..].to_vec();
     vault.write("mixed.key", replace_first(&der("one"), &point("one"), &point("two")));
-    refused("mixed.key", "are inconsistent");
+    assert_rejected("mixed.key", "are inconsistent");
     let mut off = point("one");
     off[64] ^= 1;
     let public = vault.openssl("pkey -in one.pem -pubout -outform DER");
     vault.write("off.der", replace_first(&public, &point("one"), &off));
-    refused("off.der", "not on the curve");
+    assert_rejected("off.der", "not on the curve");
     vault.write("off.key", replace_first(&der("one"), &point("one"), &off));
-    refused("off.key", "are inconsistent");
+    assert_rejected("off.key", "are inconsistent");
     generate_key_pair(&vault, "small", "RSA -pkeyopt rsa_keygen_bits:768");
-    refused("small.pem", "this one has 768");
+    assert_rejected("small.pem", "this one has 768");
     generate_key_pair(&vault, "rsa", "RSA -pkeyopt rsa_keygen_bits:2048");
     let whole = vault.openssl("rsa -in rsa.pem -traditional -outform DER");
     let mut wrong = whole.clone();
     wrong[700] ^= 2;
     vault.write("parts.key", wrong);
-    refused("parts.key", "are inconsistent");
+    assert_rejected("parts.key", "are inconsistent");
     generate_key_pair(&vault, "curve", "EC -pkeyopt ec_paramgen_curve:brainpoolP256t1");
-    refused("curve.pem", "the curve brainpoolP256t1");
+    assert_rejected("curve.pem", "the curve brainpoolP256t1");
     vault.openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit -out explicit.pem");
-    refused("explicit.pem", "explicit curve parameters instead of a named curve");
+    assert_rejected("explicit.pem", "explicit curve parameters instead of a named curve");
 }
 
 #[test]
@@ -262,9 +264,13 @@ fn different_secret_key_with_same_label_is_not_a_duplicate() {
             assert!(output.contains("A different key already has the label data"), "{output}");
         }
     }
-    assert_eq!(labels(&vault), ["data"]);
+    assert_eq!(list_key_labels(&vault), ["data"]);
     vault.checked_output(&["key", "rotate", "data"]);
-    assert_eq!(outcome(&import("one.bin", "aes")), "there already", "a retired key version should count as a duplicate");
+    assert_eq!(
+        outcome(&import("one.bin", "aes")),
+        "there already",
+        "a retired key version should count as a duplicate"
+    );
     // Keys may share a label if their `CKA_ID` differs, because applications can still distinguish them.
     let with_id = [&import("other.bin", "aes")[..], &["--id", "02"]].concat();
     assert_eq!([outcome(&with_id), outcome(&with_id)], ["imported", "there already"]);
@@ -284,9 +290,9 @@ fn import_report_describes_only_new_objects() {
         vault.checked_output(&["key", "import", &a]);
         vault.write(&both, [vault.read(&a), vault.read(&b)].concat());
         let new = vault.json(&["key", "import", &both])["files"][0].clone();
-        let alone = vault.json(&["key", "import", &b, "--skip-existing"])["files"][0].clone();
+        let single = vault.json(&["key", "import", &b, "--skip-existing"])["files"][0].clone();
         assert_eq!(new["label"], label, "{new}");
-        assert_eq!((&new["key_id"], &new["valid_until"]), (&alone["key_id"], &alone["valid_until"]));
+        assert_eq!((&new["key_id"], &new["valid_until"]), (&single["key_id"], &single["valid_until"]));
     }
 }
 
@@ -294,21 +300,21 @@ fn import_report_describes_only_new_objects() {
 fn malformed_key_files_are_rejected() {
     let vault = CliFixture::new();
     generate_key_pair(&vault, "ec", EC_P256);
-    let refused = |name: &str, what: &str| {
+    let assert_rejected = |name: &str, what: &str| {
         let output = vault.expect_failure(1, &["key", "import", "pem", name]);
         assert!(output.contains(what), "{name}: {output}");
-        assert!(labels(&vault).is_empty(), "{name}");
+        assert!(list_key_labels(&vault).is_empty(), "{name}");
     };
     vault.write("empty", "");
-    refused("empty", "the file is empty");
-    refused("nowhere", "No such file");
-    refused("strongroom.toml", "neither PEM nor DER");
+    assert_rejected("empty", "the file is empty");
+    assert_rejected("nowhere", "No such file");
+    assert_rejected("strongroom.toml", "neither PEM nor DER");
     vault.write("rubbish", [0x30, 0x82, 0xff, 0xff, 1, 2, 3]);
-    refused("rubbish", "it is truncated");
+    assert_rejected("rubbish", "it is truncated");
     let pem = vault.read("ec.pem");
     for length in (1..pem.len() - 20).step_by(7) {
         vault.write("cut", &pem[..length]);
-        refused("cut", "it is truncated");
+        assert_rejected("cut", "it is truncated");
     }
     assert!(
         vault
@@ -317,14 +323,14 @@ fn malformed_key_files_are_rejected() {
     );
     // If the second PEM block is truncated, the first is not imported either.
     vault.write("half", [&pem[..], &pem[..pem.len() - 40]].concat());
-    refused("half", "it is truncated");
+    assert_rejected("half", "it is truncated");
     let der = vault.openssl("pkcs8 -topk8 -nocrypt -in ec.pem -outform DER");
     vault.write("more", [&der[..], &[0]].concat());
-    refused("more", "damaged");
+    assert_rejected("more", "damaged");
     let huge = std::fs::File::create(vault.path("huge")).expect("file");
     // The file is too large to be read to its end.
     huge.set_len(1 << 43).expect("a sparse file");
-    refused("huge", "larger than 4 MiB");
+    assert_rejected("huge", "larger than 4 MiB");
     for words in [["pkcs12", "huge"], ["secret", "huge"]] {
         let words = ["key", "import", words[0], words[1]];
         let words =
@@ -334,16 +340,16 @@ fn malformed_key_files_are_rejected() {
     // The same key twice in a file is imported once.
     vault.write("twice.pem", [&pem[..], &pem].concat());
     vault.checked_output(&["key", "import", "pem", "twice.pem"]);
-    assert_eq!(labels(&vault), ["twice", "twice"], "expected exactly one key pair");
+    assert_eq!(list_key_labels(&vault), ["twice", "twice"], "expected exactly one key pair");
     generate_key_pair(&vault, "other", EC_P256);
     let pem = vault.read("other.pem");
     // A file whose name is not valid UTF-8 is imported like any other.
     let odd = PathBuf::from(OsStr::from_bytes(b"odd-\xff.pem"));
-    std::fs::write(vault.folder().join(&odd), &pem).expect("file");
+    std::fs::write(vault.directory().join(&odd), &pem).expect("file");
     let ran =
         vault.command(&[OsStr::new("key"), "import".as_ref(), "pem".as_ref(), odd.as_os_str()]).output();
     assert!(ran.expect("strongroom").status.success());
-    assert_eq!(labels(&vault)[0], "odd-\u{fffd}");
+    assert_eq!(list_key_labels(&vault)[0], "odd-\u{fffd}");
 }
 
 #[test]
@@ -404,7 +410,7 @@ fn secret_key_import_checks_encoding_and_permissions() {
     let local =
         vault.expect_failure(1, &[&hex[..], &["--label", "x", "--attributes", "local=true"]].concat());
     assert!(local.contains("CKR_ATTRIBUTE_READ_ONLY"), "{local}");
-    assert_eq!(labels(&vault).len(), 3);
+    assert_eq!(list_key_labels(&vault).len(), 3);
     assert_eq!(vault.audit_events("create").len(), 3);
 }
 
@@ -429,19 +435,19 @@ fn directory_import_continues_past_a_bad_file() {
         output.contains("1 of 5 files were not imported") && output.contains("many/key-002.pem"),
         "{output}"
     );
-    assert_eq!(labels(&vault).len(), 8);
+    assert_eq!(list_key_labels(&vault).len(), 8);
     let ran = vault.run(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
     assert_eq!(ran.status.code(), Some(1));
-    let answer: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
-    assert_eq!(answer["error_code"], 1);
-    let rows = answer["shown"]["files"].as_array().expect("rows").clone();
+    let response: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
+    assert_eq!(response["error_code"], 1);
+    let rows = response["shown"]["files"].as_array().expect("rows").clone();
     let outcomes: Vec<_> = rows.iter().map(|row| row["outcome"].as_str().expect("text")).collect();
     assert_eq!(outcomes, ["there already", "there already", "failed", "there already", "there already"]);
     vault.openssl("genpkey -algorithm ED25519 -out many/key-002.pem");
     let again = vault.expect_failure(1, &["key", "import", "pem", "many"]);
     assert!(again.contains("4 of 5 files were not imported"), "{again}");
     vault.checked_output(&["key", "import", "pem", "many", "--skip-existing"]);
-    let mut found = labels(&vault);
+    let mut found = list_key_labels(&vault);
     found.sort();
     found.dedup();
     assert_eq!(found, names);
@@ -489,8 +495,8 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
                 assert!(halves == 0 || halves == 2, "{mode} {at}: {name} has {halves}");
             }
             // A key exists in the token exactly if the command reported it as imported or already present.
-            if let Ok(answer) = serde_json::from_slice::<serde_json::Value>(&ran.stdout) {
-                let shown = [&answer["data"]["files"], &answer["shown"]["files"]];
+            if let Ok(response) = serde_json::from_slice::<serde_json::Value>(&ran.stdout) {
+                let shown = [&response["data"]["files"], &response["shown"]["files"]];
                 for row in shown.into_iter().filter_map(|rows| rows.as_array()).flatten() {
                     let present = rows.iter().any(|key| key["label"] == row["label"]);
                     assert_eq!(
@@ -503,7 +509,7 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
         }
         assert!(cut >= 3, "{mode}: only {cut} runs were interrupted");
         vault.checked_output(&["key", "import", "pem", "many", "--skip-existing"]);
-        assert_eq!(labels(&vault).len(), 2 * names.len());
+        assert_eq!(list_key_labels(&vault).len(), 2 * names.len());
         vault.checked_output(&["audit", "verify"]);
     }
 }

@@ -3,7 +3,7 @@
 
 use pkcs11_tests::cli::{CliFixture, RunCommand};
 
-fn ssh_keygen(vault: &CliFixture, name: &str, words: &str) {
+fn run_ssh_keygen(vault: &CliFixture, name: &str, words: &str) {
     let words = [&["-q", "-C", "me@here", "-f", name][..], &words.split(' ').collect::<Vec<_>>()].concat();
     vault.ran("ssh-keygen", &words);
 }
@@ -19,7 +19,7 @@ fn openssh_keys_are_imported() {
         ("chacha", "-t ed25519 -N secret -Z chacha20-poly1305@openssh.com", "eddsa"),
     ];
     for (name, words, mechanism) in kinds {
-        ssh_keygen(&vault, name, words);
+        run_ssh_keygen(&vault, name, words);
         let wrong = vault.command(&["key", "import", name]).env("STRONGROOM_KEY_PASSWORD", "other").output();
         let wrong = String::from_utf8(wrong.expect("strongroom").stderr).expect("text");
         assert!(wrong.contains("the password is wrong"), "{name}: {wrong}");
@@ -28,18 +28,18 @@ fn openssh_keys_are_imported() {
         vault.write("public.pem", public + "\n");
         vault.assert_signature_verifies(name, mechanism, "public.pem");
         // Importing OpenSSH's public key shows that it is the same key.
-        let there = vault.expect_failure(1, &["key", "import", &format!("{name}.pub"), "--label", "other"]);
-        assert!(there.contains(&format!("It is there already, as {name}.")), "{there}");
+        let error = vault.expect_failure(1, &["key", "import", &format!("{name}.pub"), "--label", "other"]);
+        assert!(error.contains(&format!("It is there already, as {name}.")), "{error}");
     }
-    ssh_keygen(&vault, "plain", "-t ed25519 -N ");
+    run_ssh_keygen(&vault, "plain", "-t ed25519 -N ");
     vault.checked_output(&["key", "import", "plain"]);
-    ssh_keygen(&vault, "other", "-t ecdsa -b 521 -N ");
+    run_ssh_keygen(&vault, "other", "-t ecdsa -b 521 -N ");
     vault.write("rfc4716", vault.ran("ssh-keygen", &["-e", "-f", "other.pub"]));
     vault.checked_output(&["key", "import", "rfc4716"]);
 }
 
 /// Encodes text as UTF-16, prefixed with the byte-order mark `mark`, which may be empty.
-fn utf16(text: &str, mark: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+fn encode_utf16(text: &str, mark: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     [mark, &text.encode_utf16().flat_map(bytes).collect::<Vec<_>>()].concat()
 }
 
@@ -51,9 +51,9 @@ fn pem_is_read_in_any_encoding_and_layout() {
     let vault = CliFixture::new();
     let forms: [(&str, PemEncoder); 10] = [
         ("bom", |pem| [b"\xef\xbb\xbf", pem.as_bytes()].concat()),
-        ("powershell", |pem| utf16(&pem.replace('\n', "\r\n"), b"\xff\xfe", u16::to_le_bytes)),
-        ("big-endian", |pem| utf16(pem, b"\xfe\xff", u16::to_be_bytes)),
-        ("no-mark", |pem| utf16(pem, b"", u16::to_le_bytes)),
+        ("powershell", |pem| encode_utf16(&pem.replace('\n', "\r\n"), b"\xff\xfe", u16::to_le_bytes)),
+        ("big-endian", |pem| encode_utf16(pem, b"\xfe\xff", u16::to_be_bytes)),
+        ("no-mark", |pem| encode_utf16(pem, b"", u16::to_le_bytes)),
         ("mac", |pem| pem.replace('\n', "\r").into()),
         ("yaml", |pem| format!("0 tls:\n  key: |\n    {}", pem.replace('\n', "\n    ")).into()),
         ("json", |pem| format!("{{\"private_key\": \"{}\"}}", pem.replace('\n', "\\n")).into()),
@@ -81,8 +81,8 @@ fn file_format_is_detected_from_content() {
     vault.openssl("crl2pkcs7 -nocrl -certfile own.crt -outform DER -out own.p7c");
     vault.openssl("x509 -in own.crt -trustout -addtrust serverAuth -out trusted.crt");
     for name in ["own.crt", "own.p7b", "own.p7c", "trusted.crt", "key.pem"] {
-        let there = vault.expect_failure(1, &["key", "import", name]);
-        assert!(there.contains("It is there already, as own."), "{name}: {there}");
+        let error = vault.expect_failure(1, &["key", "import", name]);
+        assert!(error.contains("It is there already, as own."), "{name}: {error}");
     }
     // `key import pem` detects the format too, so it accepts a PKCS#12 file.
     vault.checked_output(&["key", "import", "pem", "own.p12", "--skip-existing"]);
@@ -109,7 +109,7 @@ fn file_format_is_detected_from_content() {
 }
 
 /// Extracts the command that a message suggests between backticks.
-fn suggested_command(output: &str) -> String {
+fn extract_suggested_command(output: &str) -> String {
     let command = output.split('`').nth(1).unwrap_or_else(|| panic!("no command: {output}"));
     command.to_owned()
 }
@@ -147,7 +147,7 @@ fn unsupported_format_suggests_a_conversion_command() {
     ];
     for name in names {
         let output = vault.expect_failure(1, &["key", "import", name]);
-        let command = suggested_command(&output);
+        let command = extract_suggested_command(&output);
         // These options supply the passwords that the command would prompt for.
         let words = match command.split_once(' ') {
             Some(("keytool", _)) => " -srcstorepass secretsecret -deststorepass secretsecret",
@@ -207,7 +207,7 @@ fn keys_from_one_file_get_distinct_labels() {
     }
 }
 
-const P256: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
+const GENERATE_P256_COMMAND: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
 
 /// Asserts that the token has the key in this file already, under this label.
 fn assert_already_imported_as(vault: &CliFixture, file: &str, label: &str) {
@@ -215,14 +215,14 @@ fn assert_already_imported_as(vault: &CliFixture, file: &str, label: &str) {
     assert!(output.contains(&format!("It is there already, as {label}.")), "{file}: {output}");
 }
 
-fn crlf(bytes: &[u8]) -> Vec<u8> {
+fn convert_to_crlf(bytes: &[u8]) -> Vec<u8> {
     bytes.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..])
 }
 
 #[test]
 fn legacy_encrypted_pem_is_read() {
     let vault = CliFixture::new();
-    vault.openssl(&format!("{P256} -out ec.pem"));
+    vault.openssl(&format!("{GENERATE_P256_COMMAND} -out ec.pem"));
     vault.openssl("genrsa -out rsa.pem 1024");
     for (kind, mechanism) in [("ec", "ecdsa-sha256"), ("rsa", "sha256-rsa-pkcs")] {
         let encrypt = format!(
@@ -244,7 +244,7 @@ fn legacy_encrypted_pem_is_read() {
     }
     // The password file is decoded like all others; this one is UTF-16, as PowerShell writes it.
     let import = ["key", "import", "aes256", "--skip-existing", "--key-password-file", "password"];
-    vault.write("password", utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
+    vault.write("password", encode_utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
     vault.checked_output(&import);
     vault.write("password", "other");
     let output = vault.expect_failure(1, &import);
@@ -275,7 +275,7 @@ fn rsa_pss_public_keys_match_their_private_keys() {
 #[test]
 fn pkcs7_in_ber_is_read() {
     let vault = CliFixture::new();
-    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl(&format!("{GENERATE_P256_COMMAND} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
     // A key in the signed content is not imported.
     vault.write("message", [vault.read("key.pem"), vec![7; 9000]].concat());
@@ -299,7 +299,7 @@ fn pkcs7_in_ber_is_read() {
 #[test]
 fn unsupported_files_are_identified_not_reported_as_damaged() {
     let vault = CliFixture::new();
-    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl(&format!("{GENERATE_P256_COMMAND} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
     vault.openssl("dsaparam -out dsa-parameters.pem 1024");
     vault.openssl("gendsa -out dsa.pem dsa-parameters.pem");
@@ -345,11 +345,11 @@ fn unsupported_files_are_identified_not_reported_as_damaged() {
 }
 
 #[test]
-fn truncated_files_are_called_truncated() {
+fn truncated_files_are_reported_as_truncated() {
     let vault = CliFixture::new();
-    vault.openssl(&format!("{P256} -out key.pem"));
+    vault.openssl(&format!("{GENERATE_P256_COMMAND} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
-    ssh_keygen(&vault, "ssh", "-t ed25519 -N ");
+    run_ssh_keygen(&vault, "ssh", "-t ed25519 -N ");
     let made = [
         "pkey -in key.pem -outform DER",
         "pkcs8 -topk8 -passout pass:secret -in key.pem -outform DER",
@@ -376,7 +376,7 @@ fn truncated_files_are_called_truncated() {
     // Simulate a DER file corrupted by LF to CRLF conversion. The serial number 10 ensures that it contains an LF byte.
     vault.write(
         "text.der",
-        crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
+        convert_to_crlf(&vault.openssl("req -x509 -key key.pem -subj /CN=a -set_serial 10 -outform DER")),
     );
     let output = vault.expect_failure(1, &["key", "import", "text.der"]);
     assert!(output.contains("Windows line endings"), "{output}");

@@ -18,8 +18,8 @@ const RSA_2048: &str = "RSA -pkeyopt rsa_keygen_bits:2048";
 /// Imports `file`, and checks that importing the same key from `pem` is then reported as a duplicate.
 fn assert_imports_same_key(vault: &CliFixture, file: &str, pem: &str) {
     vault.checked_output(&["key", "import", file]);
-    let there = vault.expect_failure(1, &["key", "import", pem]);
-    assert!(there.contains("It is there already"), "{file}: {there}");
+    let error = vault.expect_failure(1, &["key", "import", pem]);
+    assert!(error.contains("It is there already"), "{file}: {error}");
 }
 
 /// Checks that a truncated file and a wrong password both fail and import nothing.
@@ -105,7 +105,7 @@ fn keys_of_putty() {
 }
 
 /// Returns the component that `openssl pkey -text` prints under `name`, in base64url.
-fn key_component(text: &str, name: &str) -> String {
+fn extract_key_component(text: &str, name: &str) -> String {
     let lines = text.lines().skip_while(|line| !line.starts_with(name)).skip(1);
     let digits: String = lines.take_while(|line| line.starts_with(' ')).map(str::trim).collect();
     let bytes = digits.split(':').filter(|digits| !digits.is_empty());
@@ -114,7 +114,7 @@ fn key_component(text: &str, name: &str) -> String {
 }
 
 #[test]
-fn json_web_keys() {
+fn json_web_keys_are_imported() {
     let vault = CliFixture::new();
     let mut set = Vec::new();
     for (name, algorithm) in [
@@ -127,10 +127,13 @@ fn json_web_keys() {
         vault.openssl(&format!("genpkey -algorithm {algorithm} -out {name}.pem"));
         let text =
             String::from_utf8(vault.openssl(&format!("pkey -in {name}.pem -noout -text"))).expect("text");
-        let (public, private) = (key_component(&text, "pub:"), key_component(&text, "priv:"));
+        let (public, private) = (extract_key_component(&text, "pub:"), extract_key_component(&text, "priv:"));
         let key = match name {
             "rsa" => {
-                let (n, d) = (key_component(&text, "modulus:"), key_component(&text, "privateExponent:"));
+                let (n, d) = (
+                    extract_key_component(&text, "modulus:"),
+                    extract_key_component(&text, "privateExponent:"),
+                );
                 json!({ "kty": "RSA", "n": n, "e": "AQAB", "d": d, "kid": name })
             }
             "ec" | "wide" => {
@@ -152,8 +155,8 @@ fn json_web_keys() {
     vault.write("set.jwk", json!({ "keys": set }).to_string());
     assert_imports_same_key(&vault, "set.jwk", "ec.pem");
     for name in ["rsa", "wide", "ed", "x"] {
-        let there = vault.expect_failure(1, &["key", "import", &format!("{name}.pem")]);
-        assert!(there.contains(&format!("It is there already, as {name}.")), "{there}");
+        let error = vault.expect_failure(1, &["key", "import", &format!("{name}.pem")]);
+        assert!(error.contains(&format!("It is there already, as {name}.")), "{error}");
     }
     vault.write(
         "secret.json",
@@ -215,7 +218,7 @@ fn certificate_is_imported_for_an_existing_key() {
 
 /// An `authorized_keys` line may start with options, as sshd allows.
 #[test]
-fn authorized_keys() {
+fn authorized_keys_file_is_imported() {
     let vault = CliFixture::new();
     vault.ran("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", "me at home", "-f", "own"]);
     let key = String::from_utf8(vault.read("own.pub")).expect("text");

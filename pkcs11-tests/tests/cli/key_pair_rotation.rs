@@ -76,15 +76,15 @@ impl RotationFixture {
         found[0]
     }
 
-    fn public_info(&self, object: CK_OBJECT_HANDLE) -> Vec<u8> {
+    fn read_public_key_info(&self, object: CK_OBJECT_HANDLE) -> Vec<u8> {
         self.module.attribute(self.session, object, CKA_PUBLIC_KEY_INFO).expect("public key")
     }
 
     /// Simulates a server's start: looks up the key and the certificate with this label, and checks that they match.
-    fn start_server(&self, label: &str) -> ServerCredentials {
+    fn load_server_credentials(&self, label: &str) -> ServerCredentials {
         let key = self.find_one(label, CKO_PRIVATE_KEY);
-        let public = self.public_info(self.find_one(label, CKO_CERTIFICATE));
-        assert_eq!(self.public_info(key), public, "the certificate does not match the private key");
+        let public = self.read_public_key_info(self.find_one(label, CKO_CERTIFICATE));
+        assert_eq!(self.read_public_key_info(key), public, "the certificate does not match the private key");
         ServerCredentials { key, public }
     }
 
@@ -116,18 +116,22 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
     let fixture = fixture("web");
     create_crypto_user(&fixture.config, "bob", b"bob-9876");
     fixture.run_json(&["certificate", "import", &fixture.issue_certificate("web"), "--label", "web"]);
-    let running = fixture.start_server("web");
+    let running = fixture.load_server_credentials("web");
     let rotated = fixture.run_json(&["key", "rotate", "web"]);
     assert_eq!((&rotated["key"], &rotated["old"]), (&"web.next".into(), &"web".into()));
     assert_eq!((&rotated["version"], &rotated["waits"]), (&2.into(), &true.into()));
-    assert_eq!(fixture.start_server("web"), running, "a pending rotation should not change the server's credentials");
+    assert_eq!(
+        fixture.load_server_credentials("web"),
+        running,
+        "a pending rotation should not change the server's credentials"
+    );
     assert_eq!(fixture.sign(running.key), Ok(()));
     // A second call returns the same pending version. A user with whom the key is shared meanwhile also gets access to
     // that version.
     assert_eq!(fixture.run_json(&["key", "rotate", "web"]), rotated);
     fixture.run_json(&["key", "share", "web", "bob"]);
     fixture.run_json(&["certificate", "import", &fixture.issue_certificate("web.next")]);
-    let next = fixture.start_server("web");
+    let next = fixture.load_server_credentials("web");
     assert_ne!(next.public, running.public);
     assert_eq!(fixture.module.attribute(fixture.session, next.key, SHARED_WITH), Ok(b"bob".to_vec()));
     assert_eq!(fixture.sign(next.key), Ok(()));
@@ -138,7 +142,7 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
     );
     let until = fixture.run_json(&["key", "info", "web.v1"])["end_date"].clone();
     assert!(until.as_str().is_some_and(|day| !day.is_empty()), "the old key should have an end date");
-    assert_eq!(fixture.public_info(fixture.find_one("web.v1", CKO_CERTIFICATE)), running.public);
+    assert_eq!(fixture.read_public_key_info(fixture.find_one("web.v1", CKO_CERTIFICATE)), running.public);
     assert!(fixture.find("web.next", CKO_PRIVATE_KEY).is_empty());
     let versions = fixture.run_json(&["key", "versions", "web"])["versions"].clone();
     assert_eq!((&versions[0]["state"], &versions[1]["state"]), (&"replaced".into(), &"in use".into()));
@@ -174,14 +178,14 @@ fn retire_now_disables_the_active_and_pending_versions() {
     let fixture = fixture("stolen");
     fixture.run_json(&["certificate", "import", &fixture.issue_certificate("stolen"), "--label", "stolen"]);
     fixture.run_json(&["key", "rotate", "stolen"]);
-    let (stolen, waiting) =
+    let (stolen, pending) =
         (fixture.find_one("stolen", CKO_PRIVATE_KEY), fixture.find_one("stolen.next", CKO_PRIVATE_KEY));
     let rotated = fixture.run_json(&["key", "rotate", "stolen", "--retire-now"]);
     assert_eq!((&rotated["version"], &rotated["key"]), (&3.into(), &"stolen".into()));
     let newest = fixture.find_one("stolen", CKO_PRIVATE_KEY);
     assert_eq!(fixture.sign(newest), Ok(()));
     // Anyone who could use the stolen key could also use the pending version.
-    assert_eq!([fixture.sign(stolen), fixture.sign(waiting)], [Err(NOT_PERMITTED); 2]);
+    assert_eq!([fixture.sign(stolen), fixture.sign(pending)], [Err(NOT_PERMITTED); 2]);
 }
 
 /// Runs `key rotate` in a pseudo-terminal provided by `script`, and types `answer` at the prompt.

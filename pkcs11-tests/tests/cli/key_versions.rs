@@ -13,14 +13,14 @@ use std::ptr::null_mut;
 use std::sync::OnceLock;
 
 const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
 struct LifecycleFixture {
     module: Module,
     session: CK_SESSION_HANDLE,
     config: PathBuf,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 /// Returns the shared token fixture. The key owner is logged in, and a second user, bob, exists.
@@ -32,7 +32,7 @@ fn shared_fixture() -> &'static LifecycleFixture {
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         create_crypto_user(&config, "bob", b"bob-9876");
-        LifecycleFixture { session: module.user(), module, config, _folder: directory }
+        LifecycleFixture { session: module.user(), module, config, _directory: directory }
     })
 }
 
@@ -72,18 +72,18 @@ fn operation_functions(module: &Module, name: &str) -> (Option<InitFunction>, Op
 /// Runs a single-part sign, encrypt or decrypt operation, and returns its output.
 fn run_operation(
     (module, session): (&Module, CK_SESSION_HANDLE),
-    what: &str,
+    operation: &str,
     kind: CK_MECHANISM_TYPE,
     key: CK_OBJECT_HANDLE,
     data: &[u8],
 ) -> Result<Vec<u8>> {
-    let (begin, work) = operation_functions(module, what);
+    let (init, process) = operation_functions(module, operation);
     let (mut out, mut length) = (vec![0; 5000], 5000);
     let (at, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
     // SAFETY: the function belongs to the loaded module, and the mechanism outlives the call.
-    check(unsafe { begin.expect("begin")(session, &mut mechanism(kind), key) })?;
+    check(unsafe { init.expect("begin")(session, &mut mechanism(kind), key) })?;
     // SAFETY: the function belongs to the loaded module, and both buffers have the lengths that are passed.
-    check(unsafe { work.expect("work")(session, at, size, out.as_mut_ptr(), &mut length) })?;
+    check(unsafe { process.expect("work")(session, at, size, out.as_mut_ptr(), &mut length) })?;
     out.truncate(length as usize);
     Ok(out)
 }
@@ -105,11 +105,11 @@ fn verify(
 const DATA: [u8; 32] = [5; 32];
 
 fn set_attribute(kind: CK_ATTRIBUTE_TYPE, value: &[u8], key: CK_OBJECT_HANDLE) -> CK_RV {
-    let (at, given) = (shared_fixture(), [bytes(kind, value)]);
-    call!(at.module, C_SetAttributeValue, at.session, key, template(&given).as_mut_ptr(), 1)
+    let (at, attributes) = (shared_fixture(), [bytes(kind, value)]);
+    call!(at.module, C_SetAttributeValue, at.session, key, template(&attributes).as_mut_ptr(), 1)
 }
 
-fn find(
+fn find_by_label(
     (module, session): (&Module, CK_SESSION_HANDLE),
     label: &str,
     class: CK_OBJECT_CLASS,
@@ -126,14 +126,14 @@ fn role_bob() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
-    module.login(session, CKU_USER, BOB).expect("bob");
+    module.login(session, CKU_USER, BOB_PIN).expect("bob");
     let (mut signed, mut held) = (0, 0);
     role::serve_requests(|word, rest| match word {
         "by-label" => {
             let (end, mut refused) = (format!("{rest}-end"), 0);
             signed = 0;
-            while find((&module, session), &end, CKO_SECRET_KEY).is_empty() {
-                let found = find((&module, session), rest, CKO_PRIVATE_KEY);
+            while find_by_label((&module, session), &end, CKO_SECRET_KEY).is_empty() {
+                let found = find_by_label((&module, session), rest, CKO_PRIVATE_KEY);
                 let [key] = found[..] else { return format!("found-{}", found.len()) };
                 match run_operation((&module, session), "sign", CKM_ECDSA, key, &DATA) {
                     Ok(_) => signed += 1,
@@ -145,12 +145,12 @@ fn role_bob() {
         }
         "signed" => signed.to_string(),
         "hold" => {
-            held = find((&module, session), rest, CKO_PRIVATE_KEY)[0];
+            held = find_by_label((&module, session), rest, CKO_PRIVATE_KEY)[0];
             held.to_string()
         }
         "sign" => {
-            let answer = run_operation((&module, session), "sign", CKM_ECDSA, held, &DATA);
-            answer.err().unwrap_or(CKR_OK).to_string()
+            let result = run_operation((&module, session), "sign", CKM_ECDSA, held, &DATA);
+            result.err().unwrap_or(CKR_OK).to_string()
         }
         other => panic!("{other:?}"),
     });
@@ -180,9 +180,9 @@ fn generate_ec_key(label: &str, private: &[Attribute]) -> CK_OBJECT_HANDLE {
 #[test]
 fn rotation_is_atomic_for_a_concurrent_signer() {
     let at = shared_fixture();
-    let (ours, label) = (open_session(), "under-use");
+    let (owner_session, label) = (open_session(), "under-use");
     let first = generate_ec_key(label, &[bytes(SHARED_WITH, b"bob")]);
-    let old = run_operation(ours, "sign", CKM_ECDSA, first, &DATA).expect("sign");
+    let old = run_operation(owner_session, "sign", CKM_ECDSA, first, &DATA).expect("sign");
     let mut bob = Role::start(&at.config, "role_bob");
     bob.send("by-label under-use");
     for version in 2..8 {
@@ -199,27 +199,27 @@ fn rotation_is_atomic_for_a_concurrent_signer() {
     let report: Vec<_> =
         versions.as_array().expect("list").iter().map(|row| (&row["version"], &row["state"])).collect();
     assert_eq!(report.len(), 7);
-    for (place, (version, state)) in report.into_iter().enumerate() {
-        assert_eq!(*version, place + 1);
-        assert_eq!(*state, if place == 6 { "in use" } else { "replaced" });
+    for (index, (version, state)) in report.into_iter().enumerate() {
+        assert_eq!(*version, index + 1);
+        assert_eq!(*state, if index == 6 { "in use" } else { "replaced" });
     }
     // The first version still verifies, but no process can sign with it.
-    let public = find(ours, "under-use.v1", CKO_PUBLIC_KEY);
-    assert_eq!(verify(ours, CKM_ECDSA, public[0], &old), CKR_OK);
-    assert_eq!(run_operation(ours, "sign", CKM_ECDSA, first, &DATA), Err(NOT_PERMITTED));
+    let public = find_by_label(owner_session, "under-use.v1", CKO_PUBLIC_KEY);
+    assert_eq!(verify(owner_session, CKM_ECDSA, public[0], &old), CKR_OK);
+    assert_eq!(run_operation(owner_session, "sign", CKM_ECDSA, first, &DATA), Err(NOT_PERMITTED));
     bob.request("hold under-use.v3");
     assert_eq!(bob.request_number("sign now"), NOT_PERMITTED);
-    let newest = find(ours, label, CKO_PUBLIC_KEY);
-    let private = find(ours, label, CKO_PRIVATE_KEY);
-    let new = run_operation(ours, "sign", CKM_ECDSA, private[0], &DATA).expect("sign");
-    assert_eq!(verify(ours, CKM_ECDSA, newest[0], &new), CKR_OK);
-    assert_eq!(verify(ours, CKM_ECDSA, public[0], &new), CKR_SIGNATURE_INVALID);
+    let newest = find_by_label(owner_session, label, CKO_PUBLIC_KEY);
+    let private = find_by_label(owner_session, label, CKO_PRIVATE_KEY);
+    let new = run_operation(owner_session, "sign", CKM_ECDSA, private[0], &DATA).expect("sign");
+    assert_eq!(verify(owner_session, CKM_ECDSA, newest[0], &new), CKR_OK);
+    assert_eq!(verify(owner_session, CKM_ECDSA, public[0], &new), CKR_SIGNATURE_INVALID);
     bob.finish();
 }
 
 #[test]
 fn keys_of_every_type_get_new_versions() {
-    let (at, ours) = (shared_fixture(), open_session());
+    let (at, owner_session) = (shared_fixture(), open_session());
     let secret = |label: &str, kind, more: &[Attribute]| {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         at.module.generate(at.session, kind, &[&own[..], more].concat()).expect("secret")
@@ -243,19 +243,22 @@ fn keys_of_every_type_get_new_versions() {
         ("t-hmac", CKO_SECRET_KEY, CKM_SHA256_HMAC),
         ("t-imported", CKO_SECRET_KEY, CKM_AES_CMAC),
     ] {
-        let old = find(ours, label, class)[0];
-        let signature =
-            run_operation(ours, "sign", kind, old, &DATA).unwrap_or_else(|code| panic!("{label}: {code:#x}"));
-        run_json(&at.config, &["key", "rotate", label, "--retire-now"]);
-        let new = find(ours, label, class);
-        assert!(new.len() == 1 && new[0] != old, "{label}");
-        assert_eq!(run_operation(ours, "sign", kind, old, &DATA), Err(NOT_PERMITTED), "{label}");
-        let public =
-            if class == CKO_SECRET_KEY { old } else { find(ours, &format!("{label}.v1"), CKO_PUBLIC_KEY)[0] };
-        assert_eq!(verify(ours, kind, public, &signature), CKR_OK, "{label}");
-        let next = run_operation(ours, "sign", kind, new[0], &DATA)
+        let old = find_by_label(owner_session, label, class)[0];
+        let signature = run_operation(owner_session, "sign", kind, old, &DATA)
             .unwrap_or_else(|code| panic!("{label}: {code:#x}"));
-        assert_eq!(verify(ours, kind, public, &next), CKR_SIGNATURE_INVALID, "{label}");
+        run_json(&at.config, &["key", "rotate", label, "--retire-now"]);
+        let new = find_by_label(owner_session, label, class);
+        assert!(new.len() == 1 && new[0] != old, "{label}");
+        assert_eq!(run_operation(owner_session, "sign", kind, old, &DATA), Err(NOT_PERMITTED), "{label}");
+        let public = if class == CKO_SECRET_KEY {
+            old
+        } else {
+            find_by_label(owner_session, &format!("{label}.v1"), CKO_PUBLIC_KEY)[0]
+        };
+        assert_eq!(verify(owner_session, kind, public, &signature), CKR_OK, "{label}");
+        let next = run_operation(owner_session, "sign", kind, new[0], &DATA)
+            .unwrap_or_else(|code| panic!("{label}: {code:#x}"));
+        assert_eq!(verify(owner_session, kind, public, &next), CKR_SIGNATURE_INVALID, "{label}");
         for back in [CKA_SIGN, CKA_ENCRYPT, CKA_WRAP] {
             let refused = set_attribute(back, &[1], old);
             assert!(
@@ -267,28 +270,32 @@ fn keys_of_every_type_get_new_versions() {
             let read = |key| at.module.attribute(at.session, key, same);
             assert_eq!(read(old), read(new[0]), "{label}");
         }
-        assert_eq!(at.module.attribute(at.session, new[0], CKA_LOCAL), Ok(vec![1]), "{label}: the new version should have CKA_LOCAL set");
+        assert_eq!(
+            at.module.attribute(at.session, new[0], CKA_LOCAL),
+            Ok(vec![1]),
+            "{label}: the new version should have CKA_LOCAL set"
+        );
         // Programs find the new version by the same CKA_ID, where the key had one.
         let id = at.module.attribute(at.session, new[0], CKA_ID).expect("id");
         assert_eq!(id == [7], class == CKO_PRIVATE_KEY, "{label}");
     }
     // Data that was encrypted before can still be decrypted, but the old version encrypts nothing new.
     let old = secret("t-aes", CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]);
-    let sealed = run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
+    let sealed = run_operation(owner_session, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
     // Applications that decrypt by label keep working until the owner finishes the rotation.
     assert_eq!(run_json(&at.config, &["key", "rotate", "t-aes"])["key"], "t-aes.next");
-    assert_eq!(find(ours, "t-aes", CKO_SECRET_KEY), [old]);
-    assert_eq!(run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA), Ok(sealed.clone()));
+    assert_eq!(find_by_label(owner_session, "t-aes", CKO_SECRET_KEY), [old]);
+    assert_eq!(run_operation(owner_session, "encrypt", CKM_AES_ECB, old, &DATA), Ok(sealed.clone()));
     run_json(&at.config, &["key", "rotate", "t-aes", "--finish"]);
     // A search re-reads the token file. Without one, this process may not see the rotation for 50 ms.
-    let new = find(ours, "t-aes", CKO_SECRET_KEY)[0];
-    assert_eq!(run_operation(ours, "decrypt", CKM_AES_ECB, old, &sealed), Ok(DATA.to_vec()));
+    let new = find_by_label(owner_session, "t-aes", CKO_SECRET_KEY)[0];
+    assert_eq!(run_operation(owner_session, "decrypt", CKM_AES_ECB, old, &sealed), Ok(DATA.to_vec()));
     assert_eq!(
-        run_operation(ours, "encrypt", CKM_AES_ECB, old, &DATA),
+        run_operation(owner_session, "encrypt", CKM_AES_ECB, old, &DATA),
         Ok(sealed.clone()),
         "the old version should still encrypt until the end of tomorrow"
     );
-    assert_ne!(run_operation(ours, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
+    assert_ne!(run_operation(owner_session, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
 }
 
 /// Runs `strongroom` with `c/steps.c` preloaded. Returns whether it succeeded, and its I/O steps.
@@ -312,7 +319,7 @@ fn run_with_fault_injection(
 
 /// If a rotation is killed at any step, it has happened completely or not at all.
 #[test]
-fn a_killed_rotation_leaves_one_key() {
+fn killed_rotation_leaves_exactly_one_active_key() {
     let (at, label) = (shared_fixture(), "killed");
     generate_ec_key(label, &[]);
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -326,15 +333,16 @@ fn a_killed_rotation_leaves_one_key() {
     for step in steps::select_faults(writing) {
         // If other tests write concurrently, the rotation may need fewer I/O calls and finish before it is killed.
         killed += u32::from(!run_with_fault_injection(&at.config, &preloaded, &words, "kill", step).0);
-        let found = [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY].map(|class| find(open_session(), label, class).len());
+        let found =
+            [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY].map(|class| find_by_label(open_session(), label, class).len());
         assert_eq!(found, [1, 1], "step {step}: {}", names[step - 1]);
         let versions = run_json(&at.config, &["key", "versions", label])["versions"].clone();
         let versions = versions.as_array().expect("list");
         assert!([rotated, rotated + 1].contains(&versions.len()), "step {step}");
         rotated = versions.len();
-        for (place, row) in versions.iter().enumerate() {
-            assert_eq!(row["version"], place + 1);
-            assert_eq!(row["state"], if place == rotated - 1 { "in use" } else { "replaced" }, "step {step}");
+        for (index, row) in versions.iter().enumerate() {
+            assert_eq!(row["version"], index + 1);
+            assert_eq!(row["state"], if index == rotated - 1 { "in use" } else { "replaced" }, "step {step}");
         }
     }
     assert!(killed > 0, "no rotation was killed");

@@ -37,7 +37,7 @@ impl LargeFileFixture {
     }
 
     /// Runs a command that must succeed within the memory limit.
-    fn run(&self, config: &str, line: &str) {
+    fn run_within_memory_limit(&self, config: &str, line: &str) {
         let mut child = self.command(config, line).stdout(Stdio::null()).spawn().expect("strongroom");
         let (mut status, mut used) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
         // SAFETY: waits for the child; both pointers refer to locals.
@@ -52,66 +52,78 @@ impl LargeFileFixture {
     }
 
     fn files_are_equal(&self, one: &str, other: &str) -> bool {
-        let same = Command::new("cmp").args(["-s", one, other]).current_dir(self.vault.folder()).status();
+        let same = Command::new("cmp").args(["-s", one, other]).current_dir(self.vault.directory()).status();
         same.expect("cmp").success()
     }
 }
 
 #[test]
 fn a_file_of_any_length_needs_little_memory_near_and_at_a_service() {
-    let places = LargeFileFixture::new();
-    let ways = ["strongroom.toml", "client.toml"];
+    let fixture = LargeFileFixture::new();
+    let configs = ["strongroom.toml", "client.toml"];
     for line in ["key create aes --type AES-256", "key create rsa --type RSA-2048", "key create ec"] {
-        places.run(ways[0], line);
+        fixture.run_within_memory_limit(configs[0], line);
     }
-    for (there, back) in [(ways[0], ways[1]), (ways[1], ways[0])] {
+    for (first_config, second_config) in [(configs[0], configs[1]), (configs[1], configs[0])] {
         // Encrypt in process and decrypt through the service, and vice versa.
         for mechanism in ["aes-gcm", "aes-cbc-pad", "aes-ctr"] {
-            places.run(there, &format!("crypto encrypt aes -m {mechanism} --data-path long --out sealed"));
-            places.run(back, &format!("crypto decrypt aes -m {mechanism} --data-path sealed --out opened"));
-            assert!(places.files_are_equal("long", "opened"), "{mechanism}");
+            fixture.run_within_memory_limit(
+                first_config,
+                &format!("crypto encrypt aes -m {mechanism} --data-path long --out sealed"),
+            );
+            fixture.run_within_memory_limit(
+                second_config,
+                &format!("crypto decrypt aes -m {mechanism} --data-path sealed --out opened"),
+            );
+            assert!(fixture.files_are_equal("long", "opened"), "{mechanism}");
         }
         for key in ["rsa", "ec"] {
-            places.run(there, &format!("crypto sign {key} --data-path long --out signature"));
-            places.run(back, &format!("crypto verify {key} --data-path long --signature-path signature"));
+            fixture.run_within_memory_limit(
+                first_config,
+                &format!("crypto sign {key} --data-path long --out signature"),
+            );
+            fixture.run_within_memory_limit(
+                second_config,
+                &format!("crypto verify {key} --data-path long --signature-path signature"),
+            );
         }
     }
-    let digest = places.command(ways[1], "crypto hash -m sha256 --data-path long").run().stdout;
-    let right = Command::new("sha256sum").arg(places.vault.path("long")).output().expect("sha256sum").stdout;
+    let digest = fixture.command(configs[1], "crypto hash -m sha256 --data-path long").run().stdout;
+    let right = Command::new("sha256sum").arg(fixture.vault.path("long")).output().expect("sha256sum").stdout;
     assert_eq!(digest[..64], right[..64]);
 }
 
 #[test]
 fn pipes_round_trip_and_release_no_unauthenticated_plaintext() {
-    let places = LargeFileFixture::new();
-    places.vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
+    let fixture = LargeFileFixture::new();
+    fixture.vault.checked_output(&["key", "create", "aes", "--type", "AES-256"]);
     let piped = |line: &str, from: &str, to: &str| {
         let mut cat =
-            Command::new("cat").arg(places.vault.path(from)).stdout(Stdio::piped()).spawn().expect("cat");
-        let to = File::create(places.vault.path(to)).expect("a file");
+            Command::new("cat").arg(fixture.vault.path(from)).stdout(Stdio::piped()).spawn().expect("cat");
+        let to = File::create(fixture.vault.path(to)).expect("a file");
         let from = cat.stdout.take().expect("a pipe");
-        let ran = places.command("client.toml", line).stdin(from).stdout(to).stderr(Stdio::piped()).output();
+        let ran = fixture.command("client.toml", line).stdin(from).stdout(to).stderr(Stdio::piped()).output();
         let _ = cat.wait();
         ran.expect("strongroom")
     };
     assert!(piped("crypto encrypt aes", "long", "text").status.success());
-    let decoded = File::create(places.vault.path("sealed")).expect("a file");
+    let decoded = File::create(fixture.vault.path("sealed")).expect("a file");
     let mut decode = Command::new("base64");
-    decode.args(["-di", "text"]).current_dir(places.vault.folder()).stdout(decoded);
+    decode.args(["-di", "text"]).current_dir(fixture.vault.directory()).stdout(decoded);
     assert!(decode.status().expect("base64").success());
     // After a rotation, the data is decrypted with the version that encrypted it.
-    places.vault.checked_output(&["key", "rotate", "aes"]);
-    places.vault.checked_output(&["key", "rotate", "aes", "--finish"]);
+    fixture.vault.checked_output(&["key", "rotate", "aes"]);
+    fixture.vault.checked_output(&["key", "rotate", "aes", "--finish"]);
     assert!(piped("crypto decrypt aes", "sealed", "opened").status.success());
-    assert!(places.files_are_equal("long", "opened"));
+    assert!(fixture.files_are_equal("long", "opened"));
     // Truncate the ciphertext: once near its end, once further in.
-    let sealed = File::options().write(true).open(places.vault.path("sealed")).expect("the ciphertext");
+    let sealed = File::options().write(true).open(fixture.vault.path("sealed")).expect("the ciphertext");
     for length in [(FILE_SIZE_MIB as u64) << 20, 20 << 20] {
         sealed.set_len(length).expect("a cut");
         let ran = piped("crypto decrypt aes", "sealed", "opened");
         let output = String::from_utf8_lossy(&ran.stderr).into_owned();
         assert!(!ran.status.success() && output.contains("CKR_ENCRYPTED_DATA_INVALID"), "{output}");
-        assert_eq!(std::fs::metadata(places.vault.path("opened")).expect("a file").len(), 0);
+        assert_eq!(std::fs::metadata(fixture.vault.path("opened")).expect("a file").len(), 0);
     }
 }
 
@@ -127,9 +139,9 @@ fn failed_write_keeps_the_existing_output_file() {
     // SAFETY: the closure runs between fork and exec, and only makes system calls.
     unsafe {
         full.pre_exec(|| {
-            let most = libc::rlimit { rlim_cur: 2 << 20, rlim_max: 2 << 20 };
+            let limit = libc::rlimit { rlim_cur: 2 << 20, rlim_max: 2 << 20 };
             libc::signal(libc::SIGXFSZ, libc::SIG_IGN);
-            libc::setrlimit(libc::RLIMIT_FSIZE, &most);
+            libc::setrlimit(libc::RLIMIT_FSIZE, &limit);
             Ok(())
         });
     }
@@ -141,8 +153,11 @@ fn failed_write_keeps_the_existing_output_file() {
     assert!(vault.read("sealed").len() > 3 << 20);
     let mode = std::fs::metadata(vault.path("sealed")).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o640, "the file's permissions should be preserved");
-    let drafts = std::fs::read_dir(vault.folder()).expect("read the directory").flatten();
-    assert_eq!(drafts.filter(|one| one.file_name().to_string_lossy().starts_with(".strongroom-")).count(), 0);
+    let entries = std::fs::read_dir(vault.directory()).expect("read the directory").flatten();
+    assert_eq!(
+        entries.filter(|one| one.file_name().to_string_lossy().starts_with(".strongroom-")).count(),
+        0
+    );
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 use std::time::Duration;
 
 /// Runs the command on the fixture's token, with the passwords of its officer and its user.
-fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
+fn run_strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
     let mut child = cli::command(&fixture.config, arguments)
         .env("HOME", fixture.directory())
         .officer_password(SO_PIN)
@@ -28,7 +28,7 @@ fn strongroom(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> Output {
 }
 
 fn run_ok(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> String {
-    let ran = strongroom(fixture, arguments, input);
+    let ran = run_strongroom(fixture, arguments, input);
     assert!(ran.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
     String::from_utf8(ran.stdout).expect("text").trim_end().to_owned()
 }
@@ -54,15 +54,15 @@ fn generate_keys(fixture: &Fixture) {
 fn keys_work_from_the_command_line() {
     let fixture = fixture();
     generate_keys(fixture);
-    let run = |arguments: &[&str], input: &[u8]| strongroom(fixture, arguments, input);
+    let run = |arguments: &[&str], input: &[u8]| run_strongroom(fixture, arguments, input);
     for (mechanism, key) in [
         ("ecdsa-sha256", ["--key-id", "ab:01"]),
         ("CKM_SHA384_RSA_PKCS_PSS", ["--key-label", "rsa"]),
         ("sha256_rsa_pkcs", ["--key-label", "rsa"]),
     ] {
-        let work = |command| ["crypto", command, "--mechanism", mechanism, key[0], key[1]];
-        let signature = run_ok(fixture, &work("sign"), b"a text");
-        let verify = [&work("verify")[..], &["--signature", &signature]].concat();
+        let args_for = |command| ["crypto", command, "--mechanism", mechanism, key[0], key[1]];
+        let signature = run_ok(fixture, &args_for("sign"), b"a text");
+        let verify = [&args_for("verify")[..], &["--signature", &signature]].concat();
         assert!(run(&verify, b"a text").status.success(), "{mechanism}");
         let other = run(&verify, b"b text");
         assert_eq!(other.status.code(), Some(1), "{mechanism}");
@@ -75,14 +75,14 @@ fn keys_work_from_the_command_line() {
         ("aes-ctr", "aes"),
         ("rsa-pkcs-oaep", "rsa"),
     ] {
-        let work = |command| ["crypto", command, "--mechanism", mechanism, "--key-label", key];
+        let args_for = |command| ["crypto", command, "--mechanism", mechanism, "--key-label", key];
         let file = fixture.directory().join(mechanism);
         let file = file.to_str().expect("path");
         let plain = [&b"a secret\n\0\xff"[..], b" of a few bytes"].concat();
-        run_ok(fixture, &[&work("encrypt")[..], &["--out", file]].concat(), &plain);
-        let again = run_ok(fixture, &work("encrypt"), &plain);
+        run_ok(fixture, &[&args_for("encrypt")[..], &["--out", file]].concat(), &plain);
+        let again = run_ok(fixture, &args_for("encrypt"), &plain);
         assert!(!again.is_empty() && std::fs::read(file).expect("ciphertext") != plain, "{mechanism}");
-        let decrypt = [&work("decrypt")[..], &["--data-path", file]].concat();
+        let decrypt = [&args_for("decrypt")[..], &["--data-path", file]].concat();
         assert_eq!(run(&decrypt, b"").stdout, plain, "{mechanism}");
     }
     let none = run(&["crypto", "sign", "-m", "ecdsa-sha256", "--key-label", "nothing"], b"x");
@@ -95,9 +95,10 @@ fn keys_work_from_the_command_line() {
 fn encryption_round_trips_with_caller_or_token_iv() {
     let vault = CliFixture::new();
     vault.checked_output(&["key", "generate-symmetric", "aes", "--label", "aes", "--key-length-bytes", "32"]);
-    let work = |command| ["crypto", command, "-m", "aes-gcm", "--key-label", "aes", "--data"];
-    let decrypted = |text: &str| vault.checked_output(&[&work("decrypt")[..], &[text, "--base64"]].concat());
-    let encrypt = [&work("encrypt")[..], &["a secret"]].concat();
+    let args_for = |command| ["crypto", command, "-m", "aes-gcm", "--key-label", "aes", "--data"];
+    let decrypted =
+        |text: &str| vault.checked_output(&[&args_for("decrypt")[..], &[text, "--base64"]].concat());
+    let encrypt = [&args_for("encrypt")[..], &["a secret"]].concat();
     for line in ["token_ivs = false", "token_ivs = true", "approved_only = true"] {
         vault.configure(line);
         assert_eq!(decrypted(&vault.checked_output(&encrypt)), "a secret", "{line}");
@@ -155,12 +156,13 @@ fn renaming_user_reports_stale_configuration_entries() {
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     let more = "[[service.client]]\naccount = \"web\"\nusers = [\"alice\"]\n[[kms.user]]\nname = \"alice\"\n";
     vault.write("strongroom.toml", config + more);
-    let places = |words: &[&str]| vault.json(words)["configuration"].as_array().expect("places").len();
-    assert_eq!(places(&["user", "rename", "alice", "carol"]), 2);
-    assert_eq!(places(&["user", "rename", "carol", "eve"]), 0);
-    assert_eq!(places(&["user", "rename", "user", "usual"]), 1, "default_user");
+    let count_stale_entries =
+        |words: &[&str]| vault.json(words)["configuration"].as_array().expect("places").len();
+    assert_eq!(count_stale_entries(&["user", "rename", "alice", "carol"]), 2);
+    assert_eq!(count_stale_entries(&["user", "rename", "carol", "eve"]), 0);
+    assert_eq!(count_stale_entries(&["user", "rename", "user", "usual"]), 1, "default_user");
     vault.checked_output(&["user", "create", "alice"]);
-    assert_eq!(places(&["user", "delete", "alice"]), 2);
+    assert_eq!(count_stale_entries(&["user", "delete", "alice"]), 2);
 }
 
 #[test]
@@ -191,7 +193,7 @@ fn systemd_unit_escapes_paths() {
 }
 
 #[test]
-fn a_service_is_not_its_own_client() {
+fn serve_fails_if_all_slots_are_remote() {
     let vault = CliFixture::new();
     vault.write("strongroom.toml", "[[slot]]\nservice = \"unix:socket\"\n");
     assert!(vault.expect_failure(1, &["serve", "--socket", "socket"]).contains("each points to a service"));
@@ -208,7 +210,7 @@ fn status_shows_approved_only_mode() {
     assert!(vault.checked_output(&["doctor", "--quick"]).contains("approved_only: "));
 }
 
-fn state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn session_state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     check(call!(fixture.module, C_GetSessionInfo, session, &mut info)).expect("C_GetSessionInfo");
     info.state
@@ -232,7 +234,7 @@ fn a_deleted_user_is_out_of_a_running_program() {
         std::thread::sleep(Duration::from_millis(50));
     }
     assert!(ready.exists(), "alice's subprocess did not become ready");
-    let kept = strongroom(fixture, &["user", "delete", "alice"], b"");
+    let kept = run_strongroom(fixture, &["user", "delete", "alice"], b"");
     assert_eq!(kept.status.code(), Some(1), "deleting a user who owns a key should fail");
     run_ok(fixture, &["user", "delete", "alice", "--destroy-objects"], b"");
     std::fs::write(fixture.directory().join("deleted"), b"").expect("mark");
@@ -290,7 +292,11 @@ fn shell_history_omits_secret_data() {
     assert!(kept.contains("user list") && !kept.contains("top-secret"), "{kept}");
     use std::os::unix::fs::PermissionsExt;
     assert_eq!(std::fs::metadata(history).expect("history").permissions().mode() & 0o077, 0);
-    assert_eq!(state(fixture, fixture.session), CKS_RW_USER_FUNCTIONS, "the shell's logout should not affect this process");
+    assert_eq!(
+        session_state(fixture, fixture.session),
+        CKS_RW_USER_FUNCTIONS,
+        "the shell's logout should not affect this process"
+    );
 }
 
 /// A failed write must be reported, or a user could encrypt to a full disk and then delete the original.
@@ -342,8 +348,9 @@ fn reset_policy_and_duplicate_labels_are_pointed_out() {
 fn json_error_includes_pkcs11_error_name() {
     let vault = CliFixture::new();
     let wrong = vault.command(&["key", "list", "--json"]).env("STRONGROOM_PASSWORD", "no-staple").output();
-    let answer: serde_json::Value = serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
-    assert_eq!(answer["pkcs11_error"], "CKR_PIN_INCORRECT", "{answer}");
+    let response: serde_json::Value =
+        serde_json::from_slice(&wrong.expect("strongroom").stdout).expect("JSON");
+    assert_eq!(response["pkcs11_error"], "CKR_PIN_INCORRECT", "{response}");
 }
 
 /// Each fsync costs some milliseconds on a real disk, in every command and every short-lived application.
@@ -351,13 +358,14 @@ fn json_error_includes_pkcs11_error_name() {
 fn single_login_needs_at_most_six_fsyncs() {
     let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("a temporary directory"));
     vault.checked_output(&["key", "create", "signing"]);
-    let (directory, log) = (vault.folder().canonicalize().expect("the canonical path"), tools.path().join("steps"));
+    let (directory, log) =
+        (vault.directory().canonicalize().expect("the canonical path"), tools.path().join("steps"));
     let counting = steps::environment(&steps::build(tools.path()), &directory, "count", 0);
     for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
         let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");
         let done = std::fs::read_to_string(&log).expect("the I/O log");
-        let waits: Vec<_> = done.lines().filter(|step| step.starts_with("sync ")).collect();
-        assert!((1..=6).contains(&waits.len()), "{words:?}: {waits:?}");
+        let syncs: Vec<_> = done.lines().filter(|step| step.starts_with("sync ")).collect();
+        assert!((1..=6).contains(&syncs.len()), "{words:?}: {syncs:?}");
     }
 }

@@ -30,31 +30,32 @@ const GLOBAL_OPTIONS: [&str; 10] = [
     "--user",
 ];
 
-fn assert_no_failures(faults: &[String]) {
-    assert!(faults.is_empty(), "{} faults:\n\n{}", faults.len(), faults.join("\n\n"));
+fn assert_no_failures(failures: &[String]) {
+    assert!(failures.is_empty(), "{} faults:\n\n{}", failures.len(), failures.join("\n\n"));
 }
 
 #[test]
 fn every_command_and_option_has_a_case() {
-    let (tree, cases) = (tree::tree(), cases::all());
+    let (tree, cases) = (tree::tree(), cases::load_cases());
     assert_eq!(tree.global_options, GLOBAL_OPTIONS.map(String::from).into());
-    let mut faults = Vec::new();
+    let mut failures = Vec::new();
     for (command, options) in &tree.runnable {
         let own: Vec<_> = cases.iter().filter(|case| case.command() == *command).collect();
         if own.is_empty() {
-            faults.push(format!("`{command}` has no case in options/cases.txt"));
+            failures.push(format!("`{command}` has no case in options/cases.txt"));
         }
         let tried: BTreeSet<_> = own.iter().flat_map(|case| &case.trials).map(OptionTrial::option).collect();
         let untried = options.iter().filter(|option| !tried.contains(option.as_str()));
-        faults.extend(untried.map(|option| format!("`{command} {option}` has no case in options/cases.txt")));
+        failures
+            .extend(untried.map(|option| format!("`{command} {option}` has no case in options/cases.txt")));
     }
-    assert_no_failures(&faults);
+    assert_no_failures(&failures);
 }
 
 #[test]
 fn no_option_is_ignored_and_suggested_commands_parse() {
     let mut commands = BTreeSet::new();
-    let cases = cases::all().into_iter().map(|case| (commands.insert(case.command()), case));
+    let cases = cases::load_cases().into_iter().map(|case| (commands.insert(case.command()), case));
     let only = std::env::var("OPTIONS_CASES").unwrap_or_default();
     let cases: Vec<_> = cases.filter(|(_, case)| case.line.starts_with(&only)).collect();
     let (queue, results) = (Mutex::new(cases.iter()), Mutex::new((Vec::new(), BTreeSet::new())));
@@ -66,35 +67,35 @@ fn no_option_is_ignored_and_suggested_commands_parse() {
                 while let Some((is_first, case)) = next() {
                     let mut checker = CaseChecker::new(case);
                     checker.check(*is_first);
-                    let (faults, advice) = &mut *results.lock().expect("results");
-                    faults.append(&mut checker.faults);
+                    let (failures, advice) = &mut *results.lock().expect("results");
+                    failures.append(&mut checker.failures);
                     advice.append(&mut checker.advice);
                 }
             });
         }
     });
-    let (mut faults, advice) = results.into_inner().expect("results");
+    let (mut failures, advice) = results.into_inner().expect("results");
     assert!(advice.len() > 20 || !only.is_empty(), "too few suggested commands were found: {advice:?}");
-    faults.extend(advice::parse_failures(&advice));
-    assert_no_failures(&faults);
+    failures.extend(advice::collect_parse_failures(&advice));
+    assert_no_failures(&failures);
 }
 
 /// Checks one case of `cases.txt`. Every run starts from a copy of the same sandbox.
 struct CaseChecker<'a> {
     case: &'a Case,
     start: Sandbox,
-    faults: Vec<String>,
+    failures: Vec<String>,
     /// The command lines that the runs suggested in their output.
     advice: BTreeSet<String>,
 }
 
 impl<'a> CaseChecker<'a> {
     fn new(case: &'a Case) -> CaseChecker<'a> {
-        let (start, mut faults) = (sandbox::fixture().copy(), Vec::new());
+        let (start, mut failures) = (sandbox::fixture().copy(), Vec::new());
         if let Some(run) = case.before.as_ref().map(|script| start.run(script)).filter(|run| !run.succeeded) {
-            faults.push(format!("`{}`: its preparation failed\n{}", case.line, run.text()));
+            failures.push(format!("`{}`: its preparation failed\n{}", case.line, run.text()));
         }
-        CaseChecker { case, start, faults, advice: BTreeSet::new() }
+        CaseChecker { case, start, failures, advice: BTreeSet::new() }
     }
 
     /// Runs the command on a copy of the starting state. `global` goes before `line`.
@@ -112,7 +113,7 @@ impl<'a> CaseChecker<'a> {
     fn expect(&mut self, holds: bool, options: &str, expectation: &str, run: &ScriptOutput) {
         if !holds {
             let text: String = run.text().chars().take(600).collect();
-            self.faults.push(format!("`{}` with `{options}` must {expectation}\n{text}", self.case.line));
+            self.failures.push(format!("`{}` with `{options}` must {expectation}\n{text}", self.case.line));
         }
     }
 

@@ -2,7 +2,7 @@
 //! token.
 
 use pkcs11_tests::cli::{self, CliFixture};
-use pkcs11_tests::{module_path, softhsm2};
+use pkcs11_tests::{module_path, set_up_softhsm2};
 use serde_json::Value as Json;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ struct Migration {
 impl Migration {
     fn new(tokens: &[&str]) -> Migration {
         let vault = CliFixture::new();
-        let library = softhsm2(vault.folder());
+        let library = set_up_softhsm2(vault.directory());
         let new = Migration { vault, library };
         for token in tokens {
             let pins = ["--so-pin", "5678", "--pin", "1234"];
@@ -31,7 +31,10 @@ impl Migration {
     }
 
     fn run_with_softhsm2(&self, command: &mut Command) -> (Option<i32>, String) {
-        command.current_dir(self.vault.folder()).env("SOFTHSM2_CONF", "softhsm2.conf").stdin(Stdio::null());
+        command
+            .current_dir(self.vault.directory())
+            .env("SOFTHSM2_CONF", "softhsm2.conf")
+            .stdin(Stdio::null());
         let ran = command.output().expect("packages softhsm2 and opensc must be installed");
         (ran.status.code(), cli::combined_output(&ran))
     }
@@ -60,18 +63,18 @@ impl Migration {
 }
 
 /// Parses the import's JSON output into sorted rows: the source object, the outcome, the label and the `CKA_ID`.
-fn rows(output: &str) -> Vec<[String; 4]> {
-    let answer: Json = serde_json::from_str(output).expect("JSON");
-    let data = if answer["error_code"] == 0 { &answer["data"] } else { &answer["shown"] };
-    let rows = data["objects"].as_array().expect("objects").iter();
-    let mut rows: Vec<_> = rows
+fn import_rows(output: &str) -> Vec<[String; 4]> {
+    let response: Json = serde_json::from_str(output).expect("JSON");
+    let data = if response["error_code"] == 0 { &response["data"] } else { &response["shown"] };
+    let import_rows = data["objects"].as_array().expect("objects").iter();
+    let mut import_rows: Vec<_> = import_rows
         .map(|row| {
             ["object", "outcome", "label", "key_id"]
                 .map(|field| row[field].as_str().expect("text").to_owned())
         })
         .collect();
-    rows.sort();
-    rows
+    import_rows.sort();
+    import_rows
 }
 
 #[test]
@@ -100,7 +103,7 @@ fn keys_and_certificates_are_imported() {
 
     let (code, output) = new.import(&["--json", "--dry-run"]);
     assert_eq!(code, Some(0), "{output}");
-    let planned = rows(&output);
+    let planned = import_rows(&output);
     assert!(vault.keys().is_empty() && vault.audit_events("create").is_empty());
 
     let (code, output) = new.import(&["--json"]);
@@ -113,7 +116,7 @@ fn keys_and_certificates_are_imported() {
         ["secret key mac", "imported", "mac", "a5"],
         ["secret key plain", "imported", "plain", "a4"],
     ];
-    assert_eq!(rows(&output), expected);
+    assert_eq!(import_rows(&output), expected);
     assert_eq!(planned, expected.map(|[object, _, label, id]| [object, "would be imported", label, id]));
     vault.assert_signature_verifies("web", "sha256-rsa-pkcs", "web.pub");
     vault.assert_signature_verifies("code", "ecdsa-sha256", "code.pub");
@@ -133,7 +136,7 @@ fn keys_and_certificates_are_imported() {
     for words in [&["--json"][..], &["--json", "--skip-existing"], &["--json", "--dry-run"]] {
         let (code, output) = new.import(words);
         assert_eq!(code, Some(0), "{output}");
-        assert!(rows(&output).iter().all(|[_, outcome, ..]| outcome == "there already"), "{output}");
+        assert!(import_rows(&output).iter().all(|[_, outcome, ..]| outcome == "there already"), "{output}");
     }
     assert_eq!((vault.keys(), vault.audit_events("create").len()), (keys, events));
     assert_eq!(new.pkcs11_tool("--list-objects").len(), before.len(), "the source token should be unchanged");
@@ -151,7 +154,7 @@ fn non_extractable_keys_are_reported() {
     assert_eq!(code, Some(1), "{output}");
     let expected =
         [["private key comes", "imported", "comes", "02"], ["private key stays", "not extractable", "", ""]];
-    assert_eq!(rows(&output), expected);
+    assert_eq!(import_rows(&output), expected);
     let (code, output) = new.import(&["--skip-existing"]);
     assert_eq!(code, Some(1));
     assert!(output.contains("1 of 2 objects were not imported"), "{output}");
@@ -181,22 +184,28 @@ fn key_that_softhsm2_imported_is_migrated_from_its_original_file() {
 #[test]
 fn usage_errors_have_clear_messages() {
     let new = Migration::new(&["one", "two"]);
-    let refused = |(code, output): (Option<i32>, String), words: &str| {
+    let assert_rejected = |(code, output): (Option<i32>, String), words: &str| {
         assert_eq!(code, Some(1), "{output}");
         assert!(output.contains(words) && output.contains("What to do: "), "{output}");
     };
-    refused(new.import(&[]), "There are several tokens: ");
-    refused(new.import(&["--from-token", "three"]), "no token with that label");
-    refused(
+    assert_rejected(new.import(&[]), "There are several tokens: ");
+    assert_rejected(new.import(&["--from-token", "three"]), "no token with that label");
+    assert_rejected(
         new.import_from(new.library, "4321", &["--from-token", "one"]),
         "is wrong; that token counts this as a failed login",
     );
-    refused(new.import(&["--from-token", "one"]), "has no keys or certificates");
-    refused(new.import_from(Path::new("missing.so"), "1234", &[]), "missing.so cannot be loaded");
-    refused(new.import_from(Path::new("strongroom.toml"), "1234", &[]), "strongroom.toml cannot be loaded");
-    refused(new.import_from(Path::new("libc.so.6"), "1234", &[]), "libc.so.6 is not a PKCS#11 library");
+    assert_rejected(new.import(&["--from-token", "one"]), "has no keys or certificates");
+    assert_rejected(new.import_from(Path::new("missing.so"), "1234", &[]), "missing.so cannot be loaded");
+    assert_rejected(
+        new.import_from(Path::new("strongroom.toml"), "1234", &[]),
+        "strongroom.toml cannot be loaded",
+    );
+    assert_rejected(
+        new.import_from(Path::new("libc.so.6"), "1234", &[]),
+        "libc.so.6 is not a PKCS#11 library",
+    );
     let own = module_path().canonicalize().expect("the module: build it first");
-    refused(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
-    refused(Migration::new(&[]).import(&[]), "no initialised token");
+    assert_rejected(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
+    assert_rejected(Migration::new(&[]).import(&[]), "no initialised token");
     new.vault.checked_output(&["verify"]);
 }

@@ -21,35 +21,37 @@ const SERVICES: [(&str, &str); 3] =
 /// A file name with each character that is special to systemd.
 const SPECIAL_FILE_NAME: &str = "a b%n$HOME\"'\\;";
 
-fn split(line: &str) -> Vec<&str> {
+fn split_args(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-fn settings<'a>(unit: &'a str, name: &str) -> Vec<&'a str> {
+fn setting_values<'a>(unit: &'a str, name: &str) -> Vec<&'a str> {
     unit.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('=')).collect()
 }
 
 /// Splits `ExecStart=` into arguments, by the rules of systemd.syntax(7) and systemd.service(5).
-fn exec_start(unit: &str) -> Vec<String> {
+fn parse_exec_start(unit: &str) -> Vec<String> {
     let word = Regex::new(r#""((?:[^"\\]|\\.)*)"|(\S+)"#).expect("a pattern");
     let escape = Regex::new(r"\\(.)|%(%)|\$(\$)|[%$]\w+").expect("a pattern");
-    let words = word.captures_iter(settings(unit, "ExecStart")[0]);
+    let words = word.captures_iter(setting_values(unit, "ExecStart")[0]);
     words.map(|word| escape.replace_all(word.extract::<1>().1[0], "$1$2$3").into_owned()).collect()
 }
 
 /// Builds the unit's command as systemd runs it: in `/`, with only the unit's environment. `runner` is a wrapper
 /// command to prepend.
 fn unit_command(unit: &str, runner: &[&str]) -> Command {
-    let words: Vec<String> = runner.iter().map(|word| (*word).to_owned()).chain(exec_start(unit)).collect();
+    let words: Vec<String> =
+        runner.iter().map(|word| (*word).to_owned()).chain(parse_exec_start(unit)).collect();
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).current_dir("/").env_clear().env("PATH", "/usr/bin:/bin");
-    command.envs(settings(unit, "Environment").iter().filter_map(|variable| variable.split_once('=')));
+    command.envs(setting_values(unit, "Environment").iter().filter_map(|variable| variable.split_once('=')));
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command
 }
 
 fn is_restarted(unit: &str, code: Option<i32>) -> bool {
-    !split(settings(unit, "RestartPreventExitStatus")[0]).contains(&&*code.expect("an exit code").to_string())
+    !split_args(setting_values(unit, "RestartPreventExitStatus")[0])
+        .contains(&&*code.expect("an exit code").to_string())
 }
 
 struct KillOnDrop(Child);
@@ -66,24 +68,24 @@ fn verify_with_systemd(vault: &CliFixture, units: &[(&str, &str)]) {
     let mut command = Command::new("systemd-analyze");
     command.arg("verify").args(units.iter().map(|(name, _)| vault.path(name)));
     let ran = command.output().expect("systemd-analyze, of the package systemd");
-    let complaints = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success() && complaints.is_empty(), "{complaints}");
+    let warnings = String::from_utf8_lossy(&ran.stderr);
+    assert!(ran.status.success() && warnings.is_empty(), "{warnings}");
 }
 
 /// The options are read from `--help`, so that new ones are covered automatically.
 #[test]
-fn a_unit_keeps_every_option_or_refuses_it_by_name() {
+fn generated_unit_preserves_or_rejects_every_option() {
     let vault = CliFixture::new();
     vault.write(SPECIAL_FILE_NAME, vault.read("strongroom.toml"));
     let absolute = vault.path(SPECIAL_FILE_NAME).display().to_string();
     let option = Regex::new(r"(?m)^ +(--[a-z-]+)(?: <([^>]+)>)?").expect("a pattern");
     for (command, print) in SERVICES {
-        let help = vault.checked_output(&split(&format!("{command} --help")));
+        let help = vault.checked_output(&split_args(&format!("{command} --help")));
         let options: Vec<_> = option.captures_iter(&help).collect();
         assert!(options.len() > 10, "{help}");
         for option in options {
             let name = &option[1];
-            let (given, kept) = match (name, option.get(2).map(|kind| kind.as_str())) {
+            let (input, kept) = match (name, option.get(2).map(|kind| kind.as_str())) {
                 ("--print-unit" | "--json" | "--help", _) => continue,
                 (_, None) => (None, None),
                 (_, Some("FILE" | "PATH")) => (Some(SPECIAL_FILE_NAME), Some(&*absolute)),
@@ -98,12 +100,12 @@ fn a_unit_keeps_every_option_or_refuses_it_by_name() {
                 _ => "",
             };
             let line = format!("{command} {print} {required} {name}");
-            let words: Vec<&str> = split(&line).into_iter().chain(given).collect();
+            let words: Vec<&str> = split_args(&line).into_iter().chain(input).collect();
             if name.ends_with("-fd") {
                 assert!(vault.expect_failure(2, &words).contains(name), "{line}");
                 continue;
             }
-            let started = exec_start(&vault.checked_output(&words));
+            let started = parse_exec_start(&vault.checked_output(&words));
             let expected: Vec<&str> = [name].into_iter().chain(kept).collect();
             assert!(started.windows(expected.len()).any(|words| words == expected), "{line}: {started:?}");
         }
@@ -121,11 +123,14 @@ fn service_unit_listens_on_the_requested_addresses() {
         &vault,
         &[("strongroom-serve.service", &service), ("strongroom-serve.socket", &socket)],
     );
-    assert_eq!(settings(&socket, "ListenStream"), [vault.path("my 100%%/socket").display().to_string()]);
-    assert!(settings(&service, "PrivateNetwork").is_empty(), "{service}");
-    assert_eq!(settings(&service, "RestrictAddressFamilies"), ["AF_UNIX AF_INET AF_INET6"]);
-    assert!(settings(&service, "After").contains(&"network-online.target"), "{service}");
-    assert_eq!(settings(&service, "CapabilityBoundingSet"), [""]);
+    assert_eq!(
+        setting_values(&socket, "ListenStream"),
+        [vault.path("my 100%%/socket").display().to_string()]
+    );
+    assert!(setting_values(&service, "PrivateNetwork").is_empty(), "{service}");
+    assert_eq!(setting_values(&service, "RestrictAddressFamilies"), ["AF_UNIX AF_INET AF_INET6"]);
+    assert!(setting_values(&service, "After").contains(&"network-online.target"), "{service}");
+    assert_eq!(setting_values(&service, "CapabilityBoundingSet"), [""]);
 
     let _service = KillOnDrop(unit_command(&service, &[]).spawn().expect("the service"));
     wait_until("its socket", || UnixStream::connect(vault.path("my 100%/socket")).is_ok());
@@ -141,8 +146,9 @@ fn the_kms_proxy_starts_with_the_files_that_the_options_named() {
     let line = format!(
         "kms serve --print-unit --address {listen} --certificate c.pem --private-key k.pem --user alice"
     );
-    let unit = vault.checked_output(&[&split(&line)[..], &["--password-file", SPECIAL_FILE_NAME]].concat());
-    let agent = vault.checked_output(&split("agent --print-unit --standby --metrics localhost:999"));
+    let unit =
+        vault.checked_output(&[&split_args(&line)[..], &["--password-file", SPECIAL_FILE_NAME]].concat());
+    let agent = vault.checked_output(&split_args("agent --print-unit --standby --metrics localhost:999"));
     verify_with_systemd(&vault, &[("strongroom-kms.service", &unit), ("strongroom-agent.service", &agent)]);
     let proxy = KillOnDrop(unit_command(&unit, &[]).spawn().expect("the proxy"));
     wait_until("its port", || TcpStream::connect(&listen).is_ok());
@@ -155,40 +161,42 @@ fn the_kms_proxy_starts_with_the_files_that_the_options_named() {
 #[test]
 fn the_sandbox_allows_what_the_options_and_the_configuration_need() {
     let vault = CliFixture::new();
-    let plain = vault.checked_output(&split("serve --print-unit service"));
+    let plain = vault.checked_output(&split_args("serve --print-unit service"));
     assert!(plain.contains("\nPrivateNetwork=yes\n") && !plain.contains("network-online"), "{plain}");
     for line in ["serve --print-unit service --listen [::]:443", "agent --print-unit --metrics localhost:80"]
     {
         assert_eq!(
-            settings(&vault.checked_output(&split(line)), "AmbientCapabilities"),
+            setting_values(&vault.checked_output(&split_args(line)), "AmbientCapabilities"),
             ["CAP_NET_BIND_SERVICE"]
         );
     }
-    let unit = vault.checked_output(&split(
+    let unit = vault.checked_output(&split_args(
         "kms serve --print-unit --certificate /var/tmp/c.pem --private-key /home/a/k.pem",
     ));
     assert!(!unit.contains("PrivateTmp=") && !unit.contains("ProtectHome="), "{unit}");
 
     vault.configure("seal.credential = \"seal\"");
     for (command, print) in SERVICES {
-        let unit = vault.checked_output(&split(&format!("{command} {print}")));
-        assert_eq!(settings(&unit, "LoadCredentialEncrypted"), ["seal"]);
+        let unit = vault.checked_output(&split_args(&format!("{command} {print}")));
+        assert_eq!(setting_values(&unit, "LoadCredentialEncrypted"), ["seal"]);
         let open = format!("{command} {print} --metrics 0.0.0.0:9465");
-        assert!(vault.expect_failure(2, &split(&open)).contains("--metrics-from-network"));
+        assert!(vault.expect_failure(2, &split_args(&open)).contains("--metrics-from-network"));
     }
     let long = format!("serve --print-unit socket --socket {}", "s".repeat(107));
-    assert!(vault.expect_failure(1, &split(&long)).contains("107 bytes"));
+    assert!(vault.expect_failure(1, &split_args(&long)).contains("107 bytes"));
 }
 
 #[test]
 fn the_backup_timer_keeps_the_global_options_but_no_password() {
     let vault = CliFixture::new();
     vault.write("password", "correct-horse");
-    let key = vault.checked_output(&split("backup recovery-key generate --out recovery.key"));
+    let key = vault.checked_output(&split_args("backup recovery-key generate --out recovery.key"));
     let schedule =
         format!("backup schedule --systemd . --recipient {}", key.lines().next().expect("the key"));
-    vault.checked_output(&split(&schedule));
-    vault.checked_output(&split(&format!("{schedule} --durability local --officer-password-file password")));
+    vault.checked_output(&split_args(&schedule));
+    vault.checked_output(&split_args(&format!(
+        "{schedule} --durability local --officer-password-file password"
+    )));
     let [unit, timer] = ["service", "timer"]
         .map(|kind| fs::read_to_string(vault.path(&format!("strongroom-backup.{kind}"))).expect("a unit"));
     assert!(unit.contains(" --durability local ") && !unit.contains("password"), "{unit}");
@@ -197,21 +205,21 @@ fn the_backup_timer_keeps_the_global_options_but_no_password() {
 }
 
 #[test]
-fn a_wrong_configuration_is_not_retried_and_a_missing_account_is() {
+fn unit_restarts_after_missing_account_but_not_invalid_config() {
     let vault = CliFixture::new();
     for (command, print) in SERVICES {
         vault.configure("");
-        let unit = vault.checked_output(&split(&format!("{command} {print}")));
+        let unit = vault.checked_output(&split_args(&format!("{command} {print}")));
         for wrong in ["[[slot]]\nservice = \"unix:socket\"", "colour = 1"] {
             vault.write("strongroom.toml", wrong);
             let code = unit_command(&unit, &[]).output().expect("the service").status.code();
             assert!(!is_restarted(&unit, code), "{command}: {wrong}");
         }
         // When the command is not run by systemd, it exits with the usual code 1.
-        vault.expect_failure(1, &split(command));
+        vault.expect_failure(1, &split_args(command));
     }
     vault.configure("");
-    let unit = vault.checked_output(&split("serve --print-unit service"));
+    let unit = vault.checked_output(&split_args("serve --print-unit service"));
     vault.write(
         "strongroom.toml",
         "[[slot]]\npath = \"token.db\"\n[[service.client]]\naccount = \"not-yet\"\n",
@@ -222,7 +230,7 @@ fn a_wrong_configuration_is_not_retried_and_a_missing_account_is() {
 #[test]
 fn failed_socket_activation_does_not_hang_clients() {
     let vault = CliFixture::new();
-    let unit = vault.checked_output(&split("serve --print-unit service"));
+    let unit = vault.checked_output(&split_args("serve --print-unit service"));
     vault.write("strongroom.toml", "colour = 1");
     vault.write("client.toml", "[[slot]]\nservice = \"unix:socket\"\n");
     // Like systemd, this keeps the socket open after the service has ended.
@@ -256,7 +264,7 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
         return;
     }
     let vault = CliFixture::new();
-    fs::set_permissions(vault.folder(), Permissions::from_mode(0o755)).expect("a mode");
+    fs::set_permissions(vault.directory(), Permissions::from_mode(0o755)).expect("a mode");
     copy_tool(&vault.path("strongroom"));
     fs::create_dir(vault.path("closed")).expect("create the directory");
     fs::set_permissions(vault.path("closed"), Permissions::from_mode(0o700)).expect("a mode");
@@ -267,13 +275,26 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
             chown(vault.path("closed"), Some(folder_owner), None).expect("an owner");
             let line = format!("--config closed.toml {command} {print}");
             let mut tool = Command::new(vault.path("strongroom"));
-            let ran = tool.args(split(&line)).current_dir(vault.folder()).uid(account).gid(account).output();
+            let ran = tool
+                .args(split_args(&line))
+                .current_dir(vault.directory())
+                .uid(account)
+                .gid(account)
+                .output();
             let ran = ran.expect("strongroom");
             let [unit, warning] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text"));
-            (ran.status.success(), settings(&unit, "User").concat(), warning.contains("would run as root"))
+            (
+                ran.status.success(),
+                setting_values(&unit, "User").concat(),
+                warning.contains("would run as root"),
+            )
         };
         assert_eq!(print_as(4001, 4002), (true, "4002".into(), false), "an inaccessible directory");
-        assert_eq!(print_as(4001, 0), (false, String::new(), true), "an inaccessible directory owned by root");
+        assert_eq!(
+            print_as(4001, 0),
+            (false, String::new(), true),
+            "an inaccessible directory owned by root"
+        );
         assert_eq!(print_as(0, 4002), (true, "4002".into(), false), "no token yet");
         assert_eq!(print_as(0, 0), (true, String::new(), true), "no token yet, in a directory owned by root");
     }
@@ -297,6 +318,6 @@ fn listen_address_accepts_localhost_but_no_other_host_name() {
         vault.checked_output(&["status"]);
     }
     for line in ["serve --listen 1234", "agent --metrics :1234", "kms serve --address hsm-a:1234"] {
-        assert!(vault.expect_failure(2, &split(line)).contains("127.0.0.1:1234"), "{line}");
+        assert!(vault.expect_failure(2, &split_args(line)).contains("127.0.0.1:1234"), "{line}");
     }
 }

@@ -11,8 +11,8 @@ fn run_in_terminal(vault: &CliFixture, line: &str) -> Output {
     let path = std::env::var("PATH").unwrap_or_default();
     // The trailing `exit` keeps the shell from `exec`ing the last command.
     let mut shell = Command::new("setsid");
-    shell.args(["--wait", "bash", "-c", &format!("{line}\nexit $?")]).current_dir(vault.folder());
-    shell.env("PATH", format!("{}:{path}", tool.display())).env("HOME", vault.folder());
+    shell.args(["--wait", "bash", "-c", &format!("{line}\nexit $?")]).current_dir(vault.directory());
+    shell.env("PATH", format!("{}:{path}", tool.display())).env("HOME", vault.directory());
     shell.env("STRONGROOM_CONFIG", "strongroom.toml").stdin(std::process::Stdio::null());
     shell.output().expect("setsid")
 }
@@ -27,15 +27,15 @@ fn completion_command(line: &str) -> String {
 
 const LOGIN_COMMAND: &str = "strongroom login alice --password-file password";
 
-fn vault() -> CliFixture {
-    let vault = CliFixture::new();
-    vault.write("password", "battery-staple\n");
-    vault
+fn terminal_fixture() -> CliFixture {
+    let terminal_fixture = CliFixture::new();
+    terminal_fixture.write("password", "battery-staple\n");
+    terminal_fixture
 }
 
 #[test]
 fn login_is_limited_to_its_terminal_and_duration() {
-    let vault = vault();
+    let vault = terminal_fixture();
     let ran = run_in_terminal(
         &vault,
         &format!("set -e; {LOGIN_COMMAND}; strongroom key create web; strongroom key info web"),
@@ -80,8 +80,8 @@ ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); conn
 /// Threat model, "A logged-in terminal": another account that is not root
 #[test]
 fn only_programs_of_its_terminal_and_account_get_the_password() {
-    let vault = vault();
-    let answer = |how: &str| {
+    let vault = terminal_fixture();
+    let request_password = |how: &str| {
         let ran = run_in_terminal(
             &vault,
             &format!(
@@ -91,15 +91,19 @@ fn only_programs_of_its_terminal_and_account_get_the_password() {
         assert!(ran.status.success(), "{how}: {}", combined_output(&ran));
         String::from_utf8_lossy(&ran.stdout).into_owned()
     };
-    assert_eq!(answer(""), "alice\nbattery-staple");
-    assert_eq!(answer("setsid --wait"), "", "another terminal must not get the password");
+    assert_eq!(request_password(""), "alice\nbattery-staple");
+    assert_eq!(request_password("setsid --wait"), "", "another terminal must not get the password");
     let is_root =
         std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
     if !is_root {
         eprintln!("only root can try other accounts");
         return;
     }
-    assert_eq!(answer("setpriv --reuid 65534 --clear-groups"), "", "another account must not get the password");
+    assert_eq!(
+        request_password("setpriv --reuid 65534 --clear-groups"),
+        "",
+        "another account must not get the password"
+    );
     // Check that the login process is non-dumpable: the kernel then makes root the owner of its `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(
@@ -123,21 +127,21 @@ fn squatted_login_socket_does_not_hang_commands() {
          read -rN 1 -u ${{COPROC[0]}} || exit\n\
          timeout 20 strongroom --user alice key list; echo \"listed: $?\"; timeout 20 {LOGIN_COMMAND}"
     );
-    let output = combined_output(&run_in_terminal(&vault(), &line));
+    let output = combined_output(&run_in_terminal(&terminal_fixture(), &line));
     assert!(!output.contains("listed: 124") && output.contains("may have taken the name"), "{output}");
 }
 
 #[test]
 fn login_process_exits_with_its_terminal() {
-    let vault = vault();
+    let vault = terminal_fixture();
     let ran = run_in_terminal(
         &vault,
         &format!("{LOGIN_COMMAND} >&2; pgrep --session 0 --full '^strongroom login'"),
     );
     let process = String::from_utf8_lossy(&ran.stdout).trim().to_owned();
-    let place = format!("/proc/{}", process.parse::<u32>().expect("one process"));
+    let proc_path = format!("/proc/{}", process.parse::<u32>().expect("one process"));
     let until = Instant::now() + Duration::from_secs(10);
-    while std::path::Path::new(&place).exists() {
+    while std::path::Path::new(&proc_path).exists() {
         assert!(Instant::now() < until, "the login process outlived its terminal");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -145,7 +149,7 @@ fn login_process_exits_with_its_terminal() {
 
 #[test]
 fn stale_cached_password_is_tried_only_once() {
-    let vault = vault();
+    let vault = terminal_fixture();
     vault.write("new", "another-one\n");
     let change = "STRONGROOM_OFFICER_PASSWORD=correct-horse strongroom user set-password alice --new-password-file new";
     let line = format!("{LOGIN_COMMAND}; {change}; strongroom key list; strongroom key list");
@@ -159,7 +163,7 @@ fn stale_cached_password_is_tried_only_once() {
 /// `user change-password` prompts for the current password, even during a persistent login.
 #[test]
 fn change_password_prompts_despite_a_persistent_login() {
-    let vault = vault();
+    let vault = terminal_fixture();
     vault.write("new", "another-one\n");
     let change = "strongroom user change-password --new-password-file new";
     let ran = run_in_terminal(&vault, &format!("{LOGIN_COMMAND}; {change}"));
@@ -172,7 +176,7 @@ fn change_password_prompts_despite_a_persistent_login() {
 
 #[test]
 fn tab_completion_lists_only_visible_names() {
-    let vault = vault();
+    let vault = terminal_fixture();
     vault.checked_output(&["key", "create", "pair", "--user", "alice"]);
     vault.checked_output(&["key", "create", "secret", "--type", "aes", "--user", "alice"]);
     vault.checked_output(&["key", "create", "a; touch harm", "--user", "alice"]);

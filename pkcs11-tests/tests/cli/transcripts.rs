@@ -65,22 +65,22 @@ impl PageEnvironment {
 
 /// Returns the current output of each command of a page. The result is cached, because many pages have the same
 /// commands in several releases.
-fn outputs(parts: &[PagePart<'_>]) -> Vec<String> {
+fn page_outputs(parts: &[PagePart<'_>]) -> Vec<String> {
     type Outputs = Arc<OnceLock<Vec<String>>>;
     static BY_COMMANDS: Mutex<BTreeMap<Vec<String>, Outputs>> = Mutex::new(BTreeMap::new());
     let lines: Vec<_> = commands(parts).map(|command| command.joined.clone()).collect();
-    let outputs = Arc::clone(BY_COMMANDS.lock().expect("the cache").entry(lines.clone()).or_default());
+    let page_outputs = Arc::clone(BY_COMMANDS.lock().expect("the cache").entry(lines.clone()).or_default());
     let run = || {
         let mut page = PageEnvironment::new();
         lines.iter().map(|line| page.run(line)).collect()
     };
-    outputs.get_or_init(run).clone()
+    page_outputs.get_or_init(run).clone()
 }
 
 /// Returns the page with each recorded output replaced by the current one.
 fn replay_page(text: &str) -> String {
-    let parts = parse(text);
-    let mut outputs = outputs(&parts).into_iter();
+    let parts = parse_page(text);
+    let mut outputs = page_outputs(&parts).into_iter();
     let replay = |part| match part {
         PagePart::Text(line) => format!("{line}\n"),
         PagePart::Command(command) => command.source + &outputs.next().expect("an output for each command"),
@@ -103,7 +103,7 @@ struct RecordedCommand {
     output: String,
 }
 
-fn parse(text: &str) -> Vec<PagePart<'_>> {
+fn parse_page(text: &str) -> Vec<PagePart<'_>> {
     let (mut parts, mut console, mut lines) = (Vec::new(), false, text.lines().zip(1..));
     while let Some((line, line_number)) = lines.next() {
         if line.starts_with("```") || !console {
@@ -141,11 +141,15 @@ fn sorted_entries(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn pages(directory: &Path) -> Vec<PathBuf> {
-    let mut pages = sorted_entries(directory);
-    pages.retain(|path| path.extension().is_some_and(|e| e == "md"));
-    assert!(pages.len() > 3, "found only {} transcript pages; has the directory moved?", pages.len());
-    pages
+fn transcript_pages(directory: &Path) -> Vec<PathBuf> {
+    let mut transcript_pages = sorted_entries(directory);
+    transcript_pages.retain(|path| path.extension().is_some_and(|e| e == "md"));
+    assert!(
+        transcript_pages.len() > 3,
+        "found only {} transcript pages; has the directory moved?",
+        transcript_pages.len()
+    );
+    transcript_pages
 }
 
 /// Returns the redactions that replace values which vary between runs, such as ids and times, with placeholders.
@@ -178,7 +182,8 @@ fn redactions() -> Redactions {
 #[test]
 fn transcripts_match_the_current_output() {
     let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions()).normalize_paths(false);
-    for path in pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts")) {
+    for path in transcript_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts"))
+    {
         let page = Data::read_from(&path, None);
         let text = page.render().expect("text");
         let output = replay_page(&text);
@@ -188,15 +193,17 @@ fn transcripts_match_the_current_output() {
 }
 
 /// Runs a page of a released build. Returns each difference as `differences.txt` lists it, with details for a failure.
-fn differences_of(release: &str, path: &Path, redactions: &Redactions) -> Vec<(String, String)> {
+fn find_release_differences(release: &str, path: &Path, redactions: &Redactions) -> Vec<(String, String)> {
     let text = std::fs::read_to_string(path).expect("a page");
     let name = path.file_name().expect("a name").display();
-    let (parts, mut found) = (parse(&text), Vec::new());
+    let (parts, mut found) = (parse_page(&text), Vec::new());
     for (RecordedCommand { line_number, source, joined, output }, today) in
-        commands(&parts).zip(outputs(&parts))
+        commands(&parts).zip(page_outputs(&parts))
     {
         let today = redactions.redact(&today);
-        for difference in released_scripts::differences(joined, &redactions.redact(output), &today) {
+        for difference in
+            released_scripts::find_breaking_differences(joined, &redactions.redact(output), &today)
+        {
             let details = format!("{source}--- {release}\n{output}--- today\n{today}");
             found.push((format!("{release} {name}:{line_number} {difference}"), details));
         }
@@ -211,15 +218,15 @@ fn scripts_of_released_builds_keep_working() {
     assert!(releases.len() >= 3, "expected at least three released builds: {releases:?}");
     let play = |release: &Path| -> Vec<_> {
         let commit = release.file_name().and_then(|name| name.to_str()).expect("a commit");
-        let pages = pages(&release.join("transcripts"));
-        pages.iter().flat_map(|page| differences_of(commit, page, &redactions)).collect()
+        let transcript_pages = transcript_pages(&release.join("transcripts"));
+        transcript_pages.iter().flat_map(|page| find_release_differences(commit, page, &redactions)).collect()
     };
     let found: BTreeMap<_, _> = std::thread::scope(|scope| {
         let threads: Vec<_> = releases.iter().map(|release| scope.spawn(|| play(release))).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("a release's pages")).collect()
     });
     let list = std::fs::read_to_string(directory.join("differences.txt")).expect("the list of differences");
-    let listed = released_scripts::known_differences(&list);
+    let listed = released_scripts::parse_known_differences(&list);
     let unlisted: Vec<_> = found.iter().filter(|(difference, _)| !listed.contains(*difference)).collect();
     unlisted.iter().for_each(|(difference, details)| println!("{difference}\n{details}"));
     let stale: Vec<_> = listed.iter().filter(|difference| !found.contains_key(*difference)).collect();

@@ -6,7 +6,9 @@
 use crate::support::{A, C, TestCluster};
 use pkcs11_tests::model_based::commands::Command;
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
-use pkcs11_tests::model_based::environment::{SECRETS, TestEnvironment, Variables, format_date};
+use pkcs11_tests::model_based::environment::{
+    EnvironmentVariables, PASSWORD_VARIABLES, TestEnvironment, format_date,
+};
 use pkcs11_tests::model_based::invariants::program::{self, Program};
 use pkcs11_tests::model_based::model::{Day, Model, TokenRelation, USERS};
 use pkcs11_tests::model_based::rules::Rule;
@@ -20,7 +22,7 @@ use std::time::{Duration, SystemTime};
 #[test]
 #[ignore = "a role of the test below"]
 fn role_user() {
-    user::play();
+    user::run_user_process();
 }
 
 /// Subprocess entry point for an idle application.
@@ -45,7 +47,9 @@ struct HostPair {
 impl HostPair {
     fn new() -> HostPair {
         let hosts = TestCluster::new();
-        USERS.iter().for_each(|user| drop(hosts.strongroom(A, &["user", "create", user], SECRETS[1].1)));
+        USERS
+            .iter()
+            .for_each(|user| drop(hosts.strongroom(A, &["user", "create", user], PASSWORD_VARIABLES[1].1)));
         let pair = HostPair { hosts, first_day: SystemTime::now() };
         std::fs::create_dir(pair.directory()).expect("create the directory");
         let slots = [A, C].into_iter().enumerate().map(|(slot, host)| pair.configuration(slot, host));
@@ -72,7 +76,8 @@ impl TestEnvironment for HostPair {
         self.hosts.heal(C);
         self.settle(TokenRelation::Connected);
         for user in USERS {
-            let list = self.hosts.strongroom(A, &["--user", user, "key", "list", "--json"], SECRETS[1].1);
+            let list =
+                self.hosts.strongroom(A, &["--user", user, "key", "list", "--json"], PASSWORD_VARIABLES[1].1);
             let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
             for key in
                 list["data"]["keys"].as_array().expect("keys").iter().filter(|key| key["owner"] == user)
@@ -80,7 +85,7 @@ impl TestEnvironment for HostPair {
                 let id = key["id"].as_str().expect("an id");
                 let class = if key["class"] == "public" { &["--class", "public"][..] } else { &[] };
                 let words = [&["--user", user, "key", "delete", id, "--yes", "--only"], class].concat();
-                self.hosts.strongroom(A, &words, SECRETS[1].1);
+                self.hosts.strongroom(A, &words, PASSWORD_VARIABLES[1].1);
             }
         }
         self.settle(TokenRelation::Connected);
@@ -124,11 +129,11 @@ impl TestEnvironment for HostPair {
         format_date(if day < 0 { self.first_day - distance } else { self.first_day + distance })
     }
 
-    fn environment(&self, _today: Day) -> Variables {
+    fn environment(&self, _today: Day) -> EnvironmentVariables {
         Vec::new()
     }
 
-    fn users_environment(&self) -> Variables {
+    fn users_environment(&self) -> EnvironmentVariables {
         Vec::new()
     }
 
@@ -155,23 +160,23 @@ impl TestEnvironment for HostPair {
 
 /// Checks that an idle application on the second host is logged out when the first host locks and then unlocks its
 /// user. This must hold even if the second host is partitioned and never sees the locked state.
-fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut HostPair) {
+fn check_user_lock_ends_idle_logins(pair: &mut HostPair) {
     let config = pair.begin();
     let mut idle = Program::start(&config, "role_program");
-    for (lift, is_cut_off) in [("unlock", false), ("set-password", true), ("unlock", true)] {
+    for (lift, is_partitioned) in [("unlock", false), ("set-password", true), ("unlock", true)] {
         idle.log_in(&config, 1, "alice", "web").expect("a login");
         assert!(idle.is_logged_in());
         pair.settle(TokenRelation::Connected);
-        if is_cut_off {
+        if is_partitioned {
             pair.perform_event(&Command::Partition, 0);
         }
         for verb in ["lock", lift] {
-            pair.hosts.strongroom(A, &["user", verb, "alice"], SECRETS[1].1);
+            pair.hosts.strongroom(A, &["user", verb, "alice"], PASSWORD_VARIABLES[1].1);
         }
         pair.perform_event(&Command::Heal, 0);
         pair.settle(TokenRelation::Connected);
         std::thread::sleep(PROPAGATION_DELAY);
-        assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; partitioned: {is_cut_off}");
+        assert!(!idle.is_logged_in(), "still logged in after lock and {lift}; partitioned: {is_partitioned}");
     }
 }
 
@@ -179,7 +184,7 @@ fn a_lock_ends_idle_logins_on_other_hosts(pair: &mut HostPair) {
 fn key_changes_take_effect_on_all_hosts() {
     // Both parts share one cluster, which takes long to start.
     let mut pair = HostPair::new();
-    a_lock_ends_idle_logins_on_other_hosts(&mut pair);
+    check_user_lock_ends_idle_logins(&mut pair);
     let mut fixture = ModelDriver::new(pair, "role_user");
     let model = |left_out: &[Rule]| Model::new(2, TokenRelation::Connected, left_out);
     for (rule, steps) in Rule::CLUSTER_RULES {
@@ -187,7 +192,7 @@ fn key_changes_take_effect_on_all_hosts() {
             search::differ(steps, [model(&[]), model(&[rule])]),
             "{rule:?}: the sequence does not exercise this rule"
         );
-        if let Err((_, wrong)) = search::play(&mut fixture, steps, model(&[])) {
+        if let Err((_, wrong)) = search::run_sequence(&mut fixture, steps, model(&[])) {
             panic!("{rule:?}: {wrong}\n{}", fixture.script());
         }
     }

@@ -25,7 +25,7 @@ fn token_file_is_self_contained_after_the_agent_stops() {
         let copy = file.with_file_name("copy.db");
         std::fs::copy(&file, &copy).expect("copy");
         std::fs::rename(&copy, &file).expect("replace the token file with its copy");
-        let there = lists(&hosts);
-        assert!(names.iter().all(|name| there.contains(name)), "{there}");
+        let listing = lists(&hosts);
+        assert!(names.iter().all(|name| listing.contains(name)), "{listing}");
     }
 }

@@ -33,12 +33,12 @@ fn run_ok(command: &mut Command) -> String {
     command.expect_success()
 }
 
-fn assert_fails(command: &mut Command, why: &[&str]) {
+fn assert_fails(command: &mut Command, expected: &[&str]) {
     let printed = command.expect_failure();
-    assert!(why.iter().all(|word| printed.contains(word)), "{why:?} in {printed}");
+    assert!(expected.iter().all(|word| printed.contains(word)), "{expected:?} in {printed}");
 }
 
-fn json(text: &str) -> Value {
+fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
 }
 
@@ -49,17 +49,17 @@ fn back_up(hosts: &TestCluster, host: usize, name: &str) -> PathBuf {
     file
 }
 
-fn restore(hosts: &TestCluster, host: usize, file: &Path, more: &[&str]) -> Command {
+fn restore_command(hosts: &TestCluster, host: usize, file: &Path, more: &[&str]) -> Command {
     let words = [&["backup", "restore", file.to_str().expect("text"), "--json"], more].concat();
     command(&hosts.config, host, &words, "")
 }
 
-fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, there: bool) {
+fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, is_present: bool) {
     for host in [A, B, C] {
         let user = hosts.user(host);
-        let found = || (hosts.find(user, label).is_empty() != there).then_some(());
-        poll_until_some(&format!("{label} on {host}: {there}"), found);
-        if there {
+        let found = || (hosts.find(user, label).is_empty() != is_present).then_some(());
+        poll_until_some(&format!("{label} on {host}: {is_present}"), found);
+        if is_present {
             assert_eq!(hosts.sign(user, hosts.find(user, label)[0]), CKR_OK, "{label} on {host}");
         }
     }
@@ -67,7 +67,7 @@ fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, there: bool) {
 
 /// Creates a backup, and then destroys the key `doomed` and deletes the user `name`, with whom the key `kept` was
 /// shared. Returns the backup's path and the id of the destroyed key.
-fn stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
+fn create_stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
     let user = hosts.user(A);
     hosts.generate_pair(user, kept);
     hosts.generate_pair(user, doomed);
@@ -85,14 +85,14 @@ fn stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (
 #[test]
 fn stale_backup_does_not_resurrect_destroyed_records() {
     let hosts = &*hosts();
-    let (stale, id) = stale_backup(hosts, "bob", ["stays", "gone"]);
+    let (stale, id) = create_stale_backup(hosts, "bob", ["stays", "gone"]);
     // An officer has to choose --merge or --new-cluster. A user cannot merge.
-    assert_fails(&mut restore(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
+    assert_fails(&mut restore_command(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
     for more in [&["--only-user", "bob"][..], &["--only-key", &id]] {
-        assert_fails(&mut restore(hosts, A, &stale, more), &["--merge", "--new-cluster"]);
+        assert_fails(&mut restore_command(hosts, A, &stale, more), &["--merge", "--new-cluster"]);
     }
-    assert_fails(&mut restore(hosts, A, &stale, &["--merge", "--user", "user"]), &["an officer"]);
-    let merged = json(&run_ok(&mut restore(hosts, A, &stale, &["--merge"])));
+    assert_fails(&mut restore_command(hosts, A, &stale, &["--merge", "--user", "user"]), &["an officer"]);
+    let merged = parse_json(&run_ok(&mut restore_command(hosts, A, &stale, &["--merge"])));
     let data = &merged["data"];
     assert_eq!((&data["users"], &data["objects"]), (&0.into(), &0.into()), "{data}");
     assert_eq!(data["merged"]["destroyed"], 2, "the key and bob: {data}");
@@ -113,7 +113,7 @@ fn backup_of_lost_host_is_merged() {
     let file = back_up(hosts, C, "c");
     let user = hosts.user(A);
     assert!(hosts.find(user, "only-on-c").is_empty());
-    let merged = json(&run_ok(&mut restore(hosts, A, &file, &["--merge"])));
+    let merged = parse_json(&run_ok(&mut restore_command(hosts, A, &file, &["--merge"])));
     assert_eq!(merged["data"]["objects"], 2, "expected the private and the public key: {merged}");
     let there = hosts.user(B);
     let key = poll_until_some("B has it from A", || hosts.find(there, "only-on-c").first().copied());
@@ -126,10 +126,10 @@ fn backup_of_lost_host_is_merged() {
 #[test]
 fn officer_restores_destroyed_records_by_name() {
     let hosts = &*hosts();
-    let (stale, id) = &stale_backup(hosts, "dan", ["kept", "doomed"]);
-    run_ok(&mut restore(hosts, B, stale, &["--merge", "--only-key", id]));
+    let (stale, id) = &create_stale_backup(hosts, "dan", ["kept", "doomed"]);
+    run_ok(&mut restore_command(hosts, B, stale, &["--merge", "--only-key", id]));
     assert_presence_on_all_hosts(hosts, "doomed", true);
-    run_ok(&mut restore(hosts, A, stale, &["--merge", "--only-user", "dan"]));
+    run_ok(&mut restore_command(hosts, A, stale, &["--merge", "--only-user", "dan"]));
     for host in [A, B, C] {
         let dan = poll_until_some("dan is back", || hosts.log_in(host, b"dan:its-9876").ok());
         let key =
@@ -141,7 +141,7 @@ fn officer_restores_destroyed_records_by_name() {
     // Restored keys can be changed and destroyed like all others.
     let user = hosts.user(C);
     let key = hosts.find(user, "doomed")[0];
-    assert_eq!(hosts.set(user, key, &[bytes(CKA_LABEL, b"doomed-again")]), CKR_OK);
+    assert_eq!(hosts.set_attributes(user, key, &[bytes(CKA_LABEL, b"doomed-again")]), CKR_OK);
     assert_presence_on_all_hosts(hosts, "doomed-again", true);
     let user = hosts.user(B);
     assert_eq!(hosts.destroy(user, hosts.find(user, "doomed-again")[0]), CKR_OK);
@@ -162,26 +162,26 @@ impl RemoteSite {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let etcd = has_etcd.then(|| {
             let etcd = Etcd::start(directory.path());
-            let wires = etcd.wires();
-            (etcd, wires)
+            let proxies = etcd.start_fault_proxies();
+            (etcd, proxies)
         });
-        let near = hosts.config.parent().expect("the parent directory").display().to_string();
-        let slot = |id: usize, wires: &FaultProxies, place: &str, prefix: &str| {
+        let source_path = hosts.config.parent().expect("the parent directory").display().to_string();
+        let slot = |id: usize, proxies: &FaultProxies, base_path: &str, prefix: &str| {
             let endpoints: Vec<String> =
-                wires.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
+                proxies.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
             format!(
                 "[[slot]]\nid = {id}\npath = \"far-{id}/token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n\
-                 [slot.cluster]\nendpoints = [{}]\nca = \"{place}ca.pem\"\ncertificate = \"{place}host.pem\"\n\
-                 key = \"{place}host.key\"\nuser = \"{USER}\"\npassword_file = \"{place}engine.pw\"\n\
+                 [slot.cluster]\nendpoints = [{}]\nca = \"{base_path}ca.pem\"\ncertificate = \"{base_path}host.pem\"\n\
+                 key = \"{base_path}host.key\"\nuser = \"{USER}\"\npassword_file = \"{base_path}engine.pw\"\n\
                  prefix = \"{prefix}\"\n",
                 endpoints.join(", ")
             )
         };
-        let near = format!("{near}/");
+        let source_path = format!("{source_path}/");
         let slots = [
-            etcd.as_ref().map_or_else(String::new, |(_, wires)| slot(0, wires, "", "strongroom/")),
-            slot(1, &hosts.proxies[A], &near, "strongroom/clone/"),
-            slot(2, &hosts.proxies[A], &near, "strongroom/"),
+            etcd.as_ref().map_or_else(String::new, |(_, proxies)| slot(0, proxies, "", "strongroom/")),
+            slot(1, &hosts.proxies[A], &source_path, "strongroom/clone/"),
+            slot(2, &hosts.proxies[A], &source_path, "strongroom/"),
         ];
         let config = directory.path().join("far.toml");
         std::fs::write(&config, slots.concat()).expect("configuration");
@@ -197,12 +197,12 @@ impl RemoteSite {
         let output = self.folder.path().join(format!("far-{slot}/token.sync"));
         let agent = Agent(agent);
         poll_until_some("the far agent is connected", || {
-            (json(&std::fs::read_to_string(&output).ok()?)["connected"] == true).then_some(())
+            (parse_json(&std::fs::read_to_string(&output).ok()?)["connected"] == true).then_some(())
         });
         agent
     }
 
-    fn labels(&self, slot: usize) -> String {
+    fn list_keys(&self, slot: usize) -> String {
         run_ok(&mut self.command(slot, &["key", "list", "--json"]))
     }
 
@@ -235,8 +235,8 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     hosts.generate_pair(hosts.user(A), "of-a");
     hosts.generate_pair(hosts.user(C), "of-c");
     hosts.assert_all_converged();
-    let near = hosts.config.to_str().expect("text");
-    let words = ["cluster", "clone", "--from-config", near, "--from-slot", "1", "--name", "far"];
+    let source_path = hosts.config.to_str().expect("text");
+    let words = ["cluster", "clone", "--from-config", source_path, "--from-slot", "1", "--name", "far"];
     let mut clone = remote.command(0, &words);
     let mut clone = clone.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let clone = clone.as_mut().expect("strongroom");
@@ -246,7 +246,7 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     let approve = ["cluster", "approve", &fingerprint, "--as-clone", "--json"];
     let approved = poll_until_some("the request is there", || {
         let output = command(&hosts.config, A, &approve, "").run();
-        output.status.success().then(|| json(&combined_output(&output)))
+        output.status.success().then(|| parse_json(&combined_output(&output)))
     });
     let code = approved["data"]["code"].as_str().expect("a code");
     writeln!(clone.stdin.take().expect("stdin"), "{code}").expect("the code");
@@ -258,7 +258,7 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     remote.assert_can_sign(0, "of-c");
     let agent = remote.agent(0);
     poll_until_some("everything is in the far etcd", || {
-        let status = json(&run_ok(&mut remote.command(0, &["cluster", "status", "--json"])));
+        let status = parse_json(&run_ok(&mut remote.command(0, &["cluster", "status", "--json"])));
         let rows = status["data"]["members"].as_array().expect("rows").clone();
         (rows.len() == 1 && rows[0]["pending"] == 0).then_some(())
     });
@@ -268,7 +268,8 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
             .filter(|key| key.contains("/m/") && !key.contains("/clone/"))
             .collect()
     };
-    let (here, there) = (members(&hosts.etcd), members(&remote.etcd.as_ref().expect("the remote site's etcd").0));
+    let (here, there) =
+        (members(&hosts.etcd), members(&remote.etcd.as_ref().expect("the remote site's etcd").0));
     assert_eq!((here.len(), there.len()), (3, 1));
     assert!(!here.contains(&there[0]));
     let log = hosts.strongroom(A, &["audit", "list", "--json"], "");
@@ -281,7 +282,7 @@ fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
 fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "later");
-    assert!(!remote.labels(0).contains("later"), "keys must not replicate to a clone automatically");
+    assert!(!remote.list_keys(0).contains("later"), "keys must not replicate to a clone automatically");
     let to = remote.config.to_str().expect("text").to_owned();
     let replicate = |words: &[&str], who: &str, password: &str, there: &str| {
         let words = [words, &["--to-config", &to, "--user", who, "--json"]].concat();
@@ -293,10 +294,10 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let officer = std::str::from_utf8(SO_PIN).expect("text");
     let owner = |key: &str| replicate(&["key", "replicate", key], "user", "", pin);
     assert_fails(&mut replicate(&["key", "replicate", "later"], "user", "", "wrong-one"), &["is wrong"]);
-    let done = json(&run_ok(&mut owner("later")));
+    let done = parse_json(&run_ok(&mut owner("later")));
     assert_eq!(done["data"]["replicated"], 2, "expected the private and the public key");
     remote.assert_can_sign(0, "later");
-    assert_eq!(json(&run_ok(&mut owner("later")))["data"]["same"], 2);
+    assert_eq!(parse_json(&run_ok(&mut owner("later")))["data"]["same"], 2);
     // A key cannot be replicated before the users who share it, and only an officer can replicate a user.
     hosts.strongroom(A, &["user", "create", "carol", "--role", "CU"], "carol-9876");
     hosts.strongroom(A, &["key", "share", "later", "--with", "carol"], "");
@@ -317,7 +318,11 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
         (run_ok(&mut remote.command(0, &["audit", "list", "--json"])), "replicated-in"),
     ];
     for (log, event) in logs {
-        assert_eq!(log.matches(event).count(), 4, "expected events for both keys, carol, and the shared private key");
+        assert_eq!(
+            log.matches(event).count(),
+            4,
+            "expected events for both keys, carol, and the shared private key"
+        );
     }
     assert!(run_ok(&mut remote.command(0, &["verify"])).contains(" 0 faults"));
 }
@@ -339,7 +344,7 @@ fn clone_from_backup_cannot_replace_the_cluster() {
     run_ok(&mut remote.command(1, &["cluster", "clone", "--from-backup", file, "--name", "cheap"]));
     remote.assert_can_sign(1, "backed-up");
     let listed = run_ok(&mut remote.command(1, &["cluster", "list", "--json"]));
-    assert_eq!(json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
+    assert_eq!(parse_json(&listed)["data"]["members"].as_array().map(Vec::len), Some(1), "{listed}");
     // The restored token belongs to no cluster. `cluster init` must refuse the etcd prefix that the original cluster
     // uses.
     run_ok(&mut remote.command(2, &["backup", "restore", file, "--new-cluster"]));

@@ -13,23 +13,23 @@ const COMPACTION_WARNING: &str = "etcd's history is not being compacted";
 #[test]
 fn hosts_warn_operator_about_needed_maintenance() {
     let mut hosts = TestCluster::with_first_host(&[]);
-    joins_while_a_member_of_etcd_stops(&mut hosts);
+    join_host_during_etcd_member_outage(&mut hosts);
     hosts.join(C, "c");
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
     // Host C has published no status yet: its durability is `local`, so it sends nothing until an agent runs.
-    members_publish_their_version(&mut hosts);
+    check_members_publish_their_version(&mut hosts);
     hosts.stop_agent(C);
     hosts.generate_pair(hosts.user(C), "only-on-c");
-    uncompacted_history_is_reported(&mut hosts);
+    check_uncompacted_history_is_reported(&mut hosts);
     remove_host_with_unreplicated_changes(&hosts);
     poll_until_some("all is well", || {
-        let (code, output) = check(&hosts);
+        let (code, output) = run_status_check(&hosts);
         (code == 0 && output.starts_with("OK - 2 of 2 members in step")).then_some(())
     });
 }
 
 /// Checks that commands warn about host C's unknown version until its agent starts and publishes that version.
-fn members_publish_their_version(hosts: &mut TestCluster) {
+fn check_members_publish_their_version(hosts: &mut TestCluster) {
     let warning = |hosts: &TestCluster| {
         let locked = hosts.try_strongroom(A, &["user", "lock", "user"], "");
         assert!(locked.status.success());
@@ -44,19 +44,19 @@ fn members_publish_their_version(hosts: &mut TestCluster) {
     assert!(status["version"].is_string() && status["feature_level"].as_u64() >= Some(1), "{status}");
 }
 
-fn joins_while_a_member_of_etcd_stops(hosts: &mut TestCluster) {
-    let asking = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
+fn join_host_during_etcd_member_outage(hosts: &mut TestCluster) {
+    let pending_join = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
     hosts.etcd.kill_member(0);
-    let code = poll_until_some("it is approved", || hosts.approve(&asking.fingerprint));
-    let (joined, output) = asking.enter_code(&code);
+    let code = poll_until_some("it is approved", || hosts.approve(&pending_join.fingerprint));
+    let (joined, output) = pending_join.enter_code(&code);
     assert!(joined, "{output}");
     hosts.etcd.start_member(0);
-    hosts.etcd.wait_for(0);
+    hosts.etcd.wait_for_member(0);
     hosts.start_agent(B);
 }
 
 /// Runs `cluster status --check` on A. Returns the exit code and the single line of output.
-fn check(hosts: &TestCluster) -> (i32, String) {
+fn run_status_check(hosts: &TestCluster) -> (i32, String) {
     let output = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     let text = String::from_utf8(output.stdout).expect("text");
@@ -74,11 +74,11 @@ fn doctor_warns(hosts: &TestCluster) -> bool {
 }
 
 /// Simulates a day without compaction, and destroys a key.
-fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
+fn check_uncompacted_history_is_reported(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "doomed");
     let doomed = hosts.find(user, "doomed")[0];
-    let place = format!("{}r/{}", hosts.prefix(), hosts.unique_id(doomed));
+    let record_key = format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(doomed));
     let alive = hosts.etcd.revision() as u64;
     let is_left_to_operator = !hosts.etcd.lets_hosts_compact();
     if is_left_to_operator {
@@ -89,19 +89,21 @@ fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
         hosts.start_agent(A);
     }
     assert_eq!(hosts.destroy(user, doomed), CKR_OK);
-    let warns = |hosts: &TestCluster| check(hosts).1.contains(COMPACTION_WARNING);
+    let warns = |hosts: &TestCluster| run_status_check(hosts).1.contains(COMPACTION_WARNING);
     if is_left_to_operator {
         poll_until_some("the monitor is warned", || warns(hosts).then_some(()));
-        assert!(doctor_warns(hosts) && hosts.etcd.has_revision(&place, alive));
+        assert!(doctor_warns(hosts) && hosts.etcd.has_revision(&record_key, alive));
         assert!(hosts.strongroom(A, &["cluster", "status"], "").contains(COMPACTION_WARNING));
     } else {
-        poll_until_some("the agent compacts", || (!hosts.etcd.has_revision(&place, alive)).then_some(()));
+        poll_until_some("the agent compacts", || {
+            (!hosts.etcd.has_revision(&record_key, alive)).then_some(())
+        });
     }
     // Follow the steps in docs/cluster.md to purge the destroyed key from etcd's history immediately.
     let output = hosts.strongroom(A, &["cluster", "status"], "");
     let revision = output.split_once("etcd: revision ").and_then(|(_, rest)| rest.split(',').next());
     hosts.etcd.etcdctl(&["compaction", revision.expect("a revision")]);
-    assert!(!hosts.etcd.has_revision(&place, alive));
+    assert!(!hosts.etcd.has_revision(&record_key, alive));
     hosts.stop_agent(A);
     hosts.start_agent(A);
     assert!(!warns(hosts) && !doctor_warns(hosts));
@@ -113,7 +115,7 @@ fn uncompacted_history_is_reported(hosts: &mut TestCluster) {
 }
 
 fn remove_host_with_unreplicated_changes(hosts: &TestCluster) {
-    poll_until_some("c is silent", || check(hosts).1.contains("c is silent").then_some(()));
+    poll_until_some("c is silent", || run_status_check(hosts).1.contains("c is silent").then_some(()));
     let text = hosts.strongroom(A, &["cluster", "remove", "c"], "");
     assert!(text.contains("No other member has the changes made on c after 20"), "{text}");
     let file = hosts.directory().join("of-c");

@@ -9,8 +9,8 @@ use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 
 /// Captures all keys and values under an etcd prefix, as an attacker might.
-fn capture_values(hosts: &TestCluster, below: &str) -> Vec<(String, Vec<u8>)> {
-    let keys = hosts.etcd.keys(below);
+fn capture_values(hosts: &TestCluster, prefix: &str) -> Vec<(String, Vec<u8>)> {
+    let keys = hosts.etcd.keys(prefix);
     keys.into_iter().map(|key| (key.clone(), hosts.etcd.get(&key))).collect()
 }
 
@@ -41,17 +41,17 @@ fn removed_host_is_locked_out_and_others_reencrypt() {
             [yes(CKA_TOKEN), no(CKA_PRIVATE), number(CKA_CLASS, CKO_DATA), bytes(CKA_LABEL, note.as_bytes())];
         hosts.create(user, &public);
     }
-    let away = hosts.user(C);
-    poll_until_some("C has it all", || hosts.find(away, "by-b").first().copied());
+    let session_c = hosts.user(C);
+    poll_until_some("C has it all", || hosts.find(session_c, "by-b").first().copied());
     hosts.assert_all_converged();
-    let everything = capture_values(&hosts, &hosts.prefix());
+    let everything = capture_values(&hosts, &hosts.etcd_prefix());
     hosts.kill_agent(C);
     remove_host_b(&mut hosts);
-    removed_host_keeps_serving_existing_keys(&mut hosts);
+    check_removed_host_serves_existing_keys(&mut hosts);
     wait_for_earlier_epochs_to_end(&hosts, A, 2);
-    replays_by_removed_host_are_rejected(&hosts, &everything);
+    check_replays_by_removed_host_are_rejected(&hosts, &everything);
     destroy_rotate_and_compact(&hosts);
-    offline_member_catches_up(&mut hosts);
+    check_offline_member_catches_up(&mut hosts);
     concurrent_rotations_get_distinct_epochs(&mut hosts);
 }
 
@@ -71,8 +71,16 @@ fn remove_host_b(hosts: &mut TestCluster) {
     let output = hosts.strongroom(A, &["cluster", "remove", "b", "--json"], "");
     let output: Value = serde_json::from_str(&output).expect("JSON");
     assert_eq!(output["data"]["epoch"], 2);
-    assert_eq!(output["data"]["members"], serde_json::json!(["a", "c"]), "only the remaining members should get the new secrets");
-    assert_eq!(output["data"]["backup_recipients"], serde_json::json!([key]), "the output should list the backup recipients");
+    assert_eq!(
+        output["data"]["members"],
+        serde_json::json!(["a", "c"]),
+        "only the remaining members should get the new secrets"
+    );
+    assert_eq!(
+        output["data"]["backup_recipients"],
+        serde_json::json!([key]),
+        "the output should list the backup recipients"
+    );
     // Kill the agent several times during re-encryption.
     for _ in 0..3 {
         hosts.kill_agent(A);
@@ -84,7 +92,7 @@ fn remove_host_b(hosts: &mut TestCluster) {
     assert!(!list.contains(" b "), "{list}");
 }
 
-fn removed_host_keeps_serving_existing_keys(hosts: &mut TestCluster) {
+fn check_removed_host_serves_existing_keys(hosts: &mut TestCluster) {
     let log = hosts.wait_for_agent_failure(B);
     assert!(log.contains("removed from"), "{log}");
     let user = hosts.user(B);
@@ -103,9 +111,9 @@ fn removed_host_keeps_serving_existing_keys(hosts: &mut TestCluster) {
 
 /// Checks that values replayed by the removed host are rejected. That host still has its etcd client certificate, and
 /// the values from its time as a member, including those that it signed.
-fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(String, Vec<u8>)]) {
+fn check_replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(String, Vec<u8>)]) {
     let (mut own, mut others) = (0, 0);
-    let now = capture_values(hosts, &hosts.prefix());
+    let now = capture_values(hosts, &hosts.etcd_prefix());
     for (key, value) in everything.iter().filter(|(key, _)| !key.contains("/m/")) {
         let there = &now.iter().find(|(name, _)| name == key).expect("the key should still be in etcd").1;
         assert_ne!(there, value, "{key} should have been re-encrypted");
@@ -119,7 +127,7 @@ fn replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(Stri
     let member = everything.iter().filter(|(key, _)| key.contains("/m/"));
     let gone = member.filter(|(key, value)| hosts.etcd.get(key) != *value);
     attacked.extend(gone.cloned());
-    let epoch = hosts.etcd.keys(&format!("{}e/", hosts.prefix()))[0].clone();
+    let epoch = hosts.etcd.keys(&format!("{}e/", hosts.etcd_prefix()))[0].clone();
     attacked.push((epoch, everything[0].1.clone()));
     assert!(attacked.len() > 4, "{}", attacked.len());
     for (key, value) in &attacked {
@@ -150,11 +158,11 @@ fn destroy_rotate_and_compact(hosts: &TestCluster) {
 }
 
 /// C was offline during the deletion and the compaction, and catches up.
-fn offline_member_catches_up(hosts: &mut TestCluster) {
-    let away = hosts.user(C);
-    hosts.generate_pair(away, "made-away");
-    let doomed = hosts.find(away, "doomed")[0];
-    assert_eq!(hosts.set(away, doomed, &[bytes(CKA_ID, b"changed")]), CKR_OK);
+fn check_offline_member_catches_up(hosts: &mut TestCluster) {
+    let session_c = hosts.user(C);
+    hosts.generate_pair(session_c, "made-away");
+    let doomed = hosts.find(session_c, "doomed")[0];
+    assert_eq!(hosts.set_attributes(session_c, doomed, &[bytes(CKA_ID, b"changed")]), CKR_OK);
     let output = hosts.status(C);
     assert_eq!(output["epoch"], 1);
     hosts.start_agent(C);

@@ -21,7 +21,7 @@ const LONG_QUORUM_TIMEOUT: &str = "quorum_timeout_ms = 30000";
 const LONG_QUORUM_TIMEOUT_NO_THREAD: &str = "background = false\nquorum_timeout_ms = 30000";
 
 /// Returns the shared cluster after killing host B's agent.
-fn without_agent() -> shared::ClusterGuard {
+fn cluster_without_agent_on_b() -> shared::ClusterGuard {
     let mut hosts = shared::hosts();
     hosts.kill_agent(B);
     hosts
@@ -74,8 +74,8 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 #[test]
-fn without_a_thread_the_caller_sends_its_change() {
-    let hosts = &*without_agent();
+fn caller_replicates_its_write_without_background_thread() {
+    let hosts = &*cluster_without_agent_on_b();
     let never = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD);
     let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     for (what, config, threads) in [("forbidden", &config, "forbidden"), ("switched off", &never, "allowed")]
@@ -102,9 +102,9 @@ fn without_a_thread_the_caller_sends_its_change() {
     let mut roles: Vec<_> = (0..6).map(|_| program(&never, "allowed")).collect();
     let begun = Instant::now();
     roles.iter_mut().enumerate().for_each(|(n, role)| role.send(&format!("pair crowd-{n}")));
-    let answers: Vec<_> = roles.iter_mut().map(Role::read_response).collect();
+    let responses: Vec<_> = roles.iter_mut().map(Role::read_response).collect();
     println!("6 programs at once, each by itself: {:?}", begun.elapsed());
-    assert!(answers.iter().all(|answer| answer.starts_with("0:")), "{answers:?}");
+    assert!(responses.iter().all(|answer| answer.starts_with("0:")), "{responses:?}");
     roles.into_iter().for_each(Role::finish);
     // Without a connection, the errors are the same as with an agent.
     hosts.proxies[B].cut();
@@ -120,7 +120,7 @@ fn without_a_thread_the_caller_sends_its_change() {
 /// The applications keep the default SIGPIPE action, so a SIGPIPE would kill them.
 #[test]
 fn caller_survives_broken_connection() {
-    let hosts = &mut *without_agent();
+    let hosts = &mut *cluster_without_agent_on_b();
     for config in [hosts.single_host_config(B, "background = false"), hosts.single_host_config(B, "")] {
         let mut role = program(&config, "allowed");
         assert_eq!(role.request("sigpipe default"), "done");
@@ -143,7 +143,7 @@ fn caller_survives_broken_connection() {
 /// This application has no background thread. A connected one would race with the application: see docs/token-files.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
-    let hosts = &mut *without_agent();
+    let hosts = &mut *cluster_without_agent_on_b();
     let mut daemon = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
     time_key_generation(&mut daemon, "before-closing");
     assert_ne!(daemon.request_number("reuse all"), 0);
@@ -160,8 +160,8 @@ fn a_program_that_reuses_all_descriptors_keeps_its_files() {
 }
 
 #[test]
-fn the_next_program_takes_over_from_one_that_is_killed() {
-    let hosts = &mut *without_agent();
+fn replication_fails_over_when_process_is_killed() {
+    let hosts = &mut *cluster_without_agent_on_b();
     let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     let mut first = program(&config, "allowed");
     let before = resident_mib(first.pid());
@@ -198,8 +198,8 @@ fn the_next_program_takes_over_from_one_that_is_killed() {
     // The replicating process dies before it has sent a change. The waiting application then sends it, from its
     // background thread or in the call itself.
     let first = kill_replicator_during_write(hosts, second, program(&config, "allowed"), "by-its-thread");
-    let alone = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
-    kill_replicator_during_write(hosts, first, alone, "by-itself").finish();
+    let threadless = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
+    kill_replicator_during_write(hosts, first, threadless, "by-itself").finish();
     assert_converges_with_agent(hosts);
 }
 
@@ -212,7 +212,7 @@ fn kill_replicator_during_write(
     label: &str,
 ) -> Role {
     wait_until_replicator_is(hosts, replicator.pid());
-    send(replicator.pid(), libc::SIGSTOP);
+    send_signal(replicator.pid(), libc::SIGSTOP);
     writer.send(&format!("pair {label}"));
     std::thread::sleep(Duration::from_millis(300));
     let killed = Instant::now();
@@ -245,8 +245,8 @@ fn connection_count(process: u32, ports: &[u16]) -> usize {
 }
 
 #[test]
-fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
-    let hosts = &mut *without_agent();
+fn forked_child_inherits_no_connection_or_lock() {
+    let hosts = &mut *cluster_without_agent_on_b();
     let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     let (mut parent, ports) = (program(&config, "allowed"), &hosts.proxies[B].ports);
     wait_until_replicator_is(hosts, parent.pid());
@@ -282,13 +282,13 @@ fn a_child_keeps_no_connection_and_no_lock_of_its_parent() {
     assert_converges_with_agent(hosts);
 }
 
-fn send(process: u32, signal: i32) {
+fn send_signal(process: u32, signal: i32) {
     // SAFETY: the process was started by this test or one of its roles, and lives until the test ends it.
     assert_eq!(unsafe { libc::kill(process as i32, signal) }, 0);
 }
 
 fn end(child: u32) {
-    send(child, libc::SIGKILL);
+    send_signal(child, libc::SIGKILL);
 }
 
 /// Reads an agent's log until a line contains `what`.
@@ -300,7 +300,7 @@ fn wait_for_log_line(agent: &mut Child, what: &str) {
 
 #[test]
 fn agent_takes_precedence_over_background_threads() {
-    let hosts = &*without_agent();
+    let hosts = &*cluster_without_agent_on_b();
     let config = hosts.single_host_config(B, LONG_QUORUM_TIMEOUT);
     let mut role = program(&config, "allowed");
     wait_until_replicator_is(hosts, role.pid());
@@ -327,7 +327,7 @@ fn agent_takes_precedence_over_background_threads() {
 
 #[test]
 fn a_program_starts_and_ends_without_waiting_for_etcd() {
-    let hosts = &*without_agent();
+    let hosts = &*cluster_without_agent_on_b();
     let config = hosts.single_host_config(B, "");
     hosts.proxies[B].cut();
     let mut role = Role::start(&config, "role_program");
@@ -360,17 +360,17 @@ fn a_program_starts_and_ends_without_waiting_for_etcd() {
 
 #[test]
 fn program_with_background_thread_exits_cleanly() {
-    let hosts = &*without_agent();
+    let hosts = &*cluster_without_agent_on_b();
     let config = hosts.single_host_config(B, "");
-    for way in ["exit", "dlclose", "return"] {
+    for exit_method in ["exit", "dlclose", "return"] {
         let mut role = program(&config, "allowed");
         wait_until_replicator_is(hosts, role.pid());
         let begun = Instant::now();
-        if way != "return" {
-            role.send(&format!("end {way}"));
+        if exit_method != "return" {
+            role.send(&format!("end {exit_method}"));
         }
         role.finish();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{way}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{exit_method}");
     }
 }
 
@@ -388,9 +388,9 @@ impl Program {
         self.module.as_ref().expect("the module")
     }
 
-    fn timed(work: impl FnOnce() -> CK_RV) -> String {
+    fn time_call(f: impl FnOnce() -> CK_RV) -> String {
         let begun = Instant::now();
-        let code = work();
+        let code = f();
         format!("{code}:{}", begun.elapsed().as_micros())
     }
 
@@ -408,10 +408,10 @@ impl Program {
     }
 
     fn pair(&self, label: &str) -> CK_RV {
-        self.pair_by(self.session, label)
+        self.generate_pair_in_session(self.session, label)
     }
 
-    fn pair_by(&self, session: CK_SESSION_HANDLE, label: &str) -> CK_RV {
+    fn generate_pair_in_session(&self, session: CK_SESSION_HANDLE, label: &str) -> CK_RV {
         let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
         let made = self.module().generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own);
@@ -420,16 +420,16 @@ impl Program {
 
     fn answer(&mut self, word: &str, rest: &str) -> String {
         match word {
-            "initialize" => Self::timed(|| self.initialize(rest)),
-            "finalize" => Self::timed(|| call!(self.module(), C_Finalize, null_mut())),
+            "initialize" => Self::time_call(|| self.initialize(rest)),
+            "finalize" => Self::time_call(|| call!(self.module(), C_Finalize, null_mut())),
             "login" => self.log_in().to_string(),
-            "pair" => Self::timed(|| self.pair(rest)),
+            "pair" => Self::time_call(|| self.pair(rest)),
             "find" => {
                 let wanted = [bytes(CKA_LABEL, rest.as_bytes()), yes(CKA_PRIVATE)];
                 self.module().find(self.session, &wanted).expect("find").len().to_string()
             }
             "storm" => self.generate_concurrently(rest.parse().expect("a number")),
-            "threads" => format!("{}:{}", tasks().0.len(), tasks().1 - self.before),
+            "threads" => format!("{}:{}", process_threads().0.len(), process_threads().1 - self.before),
             "blocked" => blocked_signals(),
             "reuse" => self.own.replace_descriptors(rest).to_string(),
             "intact" => self.own.are_intact().to_string(),
@@ -439,7 +439,7 @@ impl Program {
                 "done".into()
             }
             "fork" => self.fork(rest),
-            "forks" => self.forks(rest.parse().expect("a number")),
+            "forks" => self.fork_repeatedly(rest.parse().expect("a number")),
             "end" => self.end(rest),
             other => panic!("{other}?"),
         }
@@ -452,7 +452,7 @@ impl Program {
             for thread in 0..threads {
                 scope.spawn(move || {
                     let session = self.module().session(RW).expect("a session");
-                    let pair = |n| self.pair_by(session, &format!("storm-{thread}-{n}"));
+                    let pair = |n| self.generate_pair_in_session(session, &format!("storm-{thread}-{n}"));
                     assert!((0..5).all(|n| pair(n) == CKR_OK));
                 });
             }
@@ -469,7 +469,7 @@ impl Program {
                     assert_eq!(self.initialize("allowed"), CKR_OK);
                     assert_eq!(self.log_in(), CKR_OK);
                     assert_eq!(self.pair("by-a-child"), CKR_OK);
-                    assert_eq!(tasks().0.len(), 1);
+                    assert_eq!(process_threads().0.len(), 1);
                 }
                 loop {
                     std::thread::sleep(Duration::from_secs(60));
@@ -484,7 +484,7 @@ impl Program {
 
     /// Forks children that each search for a key and exit; an alarm kills a stuck child. Returns the elapsed
     /// microseconds.
-    fn forks(&self, times: usize) -> String {
+    fn fork_repeatedly(&self, times: usize) -> String {
         let begun = Instant::now();
         for _ in 0..times {
             // SAFETY: the child only calls the module, and exits without running the test binary's exit handlers.
@@ -506,9 +506,9 @@ impl Program {
         begun.elapsed().as_micros().to_string()
     }
 
-    fn end(&mut self, way: &str) -> ! {
+    fn end(&mut self, exit_method: &str) -> ! {
         std::io::stdout().flush().expect("flush");
-        if way == "dlclose" {
+        if exit_method == "dlclose" {
             self.module = None;
             std::thread::sleep(Duration::from_millis(400));
         }
@@ -525,16 +525,18 @@ fn cpu_time() -> Duration {
 }
 
 /// Returns the `/proc` directories of the module's threads, and the number of other threads.
-fn tasks() -> (Vec<std::path::PathBuf>, usize) {
-    let tasks = std::fs::read_dir("/proc/self/task").expect("tasks").flatten().map(|task| task.path());
+fn process_threads() -> (Vec<std::path::PathBuf>, usize) {
+    let process_threads =
+        std::fs::read_dir("/proc/self/task").expect("tasks").flatten().map(|task| task.path());
     let name = |task: &Path| std::fs::read_to_string(task.join("comm")).unwrap_or_default();
-    let (ours, others): (Vec<_>, Vec<_>) = tasks.partition(|task| name(task).starts_with("strongroom"));
+    let (ours, others): (Vec<_>, Vec<_>) =
+        process_threads.partition(|task| name(task).starts_with("strongroom"));
     (ours, others.len())
 }
 
 /// The signals that the library's thread blocks, as the kernel shows them.
 fn blocked_signals() -> String {
-    let status = std::fs::read_to_string(tasks().0[0].join("status")).expect("status");
+    let status = std::fs::read_to_string(process_threads().0[0].join("status")).expect("status");
     let line = status.lines().find(|line| line.starts_with("SigBlk:")).expect("a line");
     line.split_whitespace().nth(1).expect("a mask").to_owned()
 }
@@ -542,7 +544,7 @@ fn blocked_signals() -> String {
 #[test]
 #[ignore = "the program on host B"]
 fn role_program() {
-    let before = tasks().1;
+    let before = process_threads().1;
     let mut program =
         Program { module: Some(Module::load()), session: 0, before, own: ApplicationFiles::default() };
     serve_requests(|word, rest| program.answer(word, rest));

@@ -22,23 +22,27 @@ fn cluster_converges_after_interrupted_membership_changes() {
     hosts.join(C, "c");
     hosts.start_agent(C);
     hosts.stop_agent(C);
-    approval_while_agent_is_frozen(&mut hosts);
-    member_unknown_to_another_host(&mut hosts);
-    etcd_user_changes(&mut hosts);
-    without_inotify(&mut hosts);
+    check_approval_while_agent_is_frozen(&mut hosts);
+    check_member_unknown_to_another_host(&mut hosts);
+    check_etcd_user_changes(&mut hosts);
+    check_agent_without_inotify(&mut hosts);
     interrupted::kill_commands_at_each_step(&mut hosts);
     hosts.assert_all_converged();
 }
 
 /// A approves B's join request while A's agent is frozen. Repeated approvals return the same code.
-fn approval_while_agent_is_frozen(hosts: &mut TestCluster) {
+fn check_approval_while_agent_is_frozen(hosts: &mut TestCluster) {
     hosts.signal_agent(A, libc::SIGSTOP);
-    let asking = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
-    let code = hosts.approve(&asking.fingerprint).expect("a code");
-    let request = format!("strongroom/join/{}", asking.fingerprint);
+    let pending_join = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
+    let code = hosts.approve(&pending_join.fingerprint).expect("a code");
+    let request = format!("strongroom/join/{}", pending_join.fingerprint);
     poll_until_some("B has its answer", || hosts.etcd.keys(&request).is_empty().then_some(()));
-    assert_eq!(hosts.approve(&asking.fingerprint).as_ref(), Some(&code), "a repeated approval should return the same code");
-    let (joined, output) = asking.enter_code(&code);
+    assert_eq!(
+        hosts.approve(&pending_join.fingerprint).as_ref(),
+        Some(&code),
+        "a repeated approval should return the same code"
+    );
+    let (joined, output) = pending_join.enter_code(&code);
     assert!(joined, "{output}");
     hosts.start_agent(B);
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
@@ -59,8 +63,8 @@ fn member_id(hosts: &TestCluster, name: &str) -> String {
 
 /// Regression test: a repeated approval could leave etcd with only the member record that host B wrote about itself.
 /// Host C had received no other record of B, so it did not recognise B as a member.
-fn member_unknown_to_another_host(hosts: &mut TestCluster) {
-    let record = format!("{}m/{}", hosts.prefix(), member_id(hosts, "b"));
+fn check_member_unknown_to_another_host(hosts: &mut TestCluster) {
+    let record = format!("{}m/{}", hosts.etcd_prefix(), member_id(hosts, "b"));
     for host in [A, B] {
         hosts.stop_agent(host);
     }
@@ -68,11 +72,11 @@ fn member_unknown_to_another_host(hosts: &mut TestCluster) {
     hosts.start_agent(B);
     poll_until_some("B writes its own record", || hosts.etcd.keys(&record).pop());
     hosts.spawn_agent(C);
-    let why = poll_until_some("B knows", || {
-        Some(hosts.wait_until_disconnected(B)).filter(|why| why.contains("not known as a member by c"))
+    let reason = poll_until_some("B knows", || {
+        Some(hosts.wait_until_disconnected(B)).filter(|reason| reason.contains("not known as a member by c"))
     });
     let user = hosts.user(B);
-    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{why}");
+    assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{reason}");
     let check = hosts.try_strongroom(B, &["cluster", "status", "--check"], "");
     let output = cli::combined_output(&check);
     assert!(check.status.code() == Some(2) && output.contains("not known as a member by c"), "{output}");
@@ -90,7 +94,7 @@ fn member_unknown_to_another_host(hosts: &mut TestCluster) {
 }
 
 /// Changing etcd's users must not disconnect a host or leave a change unsent.
-fn etcd_user_changes(hosts: &mut TestCluster) {
+fn check_etcd_user_changes(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.etcd.etcdctl(&["user", "add", "somebody:else"]);
     hosts.generate_pair(user, "after-a-change");
@@ -107,7 +111,7 @@ fn etcd_user_changes(hosts: &mut TestCluster) {
 
 /// B's agent runs in a user namespace that allows no inotify instance. Its log lines have no time, because systemd's
 /// journal adds one.
-fn without_inotify(hosts: &mut TestCluster) {
+fn check_agent_without_inotify(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     let log = hosts.directory().join("without-inotify.log");
     let journal = File::create(&log).expect("a file");

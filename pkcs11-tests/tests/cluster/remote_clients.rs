@@ -20,19 +20,19 @@ impl Cluster {
     /// Creates a cluster of A and B, both with durability `quorum`.
     fn with_two_hosts() -> Cluster {
         let mut cluster = Cluster { services: Vec::new(), hosts: TestCluster::with_first_host(&[]) };
-        cluster.serve(A);
-        cluster.add(B, "b");
+        cluster.start_service(A);
+        cluster.add_host(B, "b");
         cluster
     }
 
-    fn serve(&mut self, host: usize) {
+    fn start_service(&mut self, host: usize) {
         self.services.push(Host::start(&self.hosts.single_host_config(host, "background = false")));
     }
 
-    fn add(&mut self, host: usize, name: &str) {
+    fn add_host(&mut self, host: usize, name: &str) {
         self.hosts.join(host, name);
         self.hosts.start_agent(host);
-        self.serve(host);
+        self.start_service(host);
     }
 
     /// Enrols a client, and waits until that has replicated to all hosts.
@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     /// Returns a logged-in application, its session, and the index of its preferred host.
-    fn program(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
+    fn connect_client(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
         let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
         let before: Vec<usize> = self.services.iter().map(logins).collect();
         let module = load_client_module(client);
@@ -64,17 +64,17 @@ impl Cluster {
     }
 }
 
-fn read(config: &Path) -> String {
+fn read_config(config: &Path) -> String {
     std::fs::read_to_string(config).expect("a configuration")
 }
 
-fn pair(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Result<CK_OBJECT_HANDLE> {
+fn generate_key_pair(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Result<CK_OBJECT_HANDLE> {
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
     let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
     Ok(module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own)?.private)
 }
 
-fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
+fn find_private_keys(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
     module
         .find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)])
         .expect("a search")
@@ -83,9 +83,9 @@ fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJE
 #[test]
 fn client_reads_its_own_writes_on_every_host() {
     let mut cluster = Cluster::with_two_hosts();
-    let (module, session, home) = cluster.program(&cluster.enroll("web1"));
+    let (module, session, preferred) = cluster.connect_client(&cluster.enroll("web1"));
     // Delay replication to the other host.
-    cluster.hosts.proxies[1 - home].add_latency(Duration::from_millis(100));
+    cluster.hosts.proxies[1 - preferred].add_latency(Duration::from_millis(100));
     let everywhere = |key, expected: &[CK_RV]| {
         std::thread::scope(|scope| {
             for _ in 0..6 {
@@ -97,7 +97,7 @@ fn client_reads_its_own_writes_on_every_host() {
         })
     };
     for round in 0..4 {
-        let key = pair(&module, session, "brief").expect("a pair");
+        let key = generate_key_pair(&module, session, "brief").expect("a pair");
         everywhere(key, &[CKR_OK]);
         if round == 2 {
             // Changing the PIN gives the user new keys, which the other host needs before it accepts the new login
@@ -108,10 +108,13 @@ fn client_reads_its_own_writes_on_every_host() {
         module.destroy(session, key).expect("C_DestroyObject");
         everywhere(key, &[CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID]);
     }
-    assert!(cluster.services[1 - home].calls() > 20, "the other host should have served calls too");
-    let key = pair(&module, session, "last").expect("a pair");
-    cluster.services[home].kill();
-    assert_eq!((find(&module, session, "last"), sign(&module, session, key)), (vec![key], CKR_OK));
+    assert!(cluster.services[1 - preferred].calls() > 20, "the other host should have served calls too");
+    let key = generate_key_pair(&module, session, "last").expect("a pair");
+    cluster.services[preferred].kill();
+    assert_eq!(
+        (find_private_keys(&module, session, "last"), sign(&module, session, key)),
+        (vec![key], CKR_OK)
+    );
 }
 
 #[test]
@@ -119,34 +122,42 @@ fn lost_response_does_not_duplicate_key() {
     let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
     let (taps, direct) =
-        ([A, B].map(|host| RecordingProxy::in_front_of(&cluster.services[host])), read(&client));
+        ([A, B].map(|host| RecordingProxy::in_front_of(&cluster.services[host])), read_config(&client));
     let through =
         |text: String, host: usize| text.replace(&cluster.services[host].address, &taps[host].address);
     let tapped = client.with_file_name("tapped.toml");
     std::fs::write(&tapped, [A, B].into_iter().fold(direct, through)).expect("a configuration");
-    let (module, session, home) = cluster.program(&tapped);
-    taps[home].drop_responses();
+    let (module, session, preferred) = cluster.connect_client(&tapped);
+    taps[preferred].drop_responses();
     let key = std::thread::scope(|scope| {
-        let made = scope.spawn(|| pair(&module, session, "answer lost"));
+        let made = scope.spawn(|| generate_key_pair(&module, session, "answer lost"));
         poll_until_some("the other has it", || {
-            (cluster.count_private_keys(1 - home, "answer lost") == 1).then_some(())
+            (cluster.count_private_keys(1 - preferred, "answer lost") == 1).then_some(())
         });
-        cluster.services[home].kill();
+        cluster.services[preferred].kill();
         made.join().expect("the call").expect("the key")
     });
-    assert_eq!((find(&module, session, "answer lost"), sign(&module, session, key)), (vec![key], CKR_OK));
-    cluster.services[home].restart(&[]);
+    assert_eq!(
+        (find_private_keys(&module, session, "answer lost"), sign(&module, session, key)),
+        (vec![key], CKR_OK)
+    );
+    cluster.services[preferred].restart(&[]);
 
     // A frozen host may still generate the key later, so the call must not fail over to the other one.
-    let (module, session, home) = cluster.program(&client);
-    cluster.services[home].service().freeze();
-    assert_eq!(pair(&module, session, "unheard"), Err(CKR_PENDING));
-    assert_eq!(cluster.count_private_keys(1 - home, "unheard"), 0);
-    cluster.services[home].service().signal(libc::SIGCONT);
-    poll_until_some("it appears", || (find(&module, session, "unheard").len() == 1).then_some(()));
+    let (module, session, preferred) = cluster.connect_client(&client);
+    cluster.services[preferred].service().freeze();
+    assert_eq!(generate_key_pair(&module, session, "unheard"), Err(CKR_PENDING));
+    assert_eq!(cluster.count_private_keys(1 - preferred, "unheard"), 0);
+    cluster.services[preferred].service().signal(libc::SIGCONT);
+    poll_until_some("it appears", || {
+        (find_private_keys(&module, session, "unheard").len() == 1).then_some(())
+    });
     cluster.hosts.assert_converged(&[A, B]);
     assert_eq!(
-        [cluster.count_private_keys(home, "answer lost"), cluster.count_private_keys(home, "unheard")],
+        [
+            cluster.count_private_keys(preferred, "answer lost"),
+            cluster.count_private_keys(preferred, "unheard")
+        ],
         [1, 1]
     );
 }
@@ -155,19 +166,25 @@ fn lost_response_does_not_duplicate_key() {
 fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
     let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
-    let (module, session, home) = cluster.program(&client);
-    cluster.hosts.partition(home);
+    let (module, session, preferred) = cluster.connect_client(&client);
+    cluster.hosts.partition(preferred);
     let status = || strongroom(&client, &["serve", "status"]).run().stdout;
     poll_until_some("the client hears of it", || {
         String::from_utf8_lossy(&status()).contains("cut off").then_some(())
     });
-    let key = pair(&module, session, "elsewhere").expect("the call should fail over to the other host");
-    assert_eq!((find(&module, session, "elsewhere"), sign(&module, session, key)), (vec![key], CKR_OK));
-    cluster.hosts.heal(home);
-    poll_until_some("it has the key", || (cluster.count_private_keys(home, "elsewhere") == 1).then_some(()));
+    let key = generate_key_pair(&module, session, "elsewhere")
+        .expect("the call should fail over to the other host");
+    assert_eq!(
+        (find_private_keys(&module, session, "elsewhere"), sign(&module, session, key)),
+        (vec![key], CKR_OK)
+    );
+    cluster.hosts.heal(preferred);
+    poll_until_some("it has the key", || {
+        (cluster.count_private_keys(preferred, "elsewhere") == 1).then_some(())
+    });
 
     [A, B].into_iter().for_each(|host| cluster.hosts.partition(host));
-    assert_eq!(pair(&module, session, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
+    assert_eq!(generate_key_pair(&module, session, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     for host in [A, B] {
         cluster.services[host].restart(&[]);
         cluster.services[1 - host].kill();
@@ -182,8 +199,8 @@ fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
 fn membership_changes_and_client_revocations_propagate() {
     let mut cluster = Cluster::with_two_hosts();
     let client = cluster.enroll("web1");
-    cluster.add(C, "c");
-    let text = read(&client);
+    cluster.add_host(C, "c");
+    let text = read_config(&client);
     let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
     std::fs::write(&client, with_third).expect("write the client's configuration");
     assert!(run_expecting_failure(&client, &["serve", "status"]).contains("enroll --update"));
@@ -193,13 +210,15 @@ fn membership_changes_and_client_revocations_propagate() {
     assert_eq!([A, B, C].map(|host| hosts[host]["member"].as_str()), ["a", "b", "c"].map(Some));
 
     let other = cluster.enroll("web2");
-    let (_module, _, home) = cluster.program(&other);
-    run_for_json(&cluster.services[if home == A { B } else { A }].config, &["serve", "revoke", "web2"]);
-    poll_until_some("its connection ends", || cluster.services[home].connections().is_empty().then_some(()));
+    let (_module, _, preferred) = cluster.connect_client(&other);
+    run_for_json(&cluster.services[if preferred == A { B } else { A }].config, &["serve", "revoke", "web2"]);
+    poll_until_some("its connection ends", || {
+        cluster.services[preferred].connections().is_empty().then_some(())
+    });
 
     // Host B is compromised, and does not receive its removal. The client's login survives the new epoch.
-    let (module, session, _) = cluster.program(&client);
-    let key = pair(&module, session, "site").expect("a pair");
+    let (module, session, _) = cluster.connect_client(&client);
+    let key = generate_key_pair(&module, session, "site").expect("a pair");
     cluster.hosts.assert_all_converged();
     cluster.hosts.kill_agent(B);
     cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");

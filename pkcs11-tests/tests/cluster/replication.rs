@@ -47,7 +47,7 @@ fn keys_generated_on_one_host_work_on_another() {
     let user = hosts.user(B);
     let label = [bytes(CKA_LABEL, b"named-on-b")];
     let key = hosts.find(user, "made-on-a")[0];
-    assert_eq!(hosts.set(user, key, &label), CKR_OK);
+    assert_eq!(hosts.set_attributes(user, key, &label), CKR_OK);
     let user = hosts.user(A);
     poll_until_some("the new name is on A", || hosts.find(user, "named-on-b").first().copied());
     assert!(hosts.find(user, "made-on-a").is_empty());
@@ -142,7 +142,11 @@ fn destroyed_key_stays_destroyed_after_partition_heals() {
     let away = hosts.user(C);
     assert_eq!(hosts.sign(away, key), CKR_OK);
     for round in 0..3 {
-        assert_eq!(hosts.set(away, key, &[bytes(CKA_ID, &[round])]), CKR_OK, "durability is local on C");
+        assert_eq!(
+            hosts.set_attributes(away, key, &[bytes(CKA_ID, &[round])]),
+            CKR_OK,
+            "durability is local on C"
+        );
     }
     hosts.heal(C);
     poll_until_some("C has it no more", || hosts.find(away, "doomed").is_empty().then_some(()));
@@ -174,12 +178,12 @@ fn partitioned_host_keeps_serving() {
     assert_eq!(call!(hosts.module, C_CloseSession, local), CKR_OK);
     hosts.run_expecting_failure(B, &["user", "create", "dora"]);
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
-    let alone = hosts.user(C);
+    let session_c = hosts.user(C);
     // Take a baseline of pending changes. The login may have added one to the user's record on C, if an earlier login
     // on another host had not replicated before the partition.
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
-    hosts.generate_pair(alone, "made-alone");
+    hosts.generate_pair(session_c, "made-alone");
     assert_eq!(pending(), counted + 2, "the private and the public key should be pending");
     let user = hosts.user(A);
     hosts.generate_pair(user, "made-meanwhile");
@@ -205,13 +209,13 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     let user = hosts.user(A);
     let record = |label: &str| {
         hosts.generate_pair(user, label);
-        format!("{}r/{}", hosts.prefix(), hosts.unique_id(hosts.find(user, label)[0]))
+        format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(hosts.find(user, label)[0]))
     };
     let (one, other) = (record("sealed"), record("older"));
     let (genuine, old) = (hosts.etcd.get(&one), hosts.etcd.get(&other));
     assert!(!genuine.windows(6).any(|part| part == b"sealed"), "labels must be encrypted in etcd");
     let key = hosts.find(user, "older")[0];
-    assert_eq!(hosts.set(user, key, &[bytes(CKA_LABEL, b"newer")]), CKR_OK);
+    assert_eq!(hosts.set_attributes(user, key, &[bytes(CKA_LABEL, b"newer")]), CKR_OK);
     let newer = hosts.etcd.get(&other);
     let mut altered = genuine.clone();
     *altered.last_mut().expect("bytes") ^= 1;
@@ -234,7 +238,7 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
         ("r/no-name", b"junk"),
         ("m/00000000-0000-0000-0000-000000000002", &genuine),
     ];
-    let invented = invented.map(|(name, value)| (format!("{}{name}", hosts.prefix()), value));
+    let invented = invented.map(|(name, value)| (format!("{}{name}", hosts.etcd_prefix()), value));
     invented.iter().for_each(|(name, value)| hosts.etcd.put(name, value));
     hosts.etcd.put("strongroom/join/junk", b"junk");
     for host in [A, B, C] {
@@ -286,7 +290,7 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
     let shared = ["common-0", "common-1", "common-2"];
     let user = hosts.user(A);
     shared.iter().for_each(|label| hosts.generate_pair(user, label));
-    let work = &|host: usize| {
+    let run_workload = &|host: usize| {
         let user = hosts.user(host);
         for round in 0..10_000 {
             if stop.load(Ordering::Relaxed) {
@@ -294,7 +298,7 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
             }
             let label = format!("storm-{host}-{round}");
             for key in hosts.find(user, shared[round % 3]) {
-                hosts.set(user, key, &[bytes(CKA_ID, label.as_bytes())]);
+                hosts.set_attributes(user, key, &[bytes(CKA_ID, label.as_bytes())]);
                 assert_eq!(hosts.sign(user, key), CKR_OK, "{label}");
             }
             if hosts.try_generate_pair(user, &label).is_err() {
@@ -316,7 +320,7 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
     }
     std::thread::scope(|scope| {
         let end = StopOnDrop(&stop);
-        let workers = [A, B, C].map(|host| scope.spawn(move || work(host)));
+        let workers = [A, B, C].map(|host| scope.spawn(move || run_workload(host)));
         for host in [C, B, A] {
             hosts.proxies[host].cut();
             std::thread::sleep(Duration::from_millis(700));
@@ -335,7 +339,7 @@ fn acknowledged_writes_survive_concurrency_and_partitions() {
         let there = |label: &String| hosts.find(user, label).len();
         assert!(made.iter().all(|label| there(label) == 1), "{host}: an acknowledged key is lost");
         assert!(destroyed.iter().all(|label| there(label) == 0), "{host}: a destroyed key reappeared");
-        ids.push(shared.map(|label| hosts.id_of(user, hosts.find(user, label)[0])));
+        ids.push(shared.map(|label| hosts.read_key_id(user, hosts.find(user, label)[0])));
     }
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 }

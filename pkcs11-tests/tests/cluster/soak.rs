@@ -33,7 +33,7 @@ fn run_workload(
         }
         let label = format!("storm-{host}-{round}");
         for key in programs.find(user, &format!("common-{}", round % 3)) {
-            programs.set(user, key, &[bytes(CKA_ID, label.as_bytes())]);
+            programs.set_attributes(user, key, &[bytes(CKA_ID, label.as_bytes())]);
             assert_eq!(programs.sign(user, key), CKR_OK, "{label}");
         }
         if programs.try_generate_pair(user, &label).is_err() {
@@ -49,9 +49,9 @@ fn run_workload(
 /// Injects one random fault, waits for a while, and repairs it. Only the caller may start or stop agents and etcd
 /// members.
 fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
-    let (host, member) = (rng.below(3), rng.below(3));
-    let a_while = Duration::from_millis(100 + rng.below(1500) as u64);
-    match rng.below(8) {
+    let (host, member) = (rng.next_below(3), rng.next_below(3));
+    let fault_duration = Duration::from_millis(100 + rng.next_below(1500) as u64);
+    match rng.next_below(8) {
         0 => hosts.proxies[host].cut(),
         1 => hosts.proxies[host].hold(Direction::Request),
         2 => hosts.proxies[host].hold(Direction::Response),
@@ -64,12 +64,12 @@ fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
             hosts.etcd.etcdctl(&["compaction", &revision.to_string()]);
         }
     }
-    std::thread::sleep(a_while);
+    std::thread::sleep(fault_duration);
     hosts.proxies[host].heal();
-    if hosts.is_dead(host) {
+    if hosts.is_agent_dead(host) {
         hosts.spawn_agent(host);
     }
-    hosts.etcd.revive(member);
+    hosts.etcd.revive_member(member);
 }
 
 #[test]
@@ -108,10 +108,10 @@ fn a_storm() {
     assert!(!made.is_empty() && !destroyed.is_empty());
     for host in [A, B, C] {
         let user = hosts.user(host);
-        let there = |label: &String| hosts.find(user, label).len();
-        let lost: Vec<_> = made.iter().filter(|label| there(label) != 1).collect();
+        let count_keys = |label: &String| hosts.find(user, label).len();
+        let lost: Vec<_> = made.iter().filter(|label| count_keys(label) != 1).collect();
         assert!(lost.is_empty(), "SOAK_SEED={seed}: acknowledged keys are lost on {host}: {lost:?}");
-        let back: Vec<_> = destroyed.iter().filter(|label| there(label) != 0).collect();
+        let back: Vec<_> = destroyed.iter().filter(|label| count_keys(label) != 0).collect();
         assert!(back.is_empty(), "SOAK_SEED={seed}: destroyed keys reappeared on {host}: {back:?}");
         poll_until_some("it works on", || hosts.try_generate_pair(user, "after-the-storm").ok());
     }

@@ -28,8 +28,8 @@ pub const C: usize = 2;
 pub fn in_parallel<T: Send>(hosts: &[usize], f: impl Fn(usize) -> T + Sync) -> Vec<T> {
     let f = &f;
     std::thread::scope(|scope| {
-        let asked: Vec<_> = hosts.iter().map(|host| scope.spawn(move || f(*host))).collect();
-        asked.into_iter().map(|one| one.join().expect("a worker thread panicked")).collect()
+        let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(move || f(*host))).collect();
+        threads.into_iter().map(|one| one.join().expect("a worker thread panicked")).collect()
     })
 }
 
@@ -49,7 +49,7 @@ pub struct TestCluster {
 }
 
 /// Returns the `[[slot]]` configuration of a host. `more` holds extra lines for `[slot.cluster]`.
-fn slot(host: usize, id: usize, proxies: &FaultProxies, more: &str) -> String {
+fn format_slot_config(host: usize, id: usize, proxies: &FaultProxies, more: &str) -> String {
     let endpoints: Vec<String> =
         proxies.ports.iter().map(|port| format!("\"https://127.0.0.1:{port}\"")).collect();
     let durability = if host == C { "local" } else { "quorum" };
@@ -62,11 +62,11 @@ fn slot(host: usize, id: usize, proxies: &FaultProxies, more: &str) -> String {
 }
 
 /// Returns a configuration with all hosts, with background replication disabled.
-fn configuration(proxies: &[FaultProxies]) -> String {
+fn format_cluster_config(proxies: &[FaultProxies]) -> String {
     proxies
         .iter()
         .enumerate()
-        .map(|(host, proxies)| slot(host, host, proxies, "background = false"))
+        .map(|(host, proxies)| format_slot_config(host, host, proxies, "background = false"))
         .collect()
 }
 
@@ -92,9 +92,9 @@ impl TestCluster {
     pub fn with_first_host(options: &[&str]) -> TestCluster {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let etcd = Etcd::start_with(directory.path(), options);
-        let proxies: Vec<FaultProxies> = (0..3).map(|_| etcd.wires()).collect();
+        let proxies: Vec<FaultProxies> = (0..3).map(|_| etcd.start_fault_proxies()).collect();
         let config = directory.path().join("config.toml");
-        std::fs::write(&config, configuration(&proxies)).expect("configuration");
+        std::fs::write(&config, format_cluster_config(&proxies)).expect("configuration");
         let programs = Pkcs11Client::load();
         let (agents, sessions) = (vec![None, None, None], Mutex::new([0; 3]));
         let (environments, requests) = Default::default();
@@ -167,11 +167,11 @@ impl TestCluster {
     }
 
     pub fn join(&mut self, host: usize, name: &str) {
-        let asking = PendingJoin::new(self, self.command(host, &["cluster", "join", "--name", name]));
-        let request = self.etcd.get(&format!("strongroom/join/{}", asking.fingerprint));
-        self.requests.push((asking.fingerprint.clone(), request));
-        let code = poll_until_some("it is approved", || self.approve(&asking.fingerprint));
-        let (joined, output) = asking.enter_code(&code);
+        let pending_join = PendingJoin::new(self, self.command(host, &["cluster", "join", "--name", name]));
+        let request = self.etcd.get(&format!("strongroom/join/{}", pending_join.fingerprint));
+        self.requests.push((pending_join.fingerprint.clone(), request));
+        let code = poll_until_some("it is approved", || self.approve(&pending_join.fingerprint));
+        let (joined, output) = pending_join.enter_code(&code);
         assert!(joined, "{output}");
     }
 
@@ -187,24 +187,28 @@ impl TestCluster {
 
     /// Starts the agent, without waiting until it is connected.
     pub fn spawn_agent(&mut self, host: usize) {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_of(host)).expect("log");
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.agent_log_path(host))
+            .expect("log");
         // Remove the status file that a killed agent left behind.
         let _ = std::fs::remove_file(self.file(host).with_extension("sync"));
         let agent = self.command(host, &["agent"]).stderr(log).spawn().expect("agent");
         self.agents[host] = Some(agent);
     }
 
-    fn log_of(&self, host: usize) -> PathBuf {
+    fn agent_log_path(&self, host: usize) -> PathBuf {
         self.directory().join(format!("agent-{host}.log"))
     }
 
     /// What a host's agent wrote to its standard error.
     pub fn log(&self, host: usize) -> String {
-        std::fs::read_to_string(self.log_of(host)).unwrap_or_default()
+        std::fs::read_to_string(self.agent_log_path(host)).unwrap_or_default()
     }
 
     /// Whether the agent is dead.
-    pub fn is_dead(&mut self, host: usize) -> bool {
+    pub fn is_agent_dead(&mut self, host: usize) -> bool {
         let dead = self.agents[host].as_mut().is_none_or(|agent| agent.try_wait().expect("agent").is_some());
         if dead {
             self.agents[host] = None;
@@ -222,8 +226,8 @@ impl TestCluster {
     pub fn wait_until_disconnected(&self, host: usize) -> String {
         poll_until_some("the agent knows", || {
             let output = self.replicator_status(host)?;
-            let why = output["last_error"].as_str().filter(|why| !why.is_empty())?.to_owned();
-            (output["connected"] == false).then_some(why)
+            let reason = output["last_error"].as_str().filter(|reason| !reason.is_empty())?.to_owned();
+            (output["connected"] == false).then_some(reason)
         })
     }
 
@@ -231,7 +235,7 @@ impl TestCluster {
     pub fn single_host_config(&self, host: usize, more: &str) -> PathBuf {
         let name: String = more.chars().filter(char::is_ascii_alphanumeric).collect();
         let path = self.directory.path().join(format!("host-{host}-{name}.toml"));
-        std::fs::write(&path, slot(host, 0, &self.proxies[host], more)).expect("configuration");
+        std::fs::write(&path, format_slot_config(host, 0, &self.proxies[host], more)).expect("configuration");
         path
     }
 
@@ -316,12 +320,12 @@ impl TestCluster {
             (rows.len() == members.len() && rows.iter().all(same)).then_some(())
         });
         self.assert_identical_records(members);
-        let sound = |host: usize| self.strongroom(host, &["verify"], "").contains(" 0 faults");
-        assert!(in_parallel(members, sound).iter().all(|sound| *sound));
+        let is_valid = |host: usize| self.strongroom(host, &["verify"], "").contains(" 0 faults");
+        assert!(in_parallel(members, is_valid).iter().all(|is_valid| *is_valid));
     }
 
     /// The prefix of this token's keys in etcd.
-    pub fn prefix(&self) -> String {
+    pub fn etcd_prefix(&self) -> String {
         let keys = self.etcd.keys("strongroom/");
         let record = keys.iter().find(|key| key.contains("/m/")).expect("a member");
         format!("{}/", record.split_once("/m/").expect("a member").0)

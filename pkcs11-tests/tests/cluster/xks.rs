@@ -9,9 +9,9 @@ use pkcs11_tests::wait::poll_until_some;
 const REGION: &str = "eu-central-1";
 
 /// Returns a host's own health status, and the number of hosts that it lists.
-fn health(proxy: &Proxy, store: &ExternalKeyStore) -> (String, usize) {
-    let answer = proxy.connect().request(&store.health()).expect_ok();
-    let hosts = answer["ekmFleetDetails"].as_array().expect("hosts").clone();
+fn query_health(proxy: &Proxy, store: &ExternalKeyStore) -> (String, usize) {
+    let response = proxy.connect().request(&store.health()).expect_ok();
+    let hosts = response["ekmFleetDetails"].as_array().expect("hosts").clone();
     (hosts[0]["healthStatus"].as_str().expect("a status").to_owned(), hosts.len())
 }
 
@@ -36,17 +36,22 @@ fn every_host_serves_the_same_key_store() {
     let encrypted = a.connect().request(&store.encrypt("orders", b"a data key", None)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, None);
     let opens = || {
-        let answer = b.connect().request(&decryption);
-        (answer.status == 200).then(|| answer.expect_ok())
+        let response = b.connect().request(&decryption);
+        (response.status == 200).then(|| response.expect_ok())
     };
     assert_eq!(bytes(&poll_until_some("B has the key store", opens)["plaintext"]), b"a data key");
 
-    poll_until_some("B is in step", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
+    poll_until_some("B is in step", || (query_health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
     hosts.partition(B);
     poll_until_some("B says that it is cut off", || {
-        (health(&b, &store) == ("DEGRADED".into(), 3)).then_some(())
+        (query_health(&b, &store) == ("DEGRADED".into(), 3)).then_some(())
     });
-    assert_eq!(bytes(&opens().expect("a partitioned host should still serve KMS requests")["plaintext"]), b"a data key");
+    assert_eq!(
+        bytes(&opens().expect("a partitioned host should still serve KMS requests")["plaintext"]),
+        b"a data key"
+    );
     hosts.heal(B);
-    poll_until_some("B is in step again", || (health(&b, &store) == ("ACTIVE".into(), 3)).then_some(()));
+    poll_until_some("B is in step again", || {
+        (query_health(&b, &store) == ("ACTIVE".into(), 3)).then_some(())
+    });
 }

@@ -39,19 +39,19 @@ const NON_OK_RESULTS: [(&str, CK_RV); 6] = [
 
 #[test]
 fn every_function_returns_the_expected_code() {
-    let life = CallRecorder::new(cheap_config());
-    life.begin();
-    life.call_token_functions();
-    life.end();
-    let answers = life.return_codes();
+    let recorder = CallRecorder::new(cheap_config());
+    recorder.initialize_and_log_in();
+    recorder.call_token_functions();
+    recorder.close_and_finalize();
+    let return_codes = recorder.return_codes();
     assert_eq!(
-        answers.len(),
+        return_codes.len(),
         FUNCTIONS.split_whitespace().count(),
         "a function that was called is not in the list"
     );
     for function in FUNCTIONS.split_whitespace() {
         let expected =
             NON_OK_RESULTS.iter().find(|(name, _)| *name == function).map_or(CKR_OK, |(_, code)| *code);
-        assert_eq!(answers.get(function), Some(&expected), "{function}");
+        assert_eq!(return_codes.get(function), Some(&expected), "{function}");
     }
 }

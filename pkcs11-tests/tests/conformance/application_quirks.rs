@@ -28,8 +28,12 @@ fn mechanisms_with_garbage(kind: CK_MECHANISM_TYPE) -> [CK_MECHANISM; 3] {
 #[test]
 fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
     let (at, session) = open_fixture_session();
-    let (module, aes, ec, ed) =
-        (&at.module, at.module.aes(session), at.module.ec(session, P256), at.module.ed(session));
+    let (module, aes, ec, ed) = (
+        &at.module,
+        at.module.generate_aes_key(session),
+        at.module.generate_ec_pair(session, P256),
+        at.module.generate_ed25519_pair(session),
+    );
     let (wrapping, kem) = (
         module.aes_wrapping_key(session),
         module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, 2),
@@ -102,14 +106,14 @@ fn fields_of_a_mechanism_without_a_parameter_are_ignored() {
 #[test]
 fn set_operation_state_accepts_the_same_key_in_both_arguments() {
     let (at, session) = open_fixture_session();
-    let (module, key) = (&at.module, at.module.ec(session, P256).private);
+    let (module, key) = (&at.module, at.module.generate_ec_pair(session, P256).private);
     let mut kind = mechanism(CKM_ECDSA_SHA256);
     check(call!(module, C_SignInit, session, &mut kind, key)).expect("C_SignInit");
     check(call!(module, C_SignUpdate, session, [1u8; 50].as_mut_ptr(), 50)).expect("C_SignUpdate");
     let (mut state, mut length) = (vec![0u8; 5000], 5000);
     let place = state.as_mut_ptr();
     check(call!(module, C_GetOperationState, session, place, &mut length)).expect("C_GetOperationState");
-    let (copy, other) = (at.open(), at.module.aes(session));
+    let (copy, other) = (at.open(), at.module.generate_aes_key(session));
     assert_eq!(call!(module, C_SetOperationState, copy, place, length, other, key), CKR_KEY_NOT_NEEDED);
     assert_eq!(call!(module, C_SetOperationState, copy, place, length, key, key), CKR_OK);
     for session in [session, copy] {
@@ -133,7 +137,7 @@ fn call_with_length_query(mut step: impl FnMut(*mut CK_BYTE, &mut CK_ULONG) -> C
 #[test]
 fn buffers_of_exactly_the_queried_length_lose_no_data() {
     let (at, session) = open_fixture_session();
-    let (module, key) = (&at.module, at.module.aes(session));
+    let (module, key) = (&at.module, at.module.generate_aes_key(session));
     let plain: Vec<u8> = (0..70).collect();
     for kind in [CKM_AES_CBC_PAD, CKM_AES_GCM, CKM_AES_CTR, CKM_AES_CBC] {
         for (part, count) in [(5, 70), (16, 64), (1, 0)] {
@@ -151,7 +155,8 @@ fn buffers_of_exactly_the_queried_length_lose_no_data() {
                 call_with_length_query(|out, length| call!(module, C_EncryptFinal, session, out, length));
             sealed.extend(last.expect("C_EncryptFinal"));
 
-            check(call!(module, C_DecryptInit, session, &mut with, key)).expect("no operation should still be active");
+            check(call!(module, C_DecryptInit, session, &mut with, key))
+                .expect("no operation should still be active");
             let mut opened = Vec::new();
             for part in sealed.chunks(part) {
                 let (data, size) = (part.as_ptr().cast_mut(), part.len() as CK_ULONG);

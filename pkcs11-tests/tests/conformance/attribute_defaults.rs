@@ -34,7 +34,7 @@ struct DefaultsFixture {
 }
 
 /// Initialises a token with a user, and logs that user in.
-fn new_token(module: &'static Module, slot: CK_SLOT_ID) -> UserSession {
+fn init_token_and_log_in(module: &'static Module, slot: CK_SLOT_ID) -> UserSession {
     let (pin, length, mut label) = (SO_PIN.as_ptr().cast_mut(), SO_PIN.len() as CK_ULONG, [b' '; 32]);
     check(call!(module, C_InitToken, slot, pin, length, label.as_mut_ptr())).expect("C_InitToken");
     let mut session = 0;
@@ -63,17 +63,17 @@ fn shared_fixture() -> &'static DefaultsFixture {
         let text = ["", "defaults = \"softhsm2\"\n", "defaults = \"cloudhsm\"\n"];
         let text: String = text.iter().enumerate().map(|(id, more)| slot(id, more)).collect();
         std::fs::write(&config, text).expect("configuration");
-        let library = pkcs11_tests::softhsm2(directory.path());
+        let library = pkcs11_tests::set_up_softhsm2(directory.path());
         // SAFETY: every test in this file blocks until this fixture is initialised.
         unsafe { std::env::set_var("SOFTHSM2_CONF", directory.path().join("softhsm2.conf")) };
         let (ours, theirs) = (load_module(&pkcs11_tests::module_path()), load_module(library));
         ours.initialize(&config).expect("C_Initialize");
         check(call!(theirs, C_Initialize, null_mut())).expect("C_Initialize of SoftHSM2");
         DefaultsFixture {
-            native: new_token(ours, 0),
-            softhsm2: new_token(ours, 1),
-            cloudhsm: new_token(ours, 2),
-            real_softhsm2: new_token(theirs, 0),
+            native: init_token_and_log_in(ours, 0),
+            softhsm2: init_token_and_log_in(ours, 1),
+            cloudhsm: init_token_and_log_in(ours, 2),
+            real_softhsm2: init_token_and_log_in(theirs, 0),
             config,
             _directory: directory,
         }
@@ -86,7 +86,7 @@ fn key_template(class: CK_OBJECT_CLASS, key_type: CK_KEY_TYPE) -> Vec<Attribute>
 }
 
 impl UserSession {
-    fn flag(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Option<bool> {
+    fn read_flag(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Option<bool> {
         self.module.attribute(self.session, key, kind).ok().map(|value| value == [CK_TRUE])
     }
 

@@ -5,7 +5,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
 use pkcs11_tests::{call, fixture};
 
-const STORAGE: &[CK_ATTRIBUTE_TYPE] = &[
+const STORAGE_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_CLASS,
     CKA_TOKEN,
     CKA_PRIVATE,
@@ -15,7 +15,7 @@ const STORAGE: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_DESTROYABLE,
     CKA_UNIQUE_ID,
 ];
-const KEY: &[CK_ATTRIBUTE_TYPE] = &[
+const KEY_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_KEY_TYPE,
     CKA_ID,
     CKA_START_DATE,
@@ -25,7 +25,7 @@ const KEY: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_KEY_GEN_MECHANISM,
     CKA_ALLOWED_MECHANISMS,
 ];
-const PUBLIC: &[CK_ATTRIBUTE_TYPE] = &[
+const PUBLIC_KEY_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_SUBJECT,
     CKA_ENCRYPT,
     CKA_VERIFY,
@@ -35,7 +35,7 @@ const PUBLIC: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_WRAP_TEMPLATE,
     CKA_PUBLIC_KEY_INFO,
 ];
-const PRIVATE: &[CK_ATTRIBUTE_TYPE] = &[
+const PRIVATE_KEY_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_SUBJECT,
     CKA_SENSITIVE,
     CKA_DECRYPT,
@@ -51,7 +51,7 @@ const PRIVATE: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_ALWAYS_AUTHENTICATE,
     CKA_PUBLIC_KEY_INFO,
 ];
-const SECRET: &[CK_ATTRIBUTE_TYPE] = &[
+const SECRET_KEY_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_SENSITIVE,
     CKA_ENCRYPT,
     CKA_DECRYPT,
@@ -70,7 +70,7 @@ const SECRET: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_DERIVE_TEMPLATE,
     CKA_VALUE_LEN,
 ];
-const CERTIFICATE: &[CK_ATTRIBUTE_TYPE] = &[
+const CERTIFICATE_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_CERTIFICATE_TYPE,
     CKA_TRUSTED,
     CKA_CERTIFICATE_CATEGORY,
@@ -123,7 +123,8 @@ fn check_attributes(
 
 /// A kind of key pair: its name, the mechanism and attribute that generate it, its type-specific attributes, and its
 /// secret attributes.
-type Kind<'a> = (&'a str, CK_MECHANISM_TYPE, Attribute, &'a [CK_ATTRIBUTE_TYPE], &'a [CK_ATTRIBUTE_TYPE]);
+type KeyPairCase<'a> =
+    (&'a str, CK_MECHANISM_TYPE, Attribute, &'a [CK_ATTRIBUTE_TYPE], &'a [CK_ATTRIBUTE_TYPE]);
 
 #[test]
 fn key_pairs_have_standard_attributes() {
@@ -133,7 +134,7 @@ fn key_pairs_have_standard_attributes() {
     let rsa: &[CK_ATTRIBUTE_TYPE] = &[CKA_MODULUS, CKA_PUBLIC_EXPONENT];
     let ec: &[CK_ATTRIBUTE_TYPE] = &[CKA_EC_PARAMS];
     let of_set: &[CK_ATTRIBUTE_TYPE] = &[CKA_PARAMETER_SET];
-    let kinds: [Kind<'_>; 7] = [
+    let kinds: [KeyPairCase<'_>; 7] = [
         ("RSA", CKM_RSA_PKCS_KEY_PAIR_GEN, number(CKA_MODULUS_BITS, 2048), rsa, &private_parts),
         ("P-256", CKM_EC_KEY_PAIR_GEN, bytes(CKA_EC_PARAMS, P256), ec, &[CKA_VALUE]),
         (
@@ -179,8 +180,18 @@ fn key_pairs_have_standard_attributes() {
             "ML-DSA" | "SLH-DSA" | "ML-KEM" => &[CKA_VALUE],
             _ => &[CKA_EC_POINT],
         };
-        check_attributes(what, pair.public, &[STORAGE, KEY, PUBLIC, own, extra], &[]);
-        check_attributes(what, pair.private, &[STORAGE, KEY, PRIVATE, own], hidden);
+        check_attributes(
+            what,
+            pair.public,
+            &[STORAGE_ATTRIBUTES, KEY_ATTRIBUTES, PUBLIC_KEY_ATTRIBUTES, own, extra],
+            &[],
+        );
+        check_attributes(
+            what,
+            pair.private,
+            &[STORAGE_ATTRIBUTES, KEY_ATTRIBUTES, PRIVATE_KEY_ATTRIBUTES, own],
+            hidden,
+        );
         let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
         assert!(info(pair.private).len() > 40 && info(pair.private) == info(pair.public), "{what}");
         let read = |kind| module.attribute(session, pair.private, kind).expect("flag");
@@ -221,7 +232,12 @@ fn secret_keys_have_standard_attributes() {
         let (what, value) = (format!("key type {kind:#x}"), vec![kind as u8 | 1; length]);
         let own = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, kind), bytes(CKA_VALUE, &value)];
         let key = module.create(session, &own).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
-        check_attributes(&what, key, &[STORAGE, KEY, SECRET], &[CKA_VALUE]);
+        check_attributes(
+            &what,
+            key,
+            &[STORAGE_ATTRIBUTES, KEY_ATTRIBUTES, SECRET_KEY_ATTRIBUTES],
+            &[CKA_VALUE],
+        );
         let read = |kind| module.attribute(session, key, kind).expect("attribute");
         assert_eq!(read(CKA_VALUE_LEN), (length as CK_ULONG).to_ne_bytes(), "{what}");
         for never in [CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
@@ -235,7 +251,7 @@ fn secret_keys_have_standard_attributes() {
 }
 
 /// Generates a self-signed certificate with OpenSSL, and returns it in DER.
-fn certificate() -> Vec<u8> {
+fn generate_certificate() -> Vec<u8> {
     let made = std::process::Command::new("openssl")
         .args([
             "req",
@@ -260,7 +276,7 @@ fn certificate() -> Vec<u8> {
 #[test]
 fn certificates_data_and_profiles_have_standard_attributes() {
     let (module, session) = (&fixture().module, fixture().open());
-    let der = certificate();
+    let der = generate_certificate();
     let own = [
         number(CKA_CLASS, CKO_CERTIFICATE),
         number(CKA_CERTIFICATE_TYPE, CKC_X_509),
@@ -268,7 +284,7 @@ fn certificates_data_and_profiles_have_standard_attributes() {
         bytes(CKA_VALUE, &der),
     ];
     let made = module.create(session, &own).expect("certificate");
-    check_attributes("certificate", made, &[STORAGE, CERTIFICATE], &[]);
+    check_attributes("certificate", made, &[STORAGE_ATTRIBUTES, CERTIFICATE_ATTRIBUTES], &[]);
     let read = |kind| module.attribute(session, made, kind).expect("attribute");
     assert_eq!((read(CKA_VALUE), read(CKA_PRIVATE)), (der.clone(), vec![0]));
     for part in [CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO] {
@@ -281,11 +297,11 @@ fn certificates_data_and_profiles_have_standard_attributes() {
     assert_eq!(read(CKA_SUBJECT), read(CKA_ISSUER), "the certificate should be self-signed");
     let data = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"text")];
     let data = module.create(session, &data).expect("data");
-    check_attributes("data", data, &[STORAGE, &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE]], &[]);
+    check_attributes("data", data, &[STORAGE_ATTRIBUTES, &[CKA_APPLICATION, CKA_OBJECT_ID, CKA_VALUE]], &[]);
     let profiles = module.find(session, &[number(CKA_CLASS, CKO_PROFILE)]).expect("find");
     assert!(!profiles.is_empty());
     for profile in profiles {
-        check_attributes("profile", profile, &[STORAGE, &[CKA_PROFILE_ID]], &[]);
+        check_attributes("profile", profile, &[STORAGE_ATTRIBUTES, &[CKA_PROFILE_ID]], &[]);
     }
     assert_eq!(call!(module, C_DestroyObject, session, made), CKR_OK);
 }

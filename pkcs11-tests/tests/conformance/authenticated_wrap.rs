@@ -3,13 +3,13 @@
 //! apply.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, RW, Result, call, check, fixture};
 use std::collections::BTreeSet;
 use std::ptr::{from_mut, null_mut};
 
-const KINDS: [CK_MECHANISM_TYPE; 2] = [CKM_AES_GCM, CKM_AES_CCM];
+const AEAD_MECHANISMS: [CK_MECHANISM_TYPE; 2] = [CKM_AES_GCM, CKM_AES_CCM];
 const AAD: &[u8] = b"whose key this is";
 
 /// The values from which a GCM or CCM message parameter is built.
@@ -27,7 +27,7 @@ impl AeadParams {
         AeadParams { kind, nonce: vec![0; 12], tag: [0; 16], fixed_bits: 0, generator: CKG_GENERATE }
     }
 
-    fn run<T>(&mut self, f: impl FnOnce(&mut CK_MECHANISM) -> T) -> T {
+    fn with_mechanism<T>(&mut self, f: impl FnOnce(&mut CK_MECHANISM) -> T) -> T {
         let (nonce, length, tag) =
             (self.nonce.as_mut_ptr(), self.nonce.len() as CK_ULONG, self.tag.as_mut_ptr());
         let mut gcm = CK_GCM_MESSAGE_PARAMS {
@@ -66,7 +66,7 @@ struct WrapFixture {
 impl WrapFixture {
     fn new() -> WrapFixture {
         let (module, session) = (&fixture().module, fixture().open());
-        WrapFixture { module, session, wrapping: wrapping(module, session, &[]) }
+        WrapFixture { module, session, wrapping: generate_wrapping_key(module, session, &[]) }
     }
 
     /// Wraps into a buffer of exactly `capacity` bytes (`None` passes NULL). Also returns the length that the call
@@ -83,7 +83,7 @@ impl WrapFixture {
         let target = capacity.map_or(null_mut(), |_| out.as_mut_ptr());
         let (session, by) = (self.session, self.wrapping);
         let (aad, size) = (aad.as_ptr().cast_mut(), aad.len() as CK_ULONG);
-        let code = parts.run(|with| {
+        let code = parts.with_mechanism(|with| {
             let length = &mut length;
             call!(self.module, C_WrapKeyAuthenticated, session, with, by, key, aad, size, target, length)
         });
@@ -107,7 +107,7 @@ impl WrapFixture {
         let (start, count) = (list.as_mut_ptr(), list.len() as CK_ULONG);
         let (aad, length) = (aad.as_ptr().cast_mut(), aad.len() as CK_ULONG);
         let (session, by, new) = (self.session, self.wrapping, &mut key);
-        check(parts.run(|with| {
+        check(parts.with_mechanism(|with| {
             let module = self.module;
             call!(
                 module,
@@ -149,28 +149,43 @@ impl Drop for WrapFixture {
     }
 }
 
-fn wrapping(module: &Module, session: CK_SESSION_HANDLE, more: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn generate_wrapping_key(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    more: &[Attribute],
+) -> CK_OBJECT_HANDLE {
     let attributes = [&[number(CKA_VALUE_LEN, 32), yes(CKA_WRAP), yes(CKA_UNWRAP)], more].concat();
     module.generate(session, CKM_AES_KEY_GEN, &attributes).expect("a wrapping key")
 }
 
-fn aes() -> [Attribute; 2] {
+fn aes_key_template() -> [Attribute; 2] {
     [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)]
 }
 
 #[test]
 fn wrap_and_unwrap_round_trip() {
     let run = WrapFixture::new();
-    let (target, pair) = (run.module.aes(run.session), run.module.rsa(run.session));
-    for kind in KINDS {
+    let (target, pair) =
+        (run.module.generate_aes_key(run.session), run.module.generate_rsa_pair(run.session));
+    for kind in AEAD_MECHANISMS {
         let mut parts = AeadParams::new(kind);
         assert_eq!(run.wrap_into(&mut parts, target, AAD, None).1, 32, "a length query");
         let short = run.wrap_into(&mut parts, target, AAD, Some(31));
         assert_eq!((short.0, short.1), (Err(CKR_BUFFER_TOO_SMALL), 32));
-        assert_eq!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]), "no nonce or tag should have been written");
-        let wrapped = run.wrap_into(&mut parts, target, AAD, Some(32)).0.expect("a buffer as long as the key should suffice");
+        assert_eq!(
+            (&parts.nonce[..], parts.tag),
+            (&[0; 12][..], [0; 16]),
+            "no nonce or tag should have been written"
+        );
+        let wrapped = run
+            .wrap_into(&mut parts, target, AAD, Some(32))
+            .0
+            .expect("a buffer as long as the key should suffice");
         assert_ne!((&parts.nonce[..], parts.tag), (&[0; 12][..], [0; 16]));
-        run.assert_same_key(target, run.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap"));
+        run.assert_same_key(
+            target,
+            run.unwrap(&mut parts, &wrapped, AAD, &aes_key_template()).expect("unwrap"),
+        );
         // Without associated data, and with the private key of a pair.
         let wrapped = run.wrap_into(&mut parts, pair.private, &[], Some(4096)).0.expect("a private key");
         let rsa = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
@@ -187,7 +202,7 @@ fn wrap_and_unwrap_round_trip() {
 #[test]
 fn plain_unwrap_accepts_authenticated_wrap_output() {
     let run = WrapFixture::new();
-    let target = run.module.aes(run.session);
+    let target = run.module.generate_aes_key(run.session);
     let mut parts = AeadParams::new(CKM_AES_GCM);
     let wrapped = [run.wrap(&mut parts, target).expect("wrap"), parts.tag.to_vec()].concat();
     let mut params = CK_GCM_PARAMS {
@@ -203,7 +218,7 @@ fn plain_unwrap_accepts_authenticated_wrap_output() {
         pParameter: from_mut(&mut params).cast(),
         ulParameterLen: size_of::<CK_GCM_PARAMS>() as CK_ULONG,
     };
-    let (attributes, mut key) = (aes(), 0);
+    let (attributes, mut key) = (aes_key_template(), 0);
     let mut list = template(&attributes);
     let (data, size) = (wrapped.as_ptr().cast_mut(), wrapped.len() as CK_ULONG);
     let (session, start) = (run.session, list.as_mut_ptr());
@@ -215,15 +230,15 @@ fn plain_unwrap_accepts_authenticated_wrap_output() {
 #[test]
 fn forgeries_are_rejected() {
     let run = WrapFixture::new();
-    let target = run.module.aes(run.session);
-    for kind in KINDS {
+    let target = run.module.generate_aes_key(run.session);
+    for kind in AEAD_MECHANISMS {
         let mut good = AeadParams::new(kind);
         let wrapped = run.wrap(&mut good, target).expect("wrap");
         let refused = |change: fn(&mut AeadParams), wrapped: &[u8], aad: &[u8]| {
             let mut parts = good.clone();
             change(&mut parts);
             assert_eq!(
-                run.unwrap(&mut parts, wrapped, aad, &aes()),
+                run.unwrap(&mut parts, wrapped, aad, &aes_key_template()),
                 Err(CKR_WRAPPED_KEY_INVALID),
                 "{kind:#x}"
             );
@@ -239,7 +254,8 @@ fn forgeries_are_rejected() {
         }
         refused(|_| (), &wrapped[..16], AAD);
         refused(|_| (), &[], AAD);
-        run.unwrap(&mut good.clone(), &wrapped, AAD, &aes()).expect("the unmodified wrapped key should unwrap");
+        run.unwrap(&mut good.clone(), &wrapped, AAD, &aes_key_template())
+            .expect("the unmodified wrapped key should unwrap");
     }
 }
 
@@ -248,8 +264,8 @@ fn forgeries_are_rejected() {
 #[test]
 fn token_generates_unique_nonces() {
     let run = WrapFixture::new();
-    let target = run.module.aes(run.session);
-    for kind in KINDS {
+    let target = run.module.generate_aes_key(run.session);
+    for kind in AEAD_MECHANISMS {
         let mut seen = BTreeSet::new();
         for turn in 0..200 {
             let generator = if turn % 2 == 0 { CKG_GENERATE } else { CKG_GENERATE_RANDOM };
@@ -257,7 +273,7 @@ fn token_generates_unique_nonces() {
             run.wrap(&mut parts, target).expect("wrap");
             assert!(seen.insert(parts.nonce), "{kind:#x}: repeated");
         }
-        for (parts, why) in [
+        for (parts, reason) in [
             (AeadParams { generator: CKG_NO_GENERATE, ..AeadParams::new(kind) }, "the caller's"),
             (AeadParams { generator: CKG_GENERATE_COUNTER, ..AeadParams::new(kind) }, "a counter from zero"),
             (AeadParams { fixed_bits: 8, ..AeadParams::new(kind) }, "88 random bits"),
@@ -270,8 +286,8 @@ fn token_generates_unique_nonces() {
             ),
             (AeadParams { fixed_bits: CK_ULONG::MAX, ..AeadParams::new(kind) }, "an absurd fixed part"),
         ] {
-            let answer = run.wrap(&mut parts.clone(), target);
-            assert_eq!(answer, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}: {why}");
+            let result = run.wrap(&mut parts.clone(), target);
+            assert_eq!(result, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}: {reason}");
         }
     }
 }
@@ -296,32 +312,32 @@ fn wrapping_rules_are_enforced() {
     assert_eq!(wrap(free, free), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
     assert_eq!(wrap(run.wrapping, 0xffff), Err(CKR_KEY_HANDLE_INVALID));
     assert_eq!(wrap(0xffff, free), Err(CKR_WRAPPING_KEY_HANDLE_INVALID));
-    assert_eq!(wrap(module.secret(session), free), Err(CKR_WRAPPING_KEY_TYPE_INCONSISTENT));
+    assert_eq!(wrap(module.generate_generic_secret(session), free), Err(CKR_WRAPPING_KEY_TYPE_INCONSISTENT));
     let weak = [number(CKA_VALUE_LEN, 16), yes(CKA_WRAP)];
     let weak = module.generate(session, CKM_AES_KEY_GEN, &weak).expect("a weaker key");
     assert_eq!(wrap(weak, free), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
     // A wrapped key must match CKA_WRAP_TEMPLATE, and an unwrapped key gets CKA_UNWRAP_TEMPLATE.
     let only = [bytes(CKA_LABEL, b"may leave")];
     let inner = template(&only);
-    let narrow = [CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE].map(|kind| nested(kind, &inner));
-    let narrow = wrapping(module, session, &narrow);
+    let narrow = [CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE].map(|kind| template_attribute(kind, &inner));
+    let narrow = generate_wrapping_key(module, session, &narrow);
     assert_eq!(wrap(narrow, free), Err(CKR_KEY_HANDLE_INVALID));
     let labelled = made(&[yes(CKA_EXTRACTABLE), only[0].clone()]);
     let by_narrow = WrapFixture { wrapping: narrow, session: module.session(RW).expect("session"), module };
     let mut parts = AeadParams::new(CKM_AES_GCM);
     let wrapped = by_narrow.wrap(&mut parts, labelled).expect("the key matches CKA_WRAP_TEMPLATE");
-    let other = [&aes()[..], &[bytes(CKA_LABEL, b"another")]].concat();
+    let other = [&aes_key_template()[..], &[bytes(CKA_LABEL, b"another")]].concat();
     assert_eq!(by_narrow.unwrap(&mut parts, &wrapped, AAD, &other), Err(CKR_TEMPLATE_INCONSISTENT));
-    let back = by_narrow.unwrap(&mut parts, &wrapped, AAD, &aes()).expect("unwrap");
+    let back = by_narrow.unwrap(&mut parts, &wrapped, AAD, &aes_key_template()).expect("unwrap");
     assert_eq!(module.attribute(session, back, CKA_LABEL), Ok(b"may leave".to_vec()));
-    let open = [&aes()[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat();
+    let open = [&aes_key_template()[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat();
     assert_eq!(by_narrow.unwrap(&mut parts, &wrapped, AAD, &open), Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
 #[test]
 fn invalid_arguments_are_rejected() {
     let run = WrapFixture::new();
-    let (module, session, target) = (run.module, run.session, run.module.aes(run.session));
+    let (module, session, target) = (run.module, run.session, run.module.generate_aes_key(run.session));
     let (mut out, mut length, by) = ([0; 64], 64, run.wrapping);
     let place = out.as_mut_ptr();
     let wrap = |with: *mut CK_MECHANISM, aad: *mut u8, size, length: *mut CK_ULONG| {
@@ -333,26 +349,32 @@ fn invalid_arguments_are_rejected() {
     let mut none = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(wrap(&mut none, null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);
     for kind in [CKM_AES_KEY_WRAP_KWP, CKM_AES_CBC, CKM_SHA256, 0x7777] {
-        assert_eq!(wrap(&mut mechanism_of(kind), null_mut(), 0, &mut length), CKR_MECHANISM_INVALID);
+        assert_eq!(
+            wrap(&mut parameterless_mechanism(kind), null_mut(), 0, &mut length),
+            CKR_MECHANISM_INVALID
+        );
     }
     let mut parts = AeadParams::new(CKM_AES_GCM);
-    assert_eq!(parts.run(|with| wrap(with, null_mut(), 5, &mut length)), CKR_ARGUMENTS_BAD);
-    assert_eq!(parts.run(|with| wrap(with, place, CK_ULONG::MAX, &mut length)), CKR_ARGUMENTS_BAD);
-    assert_eq!(parts.run(|with| wrap(with, null_mut(), 0, null_mut())), CKR_ARGUMENTS_BAD);
+    assert_eq!(parts.with_mechanism(|with| wrap(with, null_mut(), 5, &mut length)), CKR_ARGUMENTS_BAD);
+    assert_eq!(parts.with_mechanism(|with| wrap(with, place, CK_ULONG::MAX, &mut length)), CKR_ARGUMENTS_BAD);
+    assert_eq!(parts.with_mechanism(|with| wrap(with, null_mut(), 0, null_mut())), CKR_ARGUMENTS_BAD);
     // The associated data may overlap the output buffer for the wrapped key.
     out[..AAD.len()].copy_from_slice(AAD);
     length = 64;
-    assert_eq!(parts.run(|with| wrap(with, place, AAD.len() as CK_ULONG, &mut length)), CKR_OK);
-    run.assert_same_key(target, run.unwrap(&mut parts, &out[..32], AAD, &aes()).expect("unwrap"));
+    assert_eq!(parts.with_mechanism(|with| wrap(with, place, AAD.len() as CK_ULONG, &mut length)), CKR_OK);
+    run.assert_same_key(
+        target,
+        run.unwrap(&mut parts, &out[..32], AAD, &aes_key_template()).expect("unwrap"),
+    );
     let unwrap = |with: *mut CK_MECHANISM, new: *mut CK_OBJECT_HANDLE| {
         let none = null_mut();
         call!(module, C_UnwrapKeyAuthenticated, session, with, by, place, 32, none, 0, null_mut(), 0, new)
     };
-    assert_eq!(parts.run(|with| unwrap(with, null_mut())), CKR_ARGUMENTS_BAD);
-    assert_eq!(parts.run(|with| unwrap(with, &mut 0)), CKR_TEMPLATE_INCOMPLETE);
+    assert_eq!(parts.with_mechanism(|with| unwrap(with, null_mut())), CKR_ARGUMENTS_BAD);
+    assert_eq!(parts.with_mechanism(|with| unwrap(with, &mut 0)), CKR_TEMPLATE_INCOMPLETE);
     assert_eq!(unwrap(null_mut(), &mut 0), CKR_ARGUMENTS_BAD);
 }
 
-fn mechanism_of(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }

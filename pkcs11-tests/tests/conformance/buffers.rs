@@ -21,14 +21,14 @@ struct CipherFixture {
 /// The length in bytes of the plaintext that these tests encrypt.
 const PLAINTEXT_LENGTH: usize = 160;
 
-type Step =
+type CipherFunction =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
 impl CipherFixture {
     fn new() -> CipherFixture {
         let at = fixture();
         let session = at.open();
-        CipherFixture { at, session, key: at.module.aes(session) }
+        CipherFixture { at, session, key: at.module.generate_aes_key(session) }
     }
 
     fn start(&self, encrypt: bool, kind: CK_MECHANISM_TYPE) -> Result<()> {
@@ -42,7 +42,7 @@ impl CipherFixture {
     }
 
     /// Returns the single-part function and the update function, for either encryption or decryption.
-    fn steps(&self, encrypt: bool) -> (Step, Step) {
+    fn cipher_functions(&self, encrypt: bool) -> (CipherFunction, CipherFunction) {
         // SAFETY: `list` points to the loaded module's function table, which is complete.
         unsafe {
             let list = &*self.at.module.list;
@@ -70,8 +70,10 @@ impl CipherFixture {
         let (mut out, mut length) = (vec![0; input.len() + 64], input.len() as CK_ULONG + 64);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         // SAFETY: the lengths match the buffers.
-        check(unsafe { self.steps(encrypt).0(self.session, data, size, out.as_mut_ptr(), &mut length) })
-            .unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
+        check(unsafe {
+            self.cipher_functions(encrypt).0(self.session, data, size, out.as_mut_ptr(), &mut length)
+        })
+        .unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         out.truncate(length as usize);
         out
     }
@@ -92,7 +94,7 @@ impl CipherFixture {
         let (data, out) = (base.wrapping_add(from), base.wrapping_add(to));
         let size = input.len() as CK_ULONG;
         // SAFETY: both ranges are inside `memory`.
-        check(unsafe { self.steps(encrypt).0(self.session, data, size, out, &mut length) })
+        check(unsafe { self.cipher_functions(encrypt).0(self.session, data, size, out, &mut length) })
             .unwrap_or_else(|e| panic!("{kind:#x} {from} {to}: {e:#x}"));
         memory[to..to + length as usize].to_vec()
     }
@@ -101,7 +103,7 @@ impl CipherFixture {
     /// value, and tries a buffer that is too small.
     fn run_parts_in_place(&self, encrypt: bool, kind: CK_MECHANISM_TYPE, input: &[u8]) -> Vec<u8> {
         self.start(encrypt, kind).expect("init");
-        let (update, mut all) = (self.steps(encrypt).1, Vec::new());
+        let (update, mut all) = (self.cipher_functions(encrypt).1, Vec::new());
         for part in input.chunks(37) {
             let mut memory = part.to_vec();
             memory.resize(part.len() + 64, 0);
@@ -138,7 +140,7 @@ impl CipherFixture {
     }
 }
 
-fn advertised(at: &Fixture, flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
+fn list_mechanisms_with_flag(at: &Fixture, flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
     let (mut count, mut info) = (GARBAGE_LENGTH, CK_MECHANISM_INFO::default());
     assert_eq!(call!(at.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
@@ -153,8 +155,8 @@ fn advertised(at: &Fixture, flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
 fn results_may_overlap_their_input() {
     let run = CipherFixture::new();
     let plain: Vec<u8> = (0..PLAINTEXT_LENGTH as u8).collect();
-    let mut walked = 0;
-    for kind in advertised(run.at, CKF_ENCRYPT) {
+    let mut tested = 0;
+    for kind in list_mechanisms_with_flag(run.at, CKF_ENCRYPT) {
         match run.start(true, kind) {
             Err(code) => {
                 assert_eq!(code, CKR_KEY_TYPE_INCONSISTENT, "{kind:#x}");
@@ -177,16 +179,16 @@ fn results_may_overlap_their_input() {
             }
             assert_eq!(&run.run_parts_in_place(encrypt, kind, input), output, "{kind:#x} in parts");
         }
-        walked += 1;
+        tested += 1;
     }
-    assert!(walked >= 5, "only {walked} ciphers were tested");
+    assert!(tested >= 5, "only {tested} ciphers were tested");
 }
 
 #[test]
 fn digests_and_signatures_may_overlap_their_input() {
     let run = CipherFixture::new();
     let (module, session) = (&run.at.module, run.session);
-    let secret = module.secret(session);
+    let secret = module.generate_generic_secret(session);
     for kind in [CKM_SHA256, CKM_SHA3_512, CKM_SHA256_HMAC, CKM_SHA512_HMAC] {
         let signs = matches!(kind, CKM_SHA256_HMAC | CKM_SHA512_HMAC);
         let mut results = Vec::new();
@@ -215,7 +217,7 @@ fn digests_and_signatures_may_overlap_their_input() {
     }
 }
 
-fn nest(inner: &mut [CK_ATTRIBUTE], kind: CK_ATTRIBUTE_TYPE) -> CK_ATTRIBUTE {
+fn nested_template_attribute(inner: &mut [CK_ATTRIBUTE], kind: CK_ATTRIBUTE_TYPE) -> CK_ATTRIBUTE {
     CK_ATTRIBUTE {
         type_: kind,
         pValue: inner.as_mut_ptr().cast(),
@@ -236,7 +238,7 @@ fn nested_templates_round_trip() {
     let create = |inner: &[Attribute], cut: CK_ULONG| {
         let mut inner = template(inner);
         let mut all = template(&outer);
-        all.push(nest(&mut inner, CKA_WRAP_TEMPLATE));
+        all.push(nested_template_attribute(&mut inner, CKA_WRAP_TEMPLATE));
         all[4].ulValueLen -= cut;
         let mut key = 0;
         check(call!(module, C_CreateObject, session, all.as_mut_ptr(), 5, &mut key)).map(|()| key)
@@ -251,7 +253,11 @@ fn nested_templates_round_trip() {
     let mut asked = CK_ATTRIBUTE { type_: CKA_WRAP_TEMPLATE, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH };
     assert_eq!((read(&mut asked), asked.ulValueLen as usize), (CKR_OK, 2 * size_of::<CK_ATTRIBUTE>()));
     let mut inner = [CK_ATTRIBUTE { type_: 0x99, pValue: null_mut(), ulValueLen: GARBAGE_LENGTH }; 2];
-    assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK, "length query for the nested attributes");
+    assert_eq!(
+        read(&mut nested_template_attribute(&mut inner, CKA_WRAP_TEMPLATE)),
+        CKR_OK,
+        "length query for the nested attributes"
+    );
     let mut lengths: Vec<_> = inner.iter().map(|a| (a.type_, a.ulValueLen)).collect();
     lengths.sort_unstable();
     assert_eq!(lengths, [(CKA_LABEL, 7), (CKA_EXTRACTABLE, 1)]);
@@ -259,14 +265,14 @@ fn nested_templates_round_trip() {
     for (entry, capacity) in inner.iter_mut().zip([&mut first, &mut second]) {
         (entry.pValue, entry.ulValueLen) = (capacity.as_mut_ptr().cast(), 7);
     }
-    assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK);
+    assert_eq!(read(&mut nested_template_attribute(&mut inner, CKA_WRAP_TEMPLATE)), CKR_OK);
     assert!([first, second].contains(b"wrap me"));
     inner.iter_mut().for_each(|entry| entry.ulValueLen = 3);
-    assert_eq!(read(&mut nest(&mut inner, CKA_WRAP_TEMPLATE)), CKR_BUFFER_TOO_SMALL);
+    assert_eq!(read(&mut nested_template_attribute(&mut inner, CKA_WRAP_TEMPLATE)), CKR_BUFFER_TOO_SMALL);
     assert!(
         inner.iter().any(|entry| (entry.type_, entry.ulValueLen) == (CKA_LABEL, CK_UNAVAILABLE_INFORMATION))
     );
-    let mut one = nest(&mut inner[..1], CKA_WRAP_TEMPLATE);
+    let mut one = nested_template_attribute(&mut inner[..1], CKA_WRAP_TEMPLATE);
     assert_eq!((read(&mut one), one.ulValueLen), (CKR_BUFFER_TOO_SMALL, CK_UNAVAILABLE_INFORMATION));
 
     // A template that contains itself.
@@ -280,13 +286,13 @@ fn nested_templates_round_trip() {
 }
 
 /// Builds a mechanism that points to `parameter`, which may be of any type.
-fn with<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
+fn mechanism_with_parameter<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
     let pointer: *mut c_void = from_mut(parameter).cast();
     CK_MECHANISM { mechanism: kind, pParameter: pointer, ulParameterLen: size_of::<T>() as CK_ULONG }
 }
 
 #[test]
-fn jdk_gcm_40_byte_params() {
+fn gcm_accepts_the_jdk_40_byte_parameter_struct() {
     let run = CipherFixture::new();
     let (module, session) = (&run.at.module, run.session);
     let (mut iv, mut aad) = ([5u8; 12], *b"header");
@@ -307,12 +313,15 @@ fn jdk_gcm_40_byte_params() {
         check(call!(module, C_Encrypt, session, text.as_mut_ptr(), 4, out.as_mut_ptr(), &mut length))?;
         Ok(out[..length as usize].to_vec())
     };
-    let sealed = seal(with(CKM_AES_GCM, &mut long.clone())).expect("48 bytes");
+    let sealed = seal(mechanism_with_parameter(CKM_AES_GCM, &mut long.clone())).expect("48 bytes");
     assert_eq!(sealed.len(), 20);
     let mut old = Short(short.0, short.1, short.2, short.3, short.4);
-    assert_eq!(seal(with(CKM_AES_GCM, &mut old)), Ok(sealed.clone()), "40 bytes");
+    assert_eq!(seal(mechanism_with_parameter(CKM_AES_GCM, &mut old)), Ok(sealed.clone()), "40 bytes");
     // Applications often leave `ulIvBits` uninitialised.
-    assert_eq!(seal(with(CKM_AES_GCM, &mut CK_GCM_PARAMS { ulIvBits: GARBAGE_LENGTH, ..long })), Ok(sealed));
+    assert_eq!(
+        seal(mechanism_with_parameter(CKM_AES_GCM, &mut CK_GCM_PARAMS { ulIvBits: GARBAGE_LENGTH, ..long })),
+        Ok(sealed)
+    );
     let bad: [CK_GCM_PARAMS; 6] = [
         CK_GCM_PARAMS { ulTagBits: 136, ..long },
         CK_GCM_PARAMS { ulTagBits: 33, ..long },
@@ -322,10 +331,10 @@ fn jdk_gcm_40_byte_params() {
         CK_GCM_PARAMS { pAAD: null_mut(), ..long },
     ];
     for mut parameter in bad {
-        let code = seal(with(CKM_AES_GCM, &mut parameter));
+        let code = seal(mechanism_with_parameter(CKM_AES_GCM, &mut parameter));
         assert_eq!(code, Err(CKR_MECHANISM_PARAM_INVALID), "{parameter:?}");
     }
-    let mut cut = with(CKM_AES_GCM, &mut long.clone());
+    let mut cut = mechanism_with_parameter(CKM_AES_GCM, &mut long.clone());
     cut.ulParameterLen = 41;
     assert_eq!(seal(cut), Err(CKR_MECHANISM_PARAM_INVALID));
 }
@@ -343,18 +352,22 @@ fn parameters_are_read_and_checked() {
     for (bits, code) in
         [(1, CKR_OK), (128, CKR_OK), (0, CKR_MECHANISM_PARAM_INVALID), (129, CKR_MECHANISM_PARAM_INVALID)]
     {
-        assert_eq!(encrypt(with(CKM_AES_CTR, &mut ctr(bits)), run.key), code, "{bits} counter bits");
+        assert_eq!(
+            encrypt(mechanism_with_parameter(CKM_AES_CTR, &mut ctr(bits)), run.key),
+            code,
+            "{bits} counter bits"
+        );
     }
     // NULL with a non-zero length is rejected. A parameter for a mechanism that takes none is ignored, because
     // applications leave stale ones there.
     let null = CK_MECHANISM { mechanism: CKM_AES_CBC, pParameter: null_mut(), ulParameterLen: 16 };
     assert!(matches!(encrypt(null, run.key), CKR_MECHANISM_PARAM_INVALID | CKR_ARGUMENTS_BAD));
-    assert_eq!(encrypt(with(CKM_AES_ECB, &mut [0u8; 16]), run.key), CKR_OK);
-    let mut nothing = with(CKM_AES_ECB, &mut [0u8; 16]);
+    assert_eq!(encrypt(mechanism_with_parameter(CKM_AES_ECB, &mut [0u8; 16]), run.key), CKR_OK);
+    let mut nothing = mechanism_with_parameter(CKM_AES_ECB, &mut [0u8; 16]);
     nothing.ulParameterLen = 0;
     assert_eq!(encrypt(nothing, run.key), CKR_OK, "a parameter of length 0 should count as absent");
 
-    let rsa = module.rsa(session);
+    let rsa = module.generate_rsa_pair(session);
     let oaep = |hash, mgf, source, label: &'static [u8]| CK_RSA_PKCS_OAEP_PARAMS {
         hashAlg: hash,
         mgf,
@@ -371,7 +384,11 @@ fn parameters_are_read_and_checked() {
         (oaep(CKM_SHA_1, 99, CKZ_DATA_SPECIFIED, b""), CKR_MECHANISM_PARAM_INVALID),
         (oaep(CKM_AES_CBC, CKG_MGF1_SHA1, CKZ_DATA_SPECIFIED, b""), CKR_MECHANISM_PARAM_INVALID),
     ] {
-        assert_eq!(encrypt(with(CKM_RSA_PKCS_OAEP, &mut params), rsa.public), code, "{params:?}");
+        assert_eq!(
+            encrypt(mechanism_with_parameter(CKM_RSA_PKCS_OAEP, &mut params), rsa.public),
+            code,
+            "{params:?}"
+        );
     }
     let sign = |mut mechanism: CK_MECHANISM| {
         let code = call!(module, C_SignInit, session, &mut mechanism, rsa.private);
@@ -385,10 +402,10 @@ fn parameters_are_read_and_checked() {
         (pss(CKM_SHA256, CKG_MGF1_SHA256, CK_ULONG::MAX), CKR_MECHANISM_PARAM_INVALID),
         (pss(CKM_SHA384, CKG_MGF1_SHA384, 48), CKR_MECHANISM_PARAM_INVALID),
     ] {
-        assert_eq!(sign(with(CKM_SHA256_RSA_PKCS_PSS, &mut params)), code, "{params:?}");
+        assert_eq!(sign(mechanism_with_parameter(CKM_SHA256_RSA_PKCS_PSS, &mut params)), code, "{params:?}");
     }
 
-    let ec = module.ec(session, P256);
+    let ec = module.generate_ec_pair(session, P256);
     let mut point = module.attribute(session, ec.public, CKA_EC_POINT).expect("point");
     let raw = point[2..].to_vec();
     let derive = |kdf, shared: &mut [u8], public: &mut [u8]| {
@@ -401,7 +418,7 @@ fn parameters_are_read_and_checked() {
         };
         let length = [number(CKA_VALUE_LEN, 32)];
         let (mut list, mut key) = (template(&length), 0);
-        let mut mechanism = with(CKM_ECDH1_DERIVE, &mut params);
+        let mut mechanism = mechanism_with_parameter(CKM_ECDH1_DERIVE, &mut params);
         call!(module, C_DeriveKey, session, &mut mechanism, ec.private, list.as_mut_ptr(), 1, &mut key)
     };
     assert_eq!(derive(CKD_NULL, &mut [], &mut point.clone()), CKR_OK, "in an OCTET STRING");
@@ -417,7 +434,7 @@ fn parameters_are_read_and_checked() {
 }
 
 #[test]
-fn unaligned_result_pointers() {
+fn unaligned_pointers_are_accepted() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let mut memory = vec![0u8; 1024];

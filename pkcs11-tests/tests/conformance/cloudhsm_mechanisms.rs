@@ -6,13 +6,13 @@ use pkcs11_tests::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD, PrfDataField,
     kdf,
 };
-use pkcs11_tests::derivation::{counter, data, field, sp800_108};
+use pkcs11_tests::derivation::{byte_array_field, counter, field, sp800_108};
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{Module, Result, call, check, fixture};
 use std::ptr::null_mut;
 
-fn run(
+fn encrypt_or_decrypt(
     module: &Module,
     session: CK_SESSION_HANDLE,
     encrypt: bool,
@@ -37,7 +37,7 @@ fn run(
 }
 
 /// Builds the standard GCM parameter with a caller-supplied IV, which CloudHSM's mechanism rejects.
-fn gcm(kind: CK_MECHANISM_TYPE, iv: &[u8]) -> CK_MECHANISM {
+fn gcm_mechanism_with_iv(kind: CK_MECHANISM_TYPE, iv: &[u8]) -> CK_MECHANISM {
     let iv = Box::leak(iv.to_vec().into_boxed_slice());
     with(
         kind,
@@ -55,25 +55,34 @@ fn gcm(kind: CK_MECHANISM_TYPE, iv: &[u8]) -> CK_MECHANISM {
 #[test]
 fn gcm_prepends_generated_iv() {
     let (module, session) = (&fixture().module, fixture().open());
-    let key = module.aes(session);
+    let key = module.generate_aes_key(session);
     let plain = vec![5; 20_000];
-    let sealed = run(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
-    let again = run(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
+    let sealed =
+        encrypt_or_decrypt(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
+    let again =
+        encrypt_or_decrypt(module, session, true, mechanism(CLOUDHSM_AES_GCM), key, &plain).expect("encrypt");
     assert_eq!(sealed.len(), 12 + 20_000 + 16);
     assert_ne!(sealed[..12], again[..12], "each encryption should use a new IV");
-    let standard = gcm(CKM_AES_GCM, &sealed[..12]);
-    assert_eq!(run(module, session, false, standard, key, &sealed[12..]), Ok(plain.clone()));
-    let opened = run(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed);
+    let standard = gcm_mechanism_with_iv(CKM_AES_GCM, &sealed[..12]);
+    assert_eq!(encrypt_or_decrypt(module, session, false, standard, key, &sealed[12..]), Ok(plain.clone()));
+    let opened = encrypt_or_decrypt(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed);
     assert_eq!(opened, Ok(plain));
     for place in [0, 12, sealed.len() - 1] {
         let mut wrong = sealed.clone();
         wrong[place] ^= 1;
-        let opened = run(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &wrong);
+        let opened = encrypt_or_decrypt(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &wrong);
         assert_eq!(opened, Err(CKR_ENCRYPTED_DATA_INVALID), "{place}");
     }
-    let short = run(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed[..27]);
+    let short = encrypt_or_decrypt(module, session, false, mechanism(CLOUDHSM_AES_GCM), key, &sealed[..27]);
     assert_eq!(short, Err(CKR_ENCRYPTED_DATA_LEN_RANGE));
-    let own = run(module, session, true, gcm(CLOUDHSM_AES_GCM, &[1; 12]), key, b"data");
+    let own = encrypt_or_decrypt(
+        module,
+        session,
+        true,
+        gcm_mechanism_with_iv(CLOUDHSM_AES_GCM, &[1; 12]),
+        key,
+        b"data",
+    );
     assert_eq!(own, Err(CKR_MECHANISM_PARAM_INVALID), "a caller-supplied IV should be rejected");
     check(call!(module, C_CloseSession, session)).expect("close");
 }
@@ -82,7 +91,7 @@ fn gcm_prepends_generated_iv() {
 fn key_wrapping_matches_standard_mechanisms() {
     let (module, session) = (&fixture().module, fixture().open());
     let wrapping = module.aes_wrapping_key(session);
-    let key = module.aes(session);
+    let key = module.generate_aes_key(session);
     let wrap = |kind| {
         let (mut out, mut length) = (vec![0; 64], 64);
         let mut with = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
@@ -115,7 +124,7 @@ fn derived_keys_match_standard_mechanisms() {
         module.create(session, &list).expect("a base key")
     };
     let (aes, secret) = (key(CKK_AES), key(CKK_GENERIC_SECRET));
-    let derive = |with, base| module.derived_value(session, with, base, 100);
+    let derive = |with, base| module.derive_secret_value(session, with, base, 100);
     let length = CK_SP800_108_DKM_LENGTH_FORMAT {
         dkmLengthMethod: CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS,
         bLittleEndian: CK_FALSE,
@@ -124,7 +133,8 @@ fn derived_keys_match_standard_mechanisms() {
     let (counter, length) =
         (counter(CK_SP800_108_ITERATION_VARIABLE, 16), field(CK_SP800_108_DKM_LENGTH, length));
     let standard = |prf, fields: &[CK_PRF_DATA_PARAM], base| {
-        derive(sp800_108(CKM_SP800_108_COUNTER_KDF, prf, fields, b""), base).expect("derivation with the standard mechanism")
+        derive(sp800_108(CKM_SP800_108_COUNTER_KDF, prf, fields, b""), base)
+            .expect("derivation with the standard mechanism")
     };
 
     let named = [
@@ -133,7 +143,7 @@ fn derived_keys_match_standard_mechanisms() {
         (5, PrfDataField::Bytes(b"label")),
         (6, PrfDataField::Bytes(b"context")),
     ];
-    let whole = standard(CKM_SHA512_HMAC, &[counter, data(b"label\0context"), length], secret);
+    let whole = standard(CKM_SHA512_HMAC, &[counter, byte_array_field(b"label\0context"), length], secret);
     assert_eq!(derive(kdf(CKM_SHA512_HMAC, &named), aes), Ok(whole.clone()));
     assert_eq!(derive(kdf(CKM_SHA512_HMAC, &named), secret), Ok(whole));
 
@@ -143,7 +153,11 @@ fn derived_keys_match_standard_mechanisms() {
         (3, PrfDataField::Bytes(b"context")),
         (2, PrfDataField::Length(32)),
     ];
-    let whole = standard(CKM_AES_CMAC, &[data(b"label"), counter, data(b"context"), length], aes);
+    let whole = standard(
+        CKM_AES_CMAC,
+        &[byte_array_field(b"label"), counter, byte_array_field(b"context"), length],
+        aes,
+    );
     assert_eq!(derive(kdf(CKM_AES_CMAC, &ordered), aes), Ok(whole));
     assert_eq!(derive(kdf(CKM_AES_CMAC, &ordered), secret), Err(CKR_KEY_TYPE_INCONSISTENT));
 

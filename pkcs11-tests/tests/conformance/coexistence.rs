@@ -2,60 +2,60 @@
 //! the application's own OpenSSL and SQLite, and during process exit. Each scenario is a C program that runs as a
 //! separate process.
 
-use pkcs11_tests::{c_program, cheap_config, module_path, softhsm2};
+use pkcs11_tests::{cheap_config, compile_c_program, module_path, set_up_softhsm2};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-fn run(command: &mut Command) -> Output {
+fn run_successfully(command: &mut Command) -> Output {
     let ran = command.output().expect("run");
-    let words = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{:?}: {words}", ran.status);
+    let stderr = String::from_utf8_lossy(&ran.stderr);
+    assert!(ran.status.success(), "{:?}: {stderr}", ran.status);
     ran
 }
 
 /// Runs a scenario of coexist.c with two tokens, a.toml and b.toml. Returns its output.
-fn coexist(scenario: &str, arguments: &[&OsStr], directory: &Path) -> String {
+fn run_coexistence_scenario(scenario: &str, arguments: &[&OsStr], directory: &Path) -> String {
     for name in ["a", "b"] {
         let text =
             format!("[[slot]]\nid = 0\npath = \"{name}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n");
         std::fs::write(directory.join(name).with_extension("toml"), text).expect("configuration");
     }
-    let mut command = Command::new(c_program("coexist", directory));
+    let mut command = Command::new(compile_c_program("coexist", directory));
     command.arg(scenario).arg(module_path()).arg(directory).args(arguments);
-    let ran = run(command.env("SOFTHSM2_CONF", directory.join("softhsm2.conf")));
+    let ran = run_successfully(command.env("SOFTHSM2_CONF", directory.join("softhsm2.conf")));
     assert_eq!(ran.stdout, b"all well\n");
     String::from_utf8_lossy(&ran.stderr).into_owned()
 }
 
-fn folder() -> tempfile::TempDir {
+fn create_temp_directory() -> tempfile::TempDir {
     tempfile::tempdir().expect("temporary directory")
 }
 
 #[test]
 fn loading_same_file_twice_yields_one_instance() {
-    coexist("same-file", &[], folder().path());
+    run_coexistence_scenario("same-file", &[], create_temp_directory().path());
 }
 
 #[test]
 fn two_copies_never_share_a_token() {
-    let directory = folder();
+    let directory = create_temp_directory();
     let copy = directory.path().join("other-name.so");
     std::fs::copy(module_path(), &copy).expect("a copy of the module");
-    let words = coexist("two-copies", &[copy.as_os_str()], directory.path());
+    let stderr = run_coexistence_scenario("two-copies", &[copy.as_os_str()], directory.path());
     let output = "a.db: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one";
-    assert_eq!(words.matches(output).count(), 1, "{words}");
+    assert_eq!(stderr.matches(output).count(), 1, "{stderr}");
 }
 
 #[test]
-fn loaded_local_deepbind_and_global() {
+fn module_works_with_rtld_local_deepbind_and_global() {
     for flag in ["local", "deepbind", "global"] {
-        coexist("loading", &[OsStr::new(flag)], folder().path());
+        run_coexistence_scenario("loading", &[OsStr::new(flag)], create_temp_directory().path());
     }
 }
 
 /// The path of a system library, from the dynamic linker's cache.
-fn library(name: &str) -> PathBuf {
+fn find_system_library(name: &str) -> PathBuf {
     let cache = Command::new("/sbin/ldconfig").arg("-p").output().expect("ldconfig");
     let text = String::from_utf8_lossy(&cache.stdout).into_owned();
     let line = text.lines().find(|line| line.trim_start().starts_with(name) && line.contains("x86-64"));
@@ -66,21 +66,25 @@ fn library(name: &str) -> PathBuf {
 
 #[test]
 fn calls_interleave_with_softhsm() {
-    let directory = folder();
-    coexist("softhsm", &[softhsm2(directory.path()).as_os_str()], directory.path());
+    let directory = create_temp_directory();
+    run_coexistence_scenario("softhsm", &[set_up_softhsm2(directory.path()).as_os_str()], directory.path());
 }
 
 #[test]
-fn host_libcrypto_untouched() {
-    let (crypto, sqlite) = (library("libcrypto.so.3"), library("libsqlite3.so.0"));
-    coexist("host-libraries", &[crypto.as_os_str(), sqlite.as_os_str()], folder().path());
+fn application_libcrypto_and_sqlite_are_unaffected() {
+    let (crypto, sqlite) = (find_system_library("libcrypto.so.3"), find_system_library("libsqlite3.so.0"));
+    run_coexistence_scenario(
+        "host-libraries",
+        &[crypto.as_os_str(), sqlite.as_os_str()],
+        create_temp_directory().path(),
+    );
 }
 
 /// The module imports symbols only from the C runtime, so it cannot call a libcrypto or SQLite that the application has
 /// loaded.
 #[test]
 fn nothing_is_imported_but_the_c_library() {
-    let ran = run(Command::new("nm").args(["-D", "--undefined-only"]).arg(module_path()));
+    let ran = run_successfully(Command::new("nm").args(["-D", "--undefined-only"]).arg(module_path()));
     let text = String::from_utf8_lossy(&ran.stdout).into_owned();
     let foreign = |line: &&str| !line.contains("GLIBC_") && !line.contains("GCC_") && line.contains(" U ");
     let foreign: Vec<_> = text.lines().filter(foreign).collect();
@@ -90,8 +94,8 @@ fn nothing_is_imported_but_the_c_library() {
 /// Runs an exit scenario of `exits.c`, with open sessions and a logged-in user.
 fn run_exit_scenario(scenario: &str) {
     let (directory, config) = cheap_config();
-    let program = c_program("exits", directory.path());
-    run(Command::new(program).arg(scenario).arg(module_path()).env("STRONGROOM_CONFIG", config));
+    let program = compile_c_program("exits", directory.path());
+    run_successfully(Command::new(program).arg(scenario).arg(module_path()).env("STRONGROOM_CONFIG", config));
 }
 
 #[test]
@@ -101,7 +105,7 @@ fn exit_without_finalize_does_not_crash() {
 }
 
 #[test]
-fn dlclose_with_sessions_open() {
+fn dlclose_with_open_sessions_does_not_crash() {
     run_exit_scenario("dlclose");
 }
 
@@ -111,7 +115,7 @@ fn atexit_handlers_call_the_module() {
 }
 
 #[test]
-fn threads_call_during_exit() {
+fn calls_from_threads_during_exit_do_not_crash() {
     for _ in 0..5 {
         run_exit_scenario("busy-threads");
     }

@@ -4,14 +4,14 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{
-    HKDF, counter, data, derived_length, field, iteration_variable, kdf, sp800_108,
+    HKDF, byte_array_field, counter, dkm_length_field, field, iteration_variable, kdf, sp800_108,
 };
-use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{Fixture, Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-const SP800_108: [CK_MECHANISM_TYPE; 3] =
+const SP800_108_MECHANISMS: [CK_MECHANISM_TYPE; 3] =
     [CKM_SP800_108_COUNTER_KDF, CKM_SP800_108_FEEDBACK_KDF, CKM_SP800_108_DOUBLE_PIPELINE_KDF];
 
 fn open_session() -> (&'static Fixture, &'static Module, CK_SESSION_HANDLE) {
@@ -52,7 +52,7 @@ fn derived_keys_inherit_protection_flags() {
     let open = made(&[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
     let kept = made(&[no(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]);
     let loose = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
-    for kind in SP800_108.into_iter().chain([CKM_HKDF_DERIVE]) {
+    for kind in SP800_108_MECHANISMS.into_iter().chain([CKM_HKDF_DERIVE]) {
         let derive = |base, more: &[Attribute]| {
             let key = module.derive(
                 session,
@@ -67,7 +67,11 @@ fn derived_keys_inherit_protection_flags() {
         let from_open = if kind == CKM_HKDF_DERIVE { [true, false] } else { [false, true] };
         assert_eq!(derive(open, &[])[..2], from_open, "{kind:#x}");
         assert_eq!(derive(open, &[])[2..], [false, false], "{kind:#x}");
-        assert_eq!(derive(kept, &[])[..2], [true, false], "{kind:#x}: a non-extractable base key should yield a sensitive key");
+        assert_eq!(
+            derive(kept, &[])[..2],
+            [true, false],
+            "{kind:#x}: a non-extractable base key should yield a sensitive key"
+        );
         assert_eq!(derive(open, &[yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]), [true, false, false, false]);
     }
 }
@@ -106,8 +110,8 @@ fn derive_template_restricts_derived_keys() {
     let (_, module, session) = open_session();
     let imposed = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, KEY_LENGTH)];
     let inner = template(&imposed);
-    let key = create_base_key(session, &[nested(CKA_DERIVE_TEMPLATE, &inner)]);
-    for kind in SP800_108.into_iter().chain([CKM_HKDF_DERIVE]) {
+    let key = create_base_key(session, &[template_attribute(CKA_DERIVE_TEMPLATE, &inner)]);
+    for kind in SP800_108_MECHANISMS.into_iter().chain([CKM_HKDF_DERIVE]) {
         let derive = |more: &[Attribute]| module.derive(session, mechanism(kind), key, more);
         let derived = derive(&[]).expect("derivation with the attributes of CKA_DERIVE_TEMPLATE");
         assert_eq!(protection_flags(module, session, derived)[..2], [true, false], "{kind:#x}");
@@ -145,7 +149,7 @@ fn keys_can_be_kdf_inputs() {
     let (_, module, session) = open_session();
     let (key, salt) = (create_base_key(session, &[]), [9u8; 20]);
     let hkdf = |params: CK_HKDF_PARAMS| {
-        module.derived_value(session, with(CKM_HKDF_DERIVE, params), key, KEY_LENGTH)
+        module.derive_secret_value(session, with(CKM_HKDF_DERIVE, params), key, KEY_LENGTH)
     };
     let by_bytes = CK_HKDF_PARAMS {
         ulSaltType: CKF_HKDF_SALT_DATA,
@@ -168,16 +172,16 @@ fn keys_can_be_kdf_inputs() {
     assert_ne!(hkdf(HKDF), Ok(derived));
     assert_eq!(hkdf(by_key(salt_key(no(CKA_DERIVE)))), Err(CKR_KEY_FUNCTION_NOT_PERMITTED));
     assert_eq!(hkdf(by_key(0xffff)), Err(CKR_KEY_HANDLE_INVALID));
-    assert_eq!(hkdf(by_key(module.aes(session))), Err(CKR_KEY_TYPE_INCONSISTENT));
+    assert_eq!(hkdf(by_key(module.generate_aes_key(session))), Err(CKR_KEY_TYPE_INCONSISTENT));
 
     let input = |handle: CK_OBJECT_HANDLE| {
         let fields = [iteration_variable(), field(CK_SP800_108_KEY_HANDLE, handle)];
         let with = sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &fields, b"");
-        module.derived_value(session, with, key, KEY_LENGTH)
+        module.derive_secret_value(session, with, key, KEY_LENGTH)
     };
-    let plain = [iteration_variable(), data(&salt)];
+    let plain = [iteration_variable(), byte_array_field(&salt)];
     let with = sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &plain, b"");
-    assert_eq!(input(salt_key(yes(CKA_DERIVE))), module.derived_value(session, with, key, KEY_LENGTH));
+    assert_eq!(input(salt_key(yes(CKA_DERIVE))), module.derive_secret_value(session, with, key, KEY_LENGTH));
     assert_eq!(input(0xffff), Err(CKR_KEY_HANDLE_INVALID));
 }
 
@@ -197,7 +201,7 @@ fn derive_multiple_keys(
         phKey: handle,
     };
     let mut keys: Vec<_> = places.map(one).collect();
-    let mut fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), data(b"label")];
+    let mut fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), byte_array_field(b"label")];
     let params = CK_SP800_108_KDF_PARAMS {
         prfType: CKM_SHA256_HMAC,
         ulNumberOfDataParams: 2,
@@ -217,7 +221,7 @@ fn readable_template(length: CK_ULONG) -> Vec<Attribute> {
 /// One call derives several keys, each from separate PRF output blocks. If a template is invalid, no key is created,
 /// and the handle for that template is set to 0.
 #[test]
-fn several_keys_from_one_call() {
+fn one_call_derives_several_keys_atomically() {
     let (_, module, session) = open_session();
     let mut handles = [0; 2];
     let more = [readable_template(16), readable_template(48)];
@@ -225,9 +229,10 @@ fn several_keys_from_one_call() {
         derive_multiple_keys(session, &readable_template(48), &more, &mut handles).expect("three keys");
     let value = |key| module.attribute(session, key, CKA_VALUE).expect("value");
     // The same key stream, derived in one piece. Its blocks are 32 bytes long.
-    let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), data(b"label")];
+    let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), byte_array_field(b"label")];
     let with = sp800_108(CKM_SP800_108_COUNTER_KDF, CKM_SHA256_HMAC, &fields, b"");
-    let stream = module.derived_value(session, with, create_base_key(session, &[]), 160).expect("derive");
+    let stream =
+        module.derive_secret_value(session, with, create_base_key(session, &[]), 160).expect("derive");
     assert_eq!(value(first), stream[..48]);
     assert_eq!(value(handles[0]), stream[64..80]);
     assert_eq!(value(handles[1]), stream[96..144]);
@@ -253,24 +258,27 @@ fn several_keys_from_one_call() {
 fn invalid_parameters_are_rejected() {
     let (_, module, session) = open_session();
     let key = create_base_key(session, &[]);
-    let refused = |with: CK_MECHANISM, why: &str| {
-        let made = module.derived_value(session, with, key, KEY_LENGTH);
-        assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{why}");
+    let refused = |with: CK_MECHANISM, reason: &str| {
+        let made = module.derive_secret_value(session, with, key, KEY_LENGTH);
+        assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{reason}");
     };
     let iteration = || counter(CK_SP800_108_ITERATION_VARIABLE, 32);
     let keys = CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS;
     let counted = |prf, fields: &[CK_PRF_DATA_PARAM]| sp800_108(CKM_SP800_108_COUNTER_KDF, prf, fields, b"");
     let sha = CKM_SHA256_HMAC;
-    refused(counted(sha, &[data(b"x")]), "no iteration variable");
+    refused(counted(sha, &[byte_array_field(b"x")]), "no iteration variable");
     refused(counted(sha, &[iteration(), iteration()]), "two of them");
     refused(counted(sha, &[iteration_variable()]), "one without a format");
     refused(counted(sha, &[iteration(), counter(CK_SP800_108_COUNTER, 8)]), "a second counter");
     refused(counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 12)]), "half a byte");
     refused(counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 0)]), "no byte");
     refused(counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, CK_ULONG::MAX)]), "an absurd width");
-    refused(counted(sha, &[iteration(), derived_length(3, 32)]), "an unknown way to count");
-    refused(counted(sha, &[iteration(), derived_length(keys, 72)]), "a length too wide");
-    refused(counted(sha, &[iteration(), derived_length(keys, 32), derived_length(keys, 32)]), "two lengths");
+    refused(counted(sha, &[iteration(), dkm_length_field(3, 32)]), "an unknown way to count");
+    refused(counted(sha, &[iteration(), dkm_length_field(keys, 72)]), "a length too wide");
+    refused(
+        counted(sha, &[iteration(), dkm_length_field(keys, 32), dkm_length_field(keys, 32)]),
+        "two lengths",
+    );
     refused(counted(CKM_SHA256, &[iteration()]), "a hash for a PRF");
     refused(counted(sha, &[iteration(), field(99, 0u8)]), "an unknown field");
     let null = CK_PRF_DATA_PARAM { type_: CK_SP800_108_BYTE_ARRAY, pValue: null_mut(), ulValueLen: 5 };
@@ -286,11 +294,11 @@ fn invalid_parameters_are_rejected() {
         refused(sp800_108(kind, sha, &[iteration_variable(), two, two], b""), "two counters");
     }
     // Derivation fails if the counter or the length overflows its field, or if the PRF does not match the key type.
-    let derive = |with, length| module.derived_value(session, with, key, length);
+    let derive = |with, length| module.derive_secret_value(session, with, key, length);
     let narrow = counted(sha, &[counter(CK_SP800_108_ITERATION_VARIABLE, 8)]);
     assert!(derive(narrow, 255 * 32).is_ok());
     assert_eq!(derive(narrow, 255 * 32 + 1), Err(CKR_KEY_SIZE_RANGE));
-    assert_eq!(derive(counted(sha, &[iteration(), derived_length(keys, 8)]), 32), Err(CKR_KEY_SIZE_RANGE));
+    assert_eq!(derive(counted(sha, &[iteration(), dkm_length_field(keys, 8)]), 32), Err(CKR_KEY_SIZE_RANGE));
     assert_eq!(derive(counted(CKM_AES_CMAC, &[iteration()]), 32), Err(CKR_KEY_TYPE_INCONSISTENT));
 
     let hkdf = |params| with(CKM_HKDF_DERIVE, params);

@@ -35,11 +35,16 @@ impl DualSession {
     fn new() -> DualSession {
         let at = fixture();
         let session = at.open();
-        DualSession { at, session, aes: at.module.aes(session), secret: at.module.secret(session) }
+        DualSession {
+            at,
+            session,
+            aes: at.module.generate_aes_key(session),
+            secret: at.module.generate_generic_secret(session),
+        }
     }
 
     /// Initialises the cipher operation and the digest or MAC operation that `dual` combines.
-    fn begin(&self, dual: DualFunction, mut cipher: CK_MECHANISM) {
+    fn init_operations(&self, dual: DualFunction, mut cipher: CK_MECHANISM) {
         let (module, session) = (&self.at.module, self.session);
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
         let code = match dual {
@@ -104,13 +109,13 @@ impl DualSession {
     /// Finalises the digest or MAC operation, and checks that its input was exactly `data`.
     fn assert_input_was(&self, dual: DualFunction, data: &[u8]) {
         let (module, session, mut length) = (&self.at.module, self.session, 32);
-        let (mut out, mut alone, (data, size)) = ([0; 32], [0; 32], pointer_and_length(data));
+        let (mut out, mut expected, (data, size)) = ([0; 32], [0; 32], pointer_and_length(data));
         let (mut digest, mut mac) = (mechanism(CKM_SHA256), mechanism(CKM_SHA256_HMAC));
         match dual {
             DigestEncrypt | DecryptDigest => {
                 check(call!(module, C_DigestFinal, session, out.as_mut_ptr(), &mut length)).expect("digest");
                 check(call!(module, C_DigestInit, session, &mut digest)).expect("digest");
-                check(call!(module, C_Digest, session, data, size, alone.as_mut_ptr(), &mut length))
+                check(call!(module, C_Digest, session, data, size, expected.as_mut_ptr(), &mut length))
                     .expect("digest");
             }
             SignEncrypt => {
@@ -120,13 +125,14 @@ impl DualSession {
         }
         if matches!(dual, SignEncrypt | DecryptVerify) {
             check(call!(module, C_SignInit, session, &mut mac, self.secret)).expect("MAC");
-            check(call!(module, C_Sign, session, data, size, alone.as_mut_ptr(), &mut length)).expect("MAC");
+            check(call!(module, C_Sign, session, data, size, expected.as_mut_ptr(), &mut length))
+                .expect("MAC");
         }
         if dual == DecryptVerify {
-            let code = call!(module, C_VerifyFinal, session, alone.as_mut_ptr(), 32);
+            let code = call!(module, C_VerifyFinal, session, expected.as_mut_ptr(), 32);
             return check(code).expect("the verification processed unexpected data");
         }
-        assert_eq!(out, alone, "{dual:?} processed unexpected data");
+        assert_eq!(out, expected, "{dual:?} processed unexpected data");
     }
 }
 
@@ -143,7 +149,7 @@ fn dual_functions_match_separate_operations() {
         let sealed = run.encrypt(mechanism(kind), DATA);
         for part in [1, 7, 16, 33, 80] {
             for dual in [DigestEncrypt, SignEncrypt] {
-                run.begin(dual, mechanism(kind));
+                run.init_operations(dual, mechanism(kind));
                 let mut made: Vec<u8> =
                     DATA.chunks(part).flat_map(|part| run.update(dual, part).expect("update")).collect();
                 made.extend(run.end_cipher(dual).expect("final"));
@@ -151,7 +157,7 @@ fn dual_functions_match_separate_operations() {
                 run.assert_input_was(dual, DATA);
             }
             for dual in [DecryptDigest, DecryptVerify] {
-                run.begin(dual, mechanism(kind));
+                run.init_operations(dual, mechanism(kind));
                 let mut plain: Vec<u8> =
                     sealed.chunks(part).flat_map(|part| run.update(dual, part).expect("update")).collect();
                 // The final call may return more plaintext (the padded block, or everything that was held back until
@@ -172,7 +178,7 @@ fn dual_functions_match_separate_operations() {
 fn single_and_dual_updates_can_be_interleaved() {
     let run = DualSession::new();
     let (module, session, mut length) = (&run.at.module, run.session, 16);
-    run.begin(DigestEncrypt, mechanism(CKM_AES_CTR));
+    run.init_operations(DigestEncrypt, mechanism(CKM_AES_CTR));
     let mut made = run.update(DigestEncrypt, b"both, ").expect("both");
     let (data, size) = pointer_and_length(b"digest only, ");
     check(call!(module, C_DigestUpdate, session, data, size)).expect("C_DigestUpdate");
@@ -196,7 +202,7 @@ fn length_query_and_short_buffer_consume_no_input() {
         } else {
             (&sealed[..], DATA)
         };
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         for _ in 0..3 {
             let mut length = CK_ULONG::MAX;
             assert_eq!(
@@ -229,23 +235,27 @@ fn invalid_states_and_arguments_are_rejected() {
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: neither");
         // If only one of the operations is active, the call is rejected and that operation stays active.
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         run.end_cipher(dual).expect("end the cipher");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: no cipher");
         run.assert_input_was(dual, b"");
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         run.assert_input_was(dual, b"");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: only the cipher is active");
         run.end_cipher(dual).expect("the cipher was not touched");
 
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw_update(dual, pointer_and_length(DATA), place, null_mut()), CKR_ARGUMENTS_BAD);
-        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: the error should have terminated both operations");
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        assert_eq!(
+            run.update(dual, DATA),
+            Err(absent),
+            "{dual:?}: the error should have terminated both operations"
+        );
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw_update(dual, (null_mut(), 5), place, &mut length), CKR_ARGUMENTS_BAD);
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         assert_eq!(run.raw_update(dual, (place, CK_ULONG::MAX), place, &mut length), CKR_ARGUMENTS_BAD);
-        run.begin(dual, mechanism(CKM_AES_CTR));
+        run.init_operations(dual, mechanism(CKM_AES_CTR));
         // An empty update still starts a multi-part operation, so a single-part call is no longer allowed.
         assert_eq!(run.update(dual, b""), Ok(vec![]));
         let (data, size) = pointer_and_length(DATA);
@@ -260,7 +270,11 @@ fn invalid_states_and_arguments_are_rejected() {
             DecryptVerify => call!(module, C_Verify, session, data, size, place, 32),
         };
         assert_eq!(whole, CKR_OPERATION_ACTIVE, "{dual:?}");
-        assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: the single-part calls should have terminated both operations");
+        assert_eq!(
+            run.update(dual, DATA),
+            Err(absent),
+            "{dual:?}: the single-part calls should have terminated both operations"
+        );
     }
     let closed = DualSession::new();
     assert_eq!(call!(module, C_CloseSession, closed.session), CKR_OK);
@@ -274,7 +288,7 @@ fn cipher_error_leaves_the_other_operation_unchanged() {
     // A one-bit counter overflows after two blocks.
     let short = || with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 1, cb: [0; 16] });
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
-        run.begin(dual, short());
+        run.init_operations(dual, short());
         let made = run.update(dual, &DATA[..32]).expect("two blocks");
         assert_eq!(run.update(dual, DATA), Err(CKR_DATA_LEN_RANGE), "{dual:?}");
         assert_eq!(run.end_cipher(dual), Err(CKR_OPERATION_NOT_INITIALIZED), "{dual:?}");

@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 
 /// Encrypts or decrypts with single-part AES-GCM. If `old` is set, it uses the legacy CK_GCM_PARAMS layout, which has
 /// no `ulIvBits`.
-fn aes_gcm(
+fn run_aes_gcm(
     module: &Module,
     session: CK_SESSION_HANDLE,
     encrypt: bool,
@@ -47,7 +47,7 @@ fn aes_gcm(
 }
 
 /// Makes a token with `token_ivs` on or off, and logs in the user.
-fn start(at: &ExclusiveFixture, token_ivs: bool) -> CK_SESSION_HANDLE {
+fn create_token_and_log_in(at: &ExclusiveFixture, token_ivs: bool) -> CK_SESSION_HANDLE {
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let text = text.replace("[slot.kdf]", &format!("token_ivs = {token_ivs}\n[slot.kdf]"));
     std::fs::write(&at.config, text).expect("configuration");
@@ -59,20 +59,20 @@ fn start(at: &ExclusiveFixture, token_ivs: bool) -> CK_SESSION_HANDLE {
 #[test]
 fn zero_iv_is_replaced_by_a_generated_one() {
     let at = ExclusiveFixture::new();
-    let (session, module) = (start(&at, true), &at.module);
-    let key = module.aes(session);
+    let (session, module) = (create_token_and_log_in(&at, true), &at.module);
+    let key = module.generate_aes_key(session);
     let mut made = Vec::new();
     for old in [false, true, false] {
         let mut iv = [0; 12];
-        let sealed = aes_gcm(module, session, true, (key, old), &mut iv, b"data").expect("encrypt");
+        let sealed = run_aes_gcm(module, session, true, (key, old), &mut iv, b"data").expect("encrypt");
         assert_ne!(iv, [0; 12]);
-        assert_eq!(aes_gcm(module, session, false, (key, old), &mut iv, &sealed), Ok(b"data".to_vec()));
+        assert_eq!(run_aes_gcm(module, session, false, (key, old), &mut iv, &sealed), Ok(b"data".to_vec()));
         made.push(iv);
     }
     assert!(made[0] != made[1] && made[1] != made[2]);
     // A non-zero IV from the caller is not replaced.
     let mut own = [1; 12];
-    aes_gcm(module, session, true, (key, false), &mut own, b"data").expect("encrypt");
+    run_aes_gcm(module, session, true, (key, false), &mut own, b"data").expect("encrypt");
     assert_eq!(own, [1; 12]);
 }
 
@@ -81,18 +81,18 @@ fn zero_iv_is_replaced_by_a_generated_one() {
 #[test]
 fn zero_iv_is_accepted_once_per_key_by_default() {
     let at = ExclusiveFixture::new();
-    let (session, module) = (start(&at, false), &at.module);
-    let (key, another) = (module.aes(session), module.aes(session));
+    let (session, module) = (create_token_and_log_in(&at, false), &at.module);
+    let (key, another) = (module.generate_aes_key(session), module.generate_aes_key(session));
     let (mut iv, data) = ([0; 12], b"data".to_vec());
     for key in [key, another] {
-        let sealed = aes_gcm(module, session, true, (key, false), &mut iv, &data).expect("encrypt");
+        let sealed = run_aes_gcm(module, session, true, (key, false), &mut iv, &data).expect("encrypt");
         assert_eq!(iv, [0; 12]);
-        let again = aes_gcm(module, session, true, (key, false), &mut iv, &data);
+        let again = run_aes_gcm(module, session, true, (key, false), &mut iv, &data);
         assert_eq!(again, Err(CKR_MECHANISM_PARAM_INVALID));
         for _ in 0..2 {
-            assert_eq!(aes_gcm(module, session, false, (key, false), &mut iv, &sealed), Ok(data.clone()));
+            assert_eq!(run_aes_gcm(module, session, false, (key, false), &mut iv, &sealed), Ok(data.clone()));
         }
-        aes_gcm(module, session, true, (key, false), &mut [1; 12], &data).expect("another IV");
+        run_aes_gcm(module, session, true, (key, false), &mut [1; 12], &data).expect("another IV");
     }
 }
 
@@ -101,11 +101,11 @@ fn zero_iv_is_accepted_once_per_key_by_default() {
 #[test]
 fn key_wrapping_generates_ivs() {
     let at = ExclusiveFixture::new();
-    let (session, module) = (start(&at, true), &at.module);
+    let (session, module) = (create_token_and_log_in(&at, true), &at.module);
     let wrapping = module.aes_wrapping_key(session);
     let mut made = Vec::new();
     for _ in 0..2 {
-        let (key, mut iv, mut length) = (module.aes(session), [0; 12], 0);
+        let (key, mut iv, mut length) = (module.generate_aes_key(session), [0; 12], 0);
         let mut params = CK_GCM_PARAMS {
             pIv: iv.as_mut_ptr(),
             ulIvLen: 12,
@@ -128,9 +128,19 @@ fn key_wrapping_generates_ivs() {
         assert_ne!(iv, [0; 12]);
         let aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
         let (mut list, mut back) = (template(&aes), 0);
-        let (start, wrapped) = (list.as_mut_ptr(), wrapped.as_mut_ptr());
-        let code =
-            call!(module, C_UnwrapKey, session, &mut with, wrapping, wrapped, length, start, 2, &mut back);
+        let (create_token_and_log_in, wrapped) = (list.as_mut_ptr(), wrapped.as_mut_ptr());
+        let code = call!(
+            module,
+            C_UnwrapKey,
+            session,
+            &mut with,
+            wrapping,
+            wrapped,
+            length,
+            create_token_and_log_in,
+            2,
+            &mut back
+        );
         check(code).expect("unwrapped under the IV that was written");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE);
         assert_eq!(check_value(back), check_value(key));

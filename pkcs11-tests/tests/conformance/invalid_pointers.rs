@@ -97,7 +97,7 @@ arity!(A B C D E F G H);
 arity!(A B C D E F G H I);
 arity!(A B C D E F G H I J);
 
-type Entry = (&'static str, fn(&Module, &mut ArgumentGenerator) -> CK_RV);
+type FunctionEntry = (&'static str, fn(&Module, &mut ArgumentGenerator) -> CK_RV);
 
 macro_rules! entries {
     ($($name:ident)*) => { [$((stringify!($name), |module, filler| {
@@ -107,7 +107,7 @@ macro_rules! entries {
     })),*] };
 }
 
-const ENTRIES: [Entry; 104] = entries! {
+const ALL_FUNCTIONS: [FunctionEntry; 104] = entries! {
     C_Initialize C_Finalize C_GetInfo C_GetFunctionList C_GetSlotList C_GetSlotInfo C_GetTokenInfo
     C_GetMechanismList C_GetMechanismInfo C_InitToken C_InitPIN C_SetPIN C_OpenSession C_CloseSession
     C_CloseAllSessions C_GetSessionInfo C_GetOperationState C_SetOperationState C_Login C_Logout
@@ -133,7 +133,7 @@ const CALLABLE_BEFORE_INITIALIZE: [&str; 4] =
     ["C_Initialize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
 
 fn assert_all_report_not_initialized(module: &Module) {
-    for (name, run) in ENTRIES.iter().filter(|(name, _)| !CALLABLE_BEFORE_INITIALIZE.contains(name)) {
+    for (name, run) in ALL_FUNCTIONS.iter().filter(|(name, _)| !CALLABLE_BEFORE_INITIALIZE.contains(name)) {
         let mut filler = ArgumentGenerator::new(0, None, 0);
         filler.start(1);
         assert_eq!(run(module, &mut filler), CKR_CRYPTOKI_NOT_INITIALIZED, "{name}");
@@ -174,7 +174,7 @@ impl<'a> BusySession<'a> {
                 let usage = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY].map(yes);
                 let template = [&usage[..], &[number(CKA_VALUE_LEN, 32)]].concat();
                 self.key = module.generate(self.keeper, CKM_AES_KEY_GEN, &template).expect("key");
-                self.rsa = module.rsa(self.keeper);
+                self.rsa = module.generate_rsa_pair(self.keeper);
             }
         }
         let recover = CKF_SIGN_RECOVER | CKF_VERIFY_RECOVER;
@@ -188,10 +188,10 @@ impl<'a> BusySession<'a> {
             | recover
             | CKF_FIND_OBJECTS;
         assert_eq!(call!(module, C_SessionCancel, self.session, everything), CKR_OK, "after {after}");
-        self.start_all(after);
+        self.start_all_operations(after);
     }
 
-    fn start_all(&self, after: &str) {
+    fn start_all_operations(&self, after: &str) {
         let (module, session, key) = (self.module, self.session, self.key);
         let mut signature = [7; 16];
         let codes = [
@@ -222,21 +222,21 @@ impl<'a> BusySession<'a> {
 }
 
 /// Calls every PKCS#11 function once with generated arguments, and returns each function's return code.
-fn sweep(
+fn call_all_functions(
     busy: &mut BusySession<'_>,
     filler: &mut ArgumentGenerator,
     session: Option<CK_ULONG>,
 ) -> Vec<(&'static str, CK_RV)> {
     let mut codes = Vec::new();
-    for (name, run) in &ENTRIES {
+    for (name, run) in &ALL_FUNCTIONS {
         // C_Finalize(NULL) is valid and would end the sweep. C_Initialize follows a string pointer in its arguments,
         // which a module cannot validate.
-        let beyond = match *name {
+        let skip = match *name {
             "C_Finalize" => filler.byte.is_none(),
             "C_Initialize" => filler.byte.is_some_and(|byte| byte != 0),
             _ => false,
         };
-        if beyond {
+        if skip {
             continue;
         }
         filler.start(session.unwrap_or(busy.session));
@@ -305,27 +305,28 @@ fn every_function_survives_null_and_garbage_arguments() {
         "C_VerifySignatureInit",
     ];
     assert_only_succeed(
-        &sweep(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), None),
+        &call_all_functions(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), None),
         &fine,
         &refusals,
     );
     assert_only_succeed(
-        &sweep(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), Some(0xdead)),
+        &call_all_functions(&mut busy, &mut ArgumentGenerator::new(7777, None, 0), Some(0xdead)),
         &[],
         &refusals,
     );
     // Garbage input: memory filled with zeros or ones, valid and absurd lengths, misaligned pointers.
-    let zeros = sweep(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 0), None);
+    let zeros = call_all_functions(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 0), None);
     assert_eq!(
         zeros,
-        sweep(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 1), None),
+        call_all_functions(&mut busy, &mut ArgumentGenerator::new(3, Some(0), 1), None),
         "alignment changes nothing"
     );
     for (number, byte, offset) in [(3, 0xff, 0), (3, 1, 5), (1, 1, 1), (300, 0x30, 2), (CK_ULONG::MAX, 0, 0)]
     {
-        sweep(&mut busy, &mut ArgumentGenerator::new(number, Some(byte), offset), None);
+        call_all_functions(&mut busy, &mut ArgumentGenerator::new(number, Some(byte), offset), None);
     }
-    let absurd = sweep(&mut busy, &mut ArgumentGenerator::new(CK_ULONG::MAX, Some(0xff), 3), None);
+    let absurd =
+        call_all_functions(&mut busy, &mut ArgumentGenerator::new(CK_ULONG::MAX, Some(0xff), 3), None);
     assert!(absurd.iter().filter(|(_, code)| *code == CKR_ARGUMENTS_BAD).count() > 20);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     assert_all_report_not_initialized(&module);

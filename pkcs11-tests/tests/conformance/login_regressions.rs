@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
 /// Returns whether `f` ran the password KDF, which is detected by the 8 MiB that it adds to the peak memory usage.
-fn runs_kdf(work: impl FnOnce()) -> bool {
+fn runs_kdf(f: impl FnOnce()) -> bool {
     let status = |name: &str| {
         let status = std::fs::read_to_string("/proc/self/status").expect("status");
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a line").to_owned();
@@ -19,7 +19,7 @@ fn runs_kdf(work: impl FnOnce()) -> bool {
     // Reset the process's peak resident set size (VmHWM).
     std::fs::write("/proc/self/clear_refs", "5").expect("clear_refs");
     let before = status("VmRSS:");
-    work();
+    f();
     status("VmHWM:") - before > 6 * 1024
 }
 
@@ -27,23 +27,29 @@ fn runs_kdf(work: impl FnOnce()) -> bool {
 #[test]
 fn repeated_logins_run_the_kdf_once() {
     let at = ExclusiveFixture::with_token();
-    let pays = |pin: &[u8], wanted| {
+    let login_runs_kdf = |pin: &[u8], wanted| {
         let session = at.module.session(RW).expect("session");
-        let pays = runs_kdf(|| assert_eq!(at.module.login(session, CKU_USER, pin), wanted));
+        let login_runs_kdf = runs_kdf(|| assert_eq!(at.module.login(session, CKU_USER, pin), wanted));
         check(call!(at.module, C_CloseSession, session)).expect("close");
-        pays
+        login_runs_kdf
     };
-    assert!(pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)));
-    assert!(pays(PIN, Ok(())), "the first login should run the KDF");
-    assert!((0..4).all(|_| !pays(PIN, Ok(()))), "repeated logins should not run the KDF");
-    assert!(pays(b"another-guess", Err(CKR_PIN_INCORRECT)), "each new wrong PIN should run the KDF");
-    assert!(!pays(b"not-the-pin", Err(CKR_PIN_INCORRECT)), "a repeated wrong PIN should not run the KDF");
+    assert!(login_runs_kdf(b"not-the-pin", Err(CKR_PIN_INCORRECT)));
+    assert!(login_runs_kdf(PIN, Ok(())), "the first login should run the KDF");
+    assert!((0..4).all(|_| !login_runs_kdf(PIN, Ok(()))), "repeated logins should not run the KDF");
+    assert!(
+        login_runs_kdf(b"another-guess", Err(CKR_PIN_INCORRECT)),
+        "each new wrong PIN should run the KDF"
+    );
+    assert!(
+        !login_runs_kdf(b"not-the-pin", Err(CKR_PIN_INCORRECT)),
+        "a repeated wrong PIN should not run the KDF"
+    );
 }
 
 /// Clients pass a NULL PIN to tokens that report a PIN pad. This token has no PIN pad, so it must reject a NULL PIN
 /// without counting a failed login.
 #[test]
-fn null_pin_without_protected_path() {
+fn null_pin_is_rejected_and_not_counted() {
     let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     assert_eq!(at.flags() & CKF_PROTECTED_AUTHENTICATION_PATH, 0);
@@ -96,11 +102,11 @@ fn thread_count() -> usize {
 /// Firefox forbids the module to create threads, passes both mutex callbacks and CKF_OS_LOCKING_OK, and puts NSS's
 /// configuration string in `pReserved`.
 #[test]
-fn nss_flags_3_with_mutex_callbacks_and_parameters() {
-    unsafe extern "C" fn make(_: *mut *mut c_void) -> CK_RV {
+fn nss_initialize_arguments_are_accepted() {
+    unsafe extern "C" fn noop_create_mutex(_: *mut *mut c_void) -> CK_RV {
         CKR_OK
     }
-    unsafe extern "C" fn use_it(_: *mut c_void) -> CK_RV {
+    unsafe extern "C" fn noop_mutex_callback(_: *mut c_void) -> CK_RV {
         CKR_OK
     }
     let at = ExclusiveFixture::new();
@@ -112,10 +118,10 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     let mut text =
         b"configdir='sql:/nowhere' certPrefix='' keyPrefix='' secmod='secmod.db' flags=readOnly \0".to_vec();
     let mut arguments = CK_C_INITIALIZE_ARGS {
-        CreateMutex: Some(make),
-        DestroyMutex: Some(use_it),
-        LockMutex: Some(use_it),
-        UnlockMutex: Some(use_it),
+        CreateMutex: Some(noop_create_mutex),
+        DestroyMutex: Some(noop_mutex_callback),
+        LockMutex: Some(noop_mutex_callback),
+        UnlockMutex: Some(noop_mutex_callback),
         flags: CKF_LIBRARY_CANT_CREATE_OS_THREADS | CKF_OS_LOCKING_OK,
         pReserved: text.as_mut_ptr().cast(),
     };
@@ -130,13 +136,13 @@ fn nss_flags_3_with_mutex_callbacks_and_parameters() {
     assert_eq!(thread_count(), 1, "the module created a thread");
 }
 
-fn slots(module: &Module) -> Vec<CK_SLOT_ID> {
+fn list_slots(module: &Module) -> Vec<CK_SLOT_ID> {
     let (mut list, mut count) = ([0; 8], 8);
     assert_eq!(call!(module, C_GetSlotList, CK_TRUE, list.as_mut_ptr(), &mut count), CKR_OK);
     list[..count as usize].to_vec()
 }
 
-fn two_slots(directory: &Path) -> PathBuf {
+fn write_two_slot_config(directory: &Path) -> PathBuf {
     let slot = |id: u32| {
         format!("[[slot]]\nid = {id}\npath = \"{id}.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n")
     };
@@ -148,17 +154,17 @@ fn two_slots(directory: &Path) -> PathBuf {
 /// Slot IDs stay the same after C_InitToken. SoftHSM2, in contrast, moves the token to a new slot and adds an empty
 /// one.
 #[test]
-fn slot_numbers_never_move() {
+fn slot_ids_are_stable() {
     let at = ExclusiveFixture::new();
-    let config = two_slots(at.directory());
+    let config = write_two_slot_config(at.directory());
     at.module.initialize(&config).expect("C_Initialize");
-    assert_eq!(slots(&at.module), [5, 900]);
+    assert_eq!(list_slots(&at.module), [5, 900]);
     let (pin, mut label) = (SO_PIN.as_ptr().cast_mut(), [b'x'; 32]);
     assert_eq!(call!(at.module, C_InitToken, 900, pin, SO_PIN.len() as CK_ULONG, label.as_mut_ptr()), CKR_OK);
-    assert_eq!(slots(&at.module), [5, 900]);
+    assert_eq!(list_slots(&at.module), [5, 900]);
     assert_eq!(call!(at.module, C_Finalize, null_mut()), CKR_OK);
     at.module.initialize(&config).expect("C_Initialize");
-    assert_eq!(slots(&at.module), [5, 900]);
+    assert_eq!(list_slots(&at.module), [5, 900]);
     let mut info = CK_TOKEN_INFO::default();
     assert_eq!(call!(at.module, C_GetTokenInfo, 900, &mut info), CKR_OK);
     assert_eq!(info.label, label);

@@ -42,15 +42,18 @@ impl MatrixFixture {
     fn new() -> MatrixFixture {
         let at = fixture();
         let (session, module) = (at.open(), &at.module);
-        let (rsa, ec, ed) =
-            (module.rsa_with_all_usages(session), module.ec(session, P256), module.ed(session));
+        let (rsa, ec, ed) = (
+            module.rsa_with_all_usages(session),
+            module.generate_ec_pair(session, P256),
+            module.generate_ed25519_pair(session),
+        );
         let chacha = module.generate(session, CKM_CHACHA20_KEY_GEN, &[]).expect("ChaCha20 key");
         let ml_dsa = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65);
         let slh_dsa =
             module.pair_with_parameter_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F);
-        let (aes, secret) = (module.aes_with_all_usages(session), module.secret(session));
-        let ec_wrapping = module.wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P521);
-        let x448 = module.wrapping_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, X448);
+        let (aes, secret) = (module.aes_with_all_usages(session), module.generate_generic_secret(session));
+        let ec_wrapping = module.generate_wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P521);
+        let x448 = module.generate_wrapping_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, X448);
         let des3 = module.generate(session, CKM_DES3_KEY_GEN, &[]).expect("triple DES key");
         let of_length = |kind, length| module.generate(session, kind, &[number(CKA_VALUE_LEN, length)]);
         let short_aes = of_length(CKM_AES_KEY_GEN, 16).expect("AES-128 key");
@@ -63,7 +66,7 @@ impl MatrixFixture {
     }
 
     /// Returns keys of the right type for the mechanism, and one key of a wrong type.
-    fn keys(&self, kind: CK_MECHANISM_TYPE) -> (KeyPairHandles, CK_OBJECT_HANDLE) {
+    fn keys_for_mechanism(&self, kind: CK_MECHANISM_TYPE) -> (KeyPairHandles, CK_OBJECT_HANDLE) {
         let same = |key| KeyPairHandles { public: key, private: key };
         match kind {
             CKM_EDDSA | CLOUDHSM_EDDSA => (self.ed, self.aes),
@@ -100,7 +103,7 @@ impl MatrixFixture {
         }
     }
 
-    fn start(&self, what: &str, mut mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE) -> Result<()> {
+    fn init_operation(&self, what: &str, mut mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE) -> Result<()> {
         let (module, session, mechanism) = (&self.at.module, self.session, &raw mut mechanism);
         check(match what {
             "sign" => call!(module, C_SignInit, session, mechanism, key),
@@ -111,7 +114,7 @@ impl MatrixFixture {
         })
     }
 
-    fn one_shot(&self, what: &str, input: &[u8], out: *mut u8, length: &mut CK_ULONG) -> Result<()> {
+    fn call_single_part(&self, what: &str, input: &[u8], out: *mut u8, length: &mut CK_ULONG) -> Result<()> {
         let (module, session) = (&self.at.module, self.session);
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         check(match what {
@@ -132,21 +135,24 @@ impl MatrixFixture {
         input: &[u8],
     ) -> Vec<u8> {
         let kind = mechanism.mechanism;
-        self.start(what, mechanism, key).unwrap_or_else(|e| panic!("{what} {kind:#x}: {e:#x}"));
+        self.init_operation(what, mechanism, key).unwrap_or_else(|e| panic!("{what} {kind:#x}: {e:#x}"));
         let mut length = 0;
-        self.one_shot(what, input, null_mut(), &mut length).expect("length query");
+        self.call_single_part(what, input, null_mut(), &mut length).expect("length query");
         let mut out = vec![0; length as usize];
         if length > 0 {
             // Because of padding, a plaintext may be shorter than the length query reported (`plaintext_lengths`).
-            let least = if what == "decrypt" { 1 } else { length };
-            let mut short = least - 1;
-            assert_eq!(self.one_shot(what, input, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));
-            assert!((least..=length).contains(&short), "the needed length");
+            let min_length = if what == "decrypt" { 1 } else { length };
+            let mut short = min_length - 1;
+            assert_eq!(
+                self.call_single_part(what, input, out.as_mut_ptr(), &mut short),
+                Err(CKR_BUFFER_TOO_SMALL)
+            );
+            assert!((min_length..=length).contains(&short), "the needed length");
         }
-        self.one_shot(what, input, out.as_mut_ptr(), &mut length)
+        self.call_single_part(what, input, out.as_mut_ptr(), &mut length)
             .unwrap_or_else(|e| panic!("{what} {kind:#x}: {e:#x}"));
         out.truncate(length as usize);
-        let again = self.one_shot(what, input, out.as_mut_ptr(), &mut length);
+        let again = self.call_single_part(what, input, out.as_mut_ptr(), &mut length);
         assert_eq!(again, Err(CKR_OPERATION_NOT_INITIALIZED), "the operation has ended");
         out
     }
@@ -160,7 +166,7 @@ impl MatrixFixture {
         input: &[u8],
     ) -> Vec<u8> {
         let (module, session) = (&self.at.module, self.session);
-        self.start(what, mechanism, key).expect("init");
+        self.init_operation(what, mechanism, key).expect("init");
         let mut all = Vec::new();
         for part in
             [&input[..input.len() / 3], &input[input.len() / 3..input.len() / 2], &input[input.len() / 2..]]
@@ -205,7 +211,7 @@ impl MatrixFixture {
         parts: bool,
     ) -> Result<()> {
         let (module, session) = (&self.at.module, self.session);
-        self.start("verify", mechanism(kind), key)?;
+        self.init_operation("verify", mechanism(kind), key)?;
         let (signature, length) = (signature.as_ptr().cast_mut(), signature.len() as CK_ULONG);
         if !parts {
             let (data, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);
@@ -254,10 +260,10 @@ impl MatrixFixture {
     ) {
         let (mut length, module, session) = (0, &self.at.module, self.session);
         if what != "verify" {
-            let early = self.one_shot(what, b"data", null_mut(), &mut length);
+            let early = self.call_single_part(what, b"data", null_mut(), &mut length);
             assert_eq!(early, Err(CKR_OPERATION_NOT_INITIALIZED), "{what} {kind:#x}");
         }
-        let with_wrong = self.start(what, with_invalid_parameter(kind), key);
+        let with_wrong = self.init_operation(what, with_invalid_parameter(kind), key);
         if ignores_parameter(kind) {
             assert_eq!(with_wrong, Ok(()), "{what} {kind:#x}");
             assert_eq!(call!(module, C_SessionCancel, session, CK_FLAGS::MAX), CKR_OK);
@@ -266,18 +272,22 @@ impl MatrixFixture {
         }
         if what != "digest" {
             assert_eq!(
-                self.start(what, mechanism(kind), other),
+                self.init_operation(what, mechanism(kind), other),
                 Err(CKR_KEY_TYPE_INCONSISTENT),
                 "{what} {kind:#x}"
             );
             assert_eq!(
-                self.start(what, mechanism(kind), 0xffff_0000),
+                self.init_operation(what, mechanism(kind), 0xffff_0000),
                 Err(CKR_KEY_HANDLE_INVALID),
                 "{what} {kind:#x}"
             );
         }
-        self.start(what, mechanism(kind), key).expect("init");
-        assert_eq!(self.start(what, mechanism(kind), key), Err(CKR_OPERATION_ACTIVE), "{what} {kind:#x}");
+        self.init_operation(what, mechanism(kind), key).expect("init");
+        assert_eq!(
+            self.init_operation(what, mechanism(kind), key),
+            Err(CKR_OPERATION_ACTIVE),
+            "{what} {kind:#x}"
+        );
         let stop = match what {
             "sign" => call!(module, C_SignInit, session, null_mut(), 0),
             "verify" => call!(module, C_VerifyInit, session, null_mut(), 0),
@@ -289,7 +299,7 @@ impl MatrixFixture {
     }
 
     fn check_encryption(&self, kind: CK_MECHANISM_TYPE) {
-        let (pair, other) = self.keys(kind);
+        let (pair, other) = self.keys_for_mechanism(kind);
         let plain = sample_plaintext(kind);
         let sealed = self.run_single_part("encrypt", mechanism(kind), pair.public, &plain);
         let in_parts = self.run_multi_part("encrypt", mechanism(kind), pair.public, &plain);
@@ -313,7 +323,7 @@ impl MatrixFixture {
             let mut buffer = plain.clone();
             buffer.resize(plain.len() + 512, 0);
             let (mut length, start) = (buffer.len() as CK_ULONG, buffer.as_mut_ptr());
-            self.start("encrypt", mechanism(kind), pair.public).expect("init");
+            self.init_operation("encrypt", mechanism(kind), pair.public).expect("init");
             let code = call!(
                 self.at.module,
                 C_Encrypt,
@@ -337,7 +347,7 @@ impl MatrixFixture {
     }
 
     fn check_wrapping(&self, kind: CK_MECHANISM_TYPE) {
-        let (pair, other) = self.keys(kind);
+        let (pair, other) = self.keys_for_mechanism(kind);
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let wrap = |wrapping, key, out: *mut u8, length: &mut CK_ULONG| {
             check(call!(module, C_WrapKey, session, &mut mechanism(kind), wrapping, key, out, length))
@@ -382,8 +392,9 @@ impl MatrixFixture {
         }
         let cut = unwrap(&wrapped[..wrapped.len() - 9]).expect_err("a truncated wrapped key");
         assert!(matches!(cut, CKR_WRAPPED_KEY_INVALID | CKR_WRAPPED_KEY_LEN_RANGE), "{kind:#x}: {cut:#x}");
-        let sealed =
-            module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("a non-extractable key");
+        let sealed = module
+            .generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)])
+            .expect("a non-extractable key");
         assert_eq!(wrap(pair.public, sealed, null_mut(), &mut 0), Err(CKR_KEY_UNEXTRACTABLE), "{kind:#x}");
     }
 }
@@ -393,8 +404,8 @@ impl MatrixFixture {
     fn check_unadvertised_functions(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let with = || {
-            let given = CKF_SIGN | CKF_ENCRYPT | CKF_DIGEST | CKF_WRAP;
-            let known = flags & given != 0 || kind == CKM_PKCS5_PBKD2;
+            let known_parameter_flags = CKF_SIGN | CKF_ENCRYPT | CKF_DIGEST | CKF_WRAP;
+            let known = flags & known_parameter_flags != 0 || kind == CKM_PKCS5_PBKD2;
             let bare = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
             if known { mechanism(kind) } else { bare }
         };
@@ -410,7 +421,7 @@ impl MatrixFixture {
             (CKF_DIGEST, "digest"),
         ] {
             if flags & flag == 0 {
-                let code = self.start(what, with(), key).expect_err("not advertised");
+                let code = self.init_operation(what, with(), key).expect_err("not advertised");
                 assert!(refused(code), "{what} {kind:#x}: {code:#x}");
             }
         }
@@ -474,11 +485,11 @@ fn every_advertised_mechanism_passes_the_common_checks() {
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
-    let mut walked = 0;
+    let mut checks_run = 0;
     for kind in kinds {
         let mut info = CK_MECHANISM_INFO::default();
         assert_eq!(call!(module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-        let work: [(CK_FLAGS, MechanismCheck); 8] = [
+        let checks: [(CK_FLAGS, MechanismCheck); 8] = [
             (CKF_SIGN, MatrixFixture::check_signing),
             (CKF_ENCRYPT, MatrixFixture::check_encryption),
             (CKF_DIGEST, MatrixFixture::check_digest),
@@ -488,18 +499,18 @@ fn every_advertised_mechanism_passes_the_common_checks() {
             (CKF_GENERATE, MatrixFixture::check_key_generation),
             (CKF_GENERATE_KEY_PAIR, MatrixFixture::check_pair_generation),
         ];
-        let before = walked;
-        for (flag, test) in work {
+        let before = checks_run;
+        for (flag, test) in checks {
             if info.flags & flag != 0 {
                 test(&bench, kind);
-                walked += 1;
+                checks_run += 1;
             }
         }
         if info.flags & (CKF_SIGN | CKF_VERIFY) == CKF_VERIFY {
             bench.check_verify_only(kind);
-            walked += 1;
+            checks_run += 1;
         }
-        assert!(walked > before, "{kind:#x} is advertised without any function");
+        assert!(checks_run > before, "{kind:#x} is advertised without any function");
         bench.check_unadvertised_functions(kind, info.flags);
         for (one, other) in
             [(CKF_ENCRYPT, CKF_DECRYPT), (CKF_WRAP, CKF_UNWRAP), (CKF_ENCAPSULATE, CKF_DECAPSULATE)]
@@ -507,7 +518,7 @@ fn every_advertised_mechanism_passes_the_common_checks() {
             assert_eq!(info.flags & one != 0, info.flags & other != 0, "{kind:#x}");
         }
     }
-    assert!(walked > 80, "only {walked} mechanism checks ran");
+    assert!(checks_run > 80, "only {checks_run} mechanism checks ran");
     let unknown = call!(module, C_GetMechanismInfo, 0, 0xdead, &mut CK_MECHANISM_INFO::default());
     assert_eq!(unknown, CKR_MECHANISM_INVALID);
 }

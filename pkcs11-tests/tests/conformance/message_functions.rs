@@ -5,7 +5,7 @@ mod calls;
 mod signatures;
 
 use calls::{
-    AEAD_MECHANISMS, MessageParams, encrypt_ordinary, generate_key, message_begin, message_final,
+    AEAD_MECHANISMS, MessageParams, encrypt_with_c_encrypt, generate_key, message_begin, message_final,
     message_init, message_next, process_message,
 };
 use cryptoki_sys::*;
@@ -33,7 +33,7 @@ fn message_encryption_matches_ordinary_encryption() {
             let sealed = process_message(true, session, &mut parts, &plain, Some(size)).0.expect("encrypt");
             assert_eq!(
                 [&sealed[..], &parts.tag].concat(),
-                encrypt_ordinary(session, key, &parts, &plain),
+                encrypt_with_c_encrypt(session, key, &parts, &plain),
                 "{kind:#x}"
             );
             assert_eq!(
@@ -146,7 +146,7 @@ fn forged_messages_are_rejected() {
 #[test]
 fn generated_nonces_never_repeat() {
     let (module, session) = (&fixture().module, fixture().open());
-    for (kind, longest) in [(CKM_AES_GCM, 16), (CKM_AES_CCM, 13)] {
+    for (kind, max_nonce_length) in [(CKM_AES_GCM, 16), (CKM_AES_CCM, 13)] {
         let key = generate_key(module, session, kind);
         let mut seen = BTreeSet::new();
         for process in 0..3 {
@@ -168,19 +168,19 @@ fn generated_nonces_never_repeat() {
         }
         message_init(true, session, kind, key).expect("init");
         let mut fixed = MessageParams {
-            nonce: vec![0xee; longest],
+            nonce: vec![0xee; max_nonce_length],
             fixed_bits: 8,
             ..MessageParams::with_generated_nonce(kind, 9)
         };
         process_message(true, session, &mut fixed, &[1; 9], Some(9)).0.expect("a nonce with a fixed prefix");
-        assert!(fixed.nonce[0] == 0xee && fixed.nonce[1..] != vec![0xee; longest - 1][..]);
-        let refused = |mut parts: MessageParams, why: &str| {
+        assert!(fixed.nonce[0] == 0xee && fixed.nonce[1..] != vec![0xee; max_nonce_length - 1][..]);
+        let refused = |mut parts: MessageParams, reason: &str| {
             let made = process_message(true, session, &mut parts, &[1; 9], Some(9)).0;
-            assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}: {why}");
+            assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}: {reason}");
             assert_eq!(
                 message_begin(true, session, &mut parts),
                 Err(CKR_MECHANISM_PARAM_INVALID),
-                "{kind:#x}: {why}"
+                "{kind:#x}: {reason}"
             );
         };
         refused(
@@ -214,16 +214,16 @@ fn generated_nonces_never_repeat() {
         message_final(true, session).expect("final");
     }
     // CCM needs exactly as much data as the parameter says.
-    message_init(true, session, CKM_AES_CCM, module.aes(session)).expect("init");
+    message_init(true, session, CKM_AES_CCM, module.generate_aes_key(session)).expect("init");
     let mut parts = MessageParams::with_generated_nonce(CKM_AES_CCM, 10);
     assert_eq!(process_message(true, session, &mut parts, &[1; 9], Some(9)).0, Err(CKR_DATA_LEN_RANGE));
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
 #[test]
-fn wrong_parameters_and_states() {
+fn invalid_parameters_and_states_are_rejected() {
     let (module, session) = (&fixture().module, fixture().open());
-    let key = module.aes(session);
+    let key = module.generate_aes_key(session);
     let mut parts = MessageParams::with_generated_nonce(CKM_AES_GCM, 0);
     let early = process_message(true, session, &mut parts, b"data", Some(4)).0;
     assert_eq!(early, Err(CKR_OPERATION_NOT_INITIALIZED));
@@ -261,7 +261,8 @@ fn wrong_parameters_and_states() {
     // An Init call with a NULL mechanism cancels the operation, even during a multi-part message. So does
     // C_SessionCancel.
     message_begin(true, session, &mut parts).expect("begin");
-    check(call!(module, C_MessageEncryptInit, session, null_mut(), 0)).expect("a NULL mechanism should cancel the operation");
+    check(call!(module, C_MessageEncryptInit, session, null_mut(), 0))
+        .expect("a NULL mechanism should cancel the operation");
     assert_eq!(message_final(true, session), Err(CKR_OPERATION_NOT_INITIALIZED));
     message_init(true, session, CKM_AES_GCM, key).expect("init");
     check(call!(module, C_SessionCancel, session, CKF_MESSAGE_ENCRYPT)).expect("cancel");

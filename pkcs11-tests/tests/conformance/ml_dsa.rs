@@ -23,11 +23,14 @@ fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-fn context(hedge: CK_HEDGE_TYPE, context: &'static [u8]) -> CK_SIGN_ADDITIONAL_CONTEXT {
+fn build_context_params(
+    hedge: CK_HEDGE_TYPE,
+    build_context_params: &'static [u8],
+) -> CK_SIGN_ADDITIONAL_CONTEXT {
     CK_SIGN_ADDITIONAL_CONTEXT {
         hedgeVariant: hedge,
-        pContext: context.as_ptr().cast_mut(),
-        ulContextLen: context.len() as CK_ULONG,
+        pContext: build_context_params.as_ptr().cast_mut(),
+        ulContextLen: build_context_params.len() as CK_ULONG,
     }
 }
 
@@ -94,11 +97,17 @@ fn sizes_are_those_of_the_standard() {
 }
 
 #[test]
-fn contexts_and_hedging() {
+fn context_and_hedge_parameters_are_applied() {
     let (module, session) = (&fixture().module, fixture().open());
     let pair = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44);
     let with_context = |hedge, text| {
-        sign(module, session, mechanism_with(CKM_ML_DSA, &mut context(hedge, text)), pair.private, b"data")
+        sign(
+            module,
+            session,
+            mechanism_with(CKM_ML_DSA, &mut build_context_params(hedge, text)),
+            pair.private,
+            b"data",
+        )
     };
     let fixed = with_context(CKH_DETERMINISTIC_REQUIRED, b"one").expect("deterministic");
     assert_eq!(with_context(CKH_DETERMINISTIC_REQUIRED, b"one"), Ok(fixed.clone()));
@@ -106,7 +115,7 @@ fn contexts_and_hedging() {
         assert_ne!(with_context(hedge, b"one"), with_context(hedge, b"one"));
     }
     let check = |text| {
-        let mut parameter = context(CKH_HEDGE_REQUIRED, text);
+        let mut parameter = build_context_params(CKH_HEDGE_REQUIRED, text);
         verify(module, session, mechanism_with(CKM_ML_DSA, &mut parameter), pair.public, b"data", &fixed)
     };
     assert_eq!(check(b"one"), Ok(()));
@@ -121,7 +130,7 @@ fn contexts_and_hedging() {
     assert_eq!(with_context(3, b"one"), refused);
     assert_eq!(with_context(CKH_HEDGE_REQUIRED, &LONG), refused);
     assert!(with_context(CKH_HEDGE_REQUIRED, &LONG[..255]).is_ok());
-    let mut null = CK_SIGN_ADDITIONAL_CONTEXT { pContext: null_mut(), ..context(0, b"one") };
+    let mut null = CK_SIGN_ADDITIONAL_CONTEXT { pContext: null_mut(), ..build_context_params(0, b"one") };
     assert_eq!(sign(module, session, mechanism_with(CKM_ML_DSA, &mut null), pair.private, b"data"), refused);
     assert_eq!(
         sign(module, session, mechanism_with(CKM_ML_DSA, &mut [0u8; 7]), pair.private, b"data"),
@@ -314,7 +323,7 @@ fn pkcs8_seed_files_are_imported() {
             let found = module.find(session, &[number(CKA_CLASS, class), bytes(CKA_LABEL, label.as_bytes())]);
             found.expect("find")[0]
         };
-        let mut parameter = context(CKH_DETERMINISTIC_REQUIRED, b"");
+        let mut parameter = build_context_params(CKH_DETERMINISTIC_REQUIRED, b"");
         let message = test.msg.as_ref().expect("message");
         let made =
             sign(module, session, mechanism_with(CKM_ML_DSA, &mut parameter), key(CKO_PRIVATE_KEY), message);

@@ -163,7 +163,11 @@ fn check_pin_change(module: &Module, session: CK_SESSION_HANDLE) {
     module.generate(session, CKM_AES_KEY_GEN, &key).expect("token key");
     set(PIN, b"new-pin").expect("C_SetPIN");
     check(call!(module, C_Logout, session)).expect("logout");
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_INCORRECT), "the old PIN should be rejected");
+    assert_eq!(
+        module.login(session, CKU_USER, PIN),
+        Err(CKR_PIN_INCORRECT),
+        "the old PIN should be rejected"
+    );
     module.login(session, CKU_USER, b"new-pin").expect("new PIN");
     assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"survivor")]).expect("find").len(), 1);
     set(b"new-pin", PIN).expect("back");
@@ -185,11 +189,19 @@ fn check_lockout(module: &Module, config: &std::path::Path) {
         assert_eq!(flags & CKF_USER_PIN_FINAL_TRY != 0, wrong == 4, "attempt {wrong}");
         assert_eq!(flags & CKF_USER_PIN_LOCKED != 0, wrong == 5, "attempt {wrong}");
     }
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the correct PIN should be rejected while locked");
+    assert_eq!(
+        module.login(session, CKU_USER, PIN),
+        Err(CKR_PIN_LOCKED),
+        "the correct PIN should be rejected while locked"
+    );
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(config).expect("again");
     let session = module.session(RW).expect("session");
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the lockout should survive a restart");
+    assert_eq!(
+        module.login(session, CKU_USER, PIN),
+        Err(CKR_PIN_LOCKED),
+        "the lockout should survive a restart"
+    );
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("reset");
     check(call!(module, C_Logout, session)).expect("logout");

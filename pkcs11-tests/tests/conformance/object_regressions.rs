@@ -18,7 +18,7 @@ fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
 /// The Go library crypto11 searches with an empty CKA_LABEL for a key that has no label. AWS CloudHSM rejects that
 /// search, but this token must accept it.
 #[test]
-fn find_with_empty_label() {
+fn search_with_empty_label_finds_unlabelled_key() {
     let (at, session) = open_session();
     let key = [number(CKA_VALUE_LEN, 16), bytes(CKA_ID, b"unlabelled")];
     let key = at.module.generate(session, CKM_AES_KEY_GEN, &key).expect("key");
@@ -30,21 +30,21 @@ fn find_with_empty_label() {
 }
 
 #[test]
-fn duplicate_cka_id() {
+fn two_keys_may_share_an_id() {
     let (at, session) = open_session();
     let key = [number(CKA_VALUE_LEN, 16), yes(CKA_TOKEN), bytes(CKA_ID, b"twin"), bytes(CKA_LABEL, b"twin")];
-    let mut twins = [0; 2].map(|_| at.module.generate(session, CKM_AES_KEY_GEN, &key).expect("key"));
-    twins.sort_unstable();
+    let mut keys = [0; 2].map(|_| at.module.generate(session, CKM_AES_KEY_GEN, &key).expect("key"));
+    keys.sort_unstable();
     let mut found = at.module.find(session, &[bytes(CKA_ID, b"twin")]).expect("find");
     found.sort_unstable();
-    assert_eq!(found, twins);
-    at.module.destroy(session, twins[0]).expect("destroy");
-    assert_eq!(at.module.find(session, &[bytes(CKA_LABEL, b"twin")]), Ok(vec![twins[1]]));
-    at.module.destroy(session, twins[1]).expect("destroy");
+    assert_eq!(found, keys);
+    at.module.destroy(session, keys[0]).expect("destroy");
+    assert_eq!(at.module.find(session, &[bytes(CKA_LABEL, b"twin")]), Ok(vec![keys[1]]));
+    at.module.destroy(session, keys[1]).expect("destroy");
 }
 
 #[test]
-fn long_ids_and_labels_are_never_cut() {
+fn long_ids_and_labels_are_not_truncated() {
     let (at, session) = open_session();
     let (id, label) = ([7u8; 1000], "\u{e9}".repeat(700));
     let key =
@@ -59,9 +59,9 @@ fn long_ids_and_labels_are_never_cut() {
 
 /// SunPKCS11 and NSS omit CKA_DERIVE when they generate an EC key, and then use the key for ECDH.
 #[test]
-fn ec_key_without_derive_derives() {
+fn ec_key_allows_derivation_by_default() {
     let (at, session) = open_session();
-    let pair = at.module.ec(session, P256);
+    let pair = at.module.generate_ec_pair(session, P256);
     let mut point = at.module.attribute(session, pair.public, CKA_EC_POINT).expect("point");
     let mut params = CK_ECDH1_DERIVE_PARAMS {
         kdf: CKD_NULL,
@@ -84,15 +84,18 @@ fn ec_key_without_derive_derives() {
 /// pkcs11-provider passes both `pApplication` and `Notify` to C_OpenSession. libp11 and NSS pass only one of them.
 #[test]
 fn notify_and_application_pointers_accepted() {
-    unsafe extern "C" fn never(_: CK_SESSION_HANDLE, _: CK_NOTIFICATION, _: CK_VOID_PTR) -> CK_RV {
+    unsafe extern "C" fn abort_if_called(_: CK_SESSION_HANDLE, _: CK_NOTIFICATION, _: CK_VOID_PTR) -> CK_RV {
         std::process::abort()
     }
     let at = fixture();
     let (mut application, mut session) = (0u64, 0);
-    let given = (&raw mut application).cast();
+    let application_pointer = (&raw mut application).cast();
     let flags = CKF_SERIAL_SESSION | CKF_RW_SESSION;
-    assert_eq!(call!(at.module, C_OpenSession, 0, flags, given, Some(never), &mut session), CKR_OK);
-    at.module.ec(session, P256);
+    assert_eq!(
+        call!(at.module, C_OpenSession, 0, flags, application_pointer, Some(abort_if_called), &mut session),
+        CKR_OK
+    );
+    at.module.generate_ec_pair(session, P256);
     assert_eq!((call!(at.module, C_CloseSession, session), application), (CKR_OK, 0));
 }
 
@@ -118,7 +121,7 @@ fn session_limits_say_unlimited_not_minus_one() {
 #[test]
 fn keytool_copies_a_session_key_to_the_token() {
     let (at, session) = open_session();
-    let pair = at.module.ec(session, P256);
+    let pair = at.module.generate_ec_pair(session, P256);
     let change = [yes(CKA_TOKEN), bytes(CKA_ID, b"keytool")];
     let (mut change, mut copy) = (template(&change), 0);
     let code = call!(at.module, C_CopyObject, session, pair.private, change.as_mut_ptr(), 2, &mut copy);
@@ -134,7 +137,11 @@ fn keytool_copies_a_session_key_to_the_token() {
 #[test]
 fn private_key_exposes_public_key_info() {
     let (at, session) = open_session();
-    for pair in [at.module.ec(session, P256), at.module.ed(session), at.module.rsa(session)] {
+    for pair in [
+        at.module.generate_ec_pair(session, P256),
+        at.module.generate_ed25519_pair(session),
+        at.module.generate_rsa_pair(session),
+    ] {
         let info = |key| at.module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
         let public = info(pair.public);
         at.module.destroy(session, pair.public).expect("destroy");
@@ -146,7 +153,7 @@ fn private_key_exposes_public_key_info() {
 /// OpenSSH and older tools name the curve by a PrintableString, newer ones by its OID; the point may
 /// be raw or in an OCTET STRING.
 #[test]
-fn ed25519_by_name_and_oid_points_raw_and_wrapped() {
+fn ed25519_accepts_all_curve_and_point_encodings() {
     let (at, session) = open_session();
     let named = b"\x13\x0cedwards25519";
     for params in [ED25519, named] {
@@ -204,7 +211,10 @@ fn mechanism_list_is_compatible_with_java() {
         // Java does not know HSS. It is verify-only, because a stateful key restored from an older copy would reuse a
         // one-time signature.
         let signs = info.flags & CKF_SIGN != 0 || kind == CKM_HSS;
-        assert!(info.flags & CKF_VERIFY == 0 || signs, "{kind:#x} verifies but does not sign, so Java would disable it");
+        assert!(
+            info.flags & CKF_VERIFY == 0 || signs,
+            "{kind:#x} verifies but does not sign, so Java would disable it"
+        );
     }
 }
 
@@ -222,7 +232,7 @@ fn seeds_and_empty_random_are_accepted() {
 
 /// Oracle keeps data objects beside its master keys, and finds both by long labels.
 #[test]
-fn oracle_names_of_data_objects_and_keys() {
+fn oracle_tde_objects_are_found_by_label() {
     let (at, session) = open_session();
     let label = format!("ORACLE.SECURITY.KM.ENCRYPTION.{}", "3".repeat(60));
     let data = [
@@ -261,9 +271,9 @@ fn oracle_names_of_data_objects_and_keys() {
 
 /// nginx, Apache and BIND log in, then fork their workers.
 #[test]
-fn fork_after_login() {
+fn child_can_sign_after_login_and_fork() {
     let (at, session) = open_session();
-    let pair = at.module.ec(session, P256);
+    let pair = at.module.generate_ec_pair(session, P256);
     let sign = || {
         let (mut hash, mut signature, mut length) = ([1u8; 32], [0u8; 64], 64);
         let code = call!(at.module, C_SignInit, session, &mut bare_mechanism(CKM_ECDSA), pair.private);

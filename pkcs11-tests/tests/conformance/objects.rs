@@ -85,7 +85,7 @@ fn no_validation_is_claimed() {
         let made = module.create(session, &[number(CKA_CLASS, class)]);
         assert_eq!(made, Err(CKR_ATTRIBUTE_VALUE_INVALID), "{class}");
     }
-    let key = module.aes(session);
+    let key = module.generate_aes_key(session);
     assert_eq!(module.attribute(session, key, CKA_OBJECT_VALIDATION_FLAGS), Ok(vec![0; 8]));
 }
 
@@ -93,7 +93,7 @@ fn no_validation_is_claimed() {
 fn every_attribute_of_the_class_is_readable() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
-    let pair = module.ec(session, P256);
+    let pair = module.generate_ec_pair(session, P256);
     let asked = [
         CKA_CLASS,
         CKA_TOKEN,
@@ -195,12 +195,12 @@ fn objects_are_found_changed_copied_and_destroyed() {
         ))
         .map(|()| new)
     };
-    let twin = copy(note, &[no(CKA_TOKEN)]).expect("a session copy");
+    let duplicate = copy(note, &[no(CKA_TOKEN)]).expect("a session copy");
     assert_ne!(
-        module.attribute(session, twin, CKA_UNIQUE_ID),
+        module.attribute(session, duplicate, CKA_UNIQUE_ID),
         module.attribute(session, note, CKA_UNIQUE_ID)
     );
-    assert_eq!(module.attribute(session, twin, CKA_VALUE), Ok(b"text".to_vec()));
+    assert_eq!(module.attribute(session, duplicate, CKA_VALUE), Ok(b"text".to_vec()));
     module.destroy(session, note).expect("destroy");
     assert_eq!(module.destroy(session, note), Err(CKR_OBJECT_HANDLE_INVALID));
     assert_eq!(module.attribute(session, note, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
@@ -235,10 +235,10 @@ fn null_buffer_counts_matches_without_consuming_them() {
     let data = [number(CKA_CLASS, CKO_DATA), bytes(CKA_LABEL, b"one of five")];
     let mut made: Vec<_> = (0..5).map(|_| module.create(session, &data).expect("data")).collect();
     let mut list = template(&label);
-    let count = |most| {
+    let count = |max_count| {
         let mut count = 77;
-        let answer = call!(module, C_FindObjects, session, null_mut(), most, &mut count);
-        (answer, count)
+        let code = call!(module, C_FindObjects, session, null_mut(), max_count, &mut count);
+        (code, count)
     };
     assert_eq!(count(9), (CKR_OPERATION_NOT_INITIALIZED, 77));
     assert_eq!(call!(module, C_FindObjectsInit, session, list.as_mut_ptr(), 1), CKR_OK);
@@ -326,10 +326,14 @@ fn copying_or_guessing_cannot_weaken_a_key() {
     }
     copy(open, yes(CKA_DECRYPT)).expect("a copy of a data key may enable CKA_DECRYPT");
     for usage in [CKA_WRAP, CKA_DERIVE] {
-        assert_eq!(copy(open, yes(usage)), Err(CKR_ATTRIBUTE_READ_ONLY), "a copy must not enable CKA_WRAP or CKA_DERIVE");
+        assert_eq!(
+            copy(open, yes(usage)),
+            Err(CKR_ATTRIBUTE_READ_ONLY),
+            "a copy must not enable CKA_WRAP or CKA_DERIVE"
+        );
     }
-    let twin = copy(open, no(CKA_SIGN)).expect("a copy of a modifiable key may disable a usage");
-    assert_eq!(module.attribute(session, twin, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
+    let duplicate = copy(open, no(CKA_SIGN)).expect("a copy of a modifiable key may disable a usage");
+    assert_eq!(module.attribute(session, duplicate, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
     for guess in [value, [8; 16]] {
         assert_eq!(set(open, bytes(CKA_VALUE, &guess)), Err(CKR_ATTRIBUTE_READ_ONLY));
         assert_eq!(copy(open, bytes(CKA_VALUE, &guess)), Err(CKR_ATTRIBUTE_READ_ONLY));
@@ -356,7 +360,7 @@ fn context_login_works_before_or_after_a_rejected_sign() {
         Err(CKR_OPERATION_NOT_INITIALIZED)
     );
     let (mut hash, mut signature) = ([1u8; 32], [0u8; 64]);
-    for (is_refused, begins_anew) in [(false, false), (true, false), (true, true), (true, false)] {
+    for (is_refused, restarts) in [(false, false), (true, false), (true, true), (true, false)] {
         assert_eq!(call!(module, C_SignInit, session, &mut mechanism, pair.private), CKR_OK);
         assert_eq!(call!(module, C_SignInit, session, &mut mechanism, pair.private), CKR_OPERATION_ACTIVE);
         let mut length = 64;
@@ -366,7 +370,7 @@ fn context_login_works_before_or_after_a_rejected_sign() {
         if is_refused {
             assert_eq!(sign(&mut length, &mut hash, &mut signature), CKR_USER_NOT_LOGGED_IN);
         }
-        if begins_anew {
+        if restarts {
             assert_eq!(call!(module, C_SignInit, session, &mut mechanism, pair.private), CKR_OK);
         }
         module.login(session, CKU_CONTEXT_SPECIFIC, pkcs11_tests::PIN).expect("context login");
@@ -375,7 +379,7 @@ fn context_login_works_before_or_after_a_rejected_sign() {
 }
 
 #[test]
-fn bad_handles_and_pointers_get_their_codes() {
+fn invalid_handles_and_pointers_return_standard_errors() {
     let (at, session) = (fixture(), fixture().open());
     let module = &at.module;
     let nowhere = 0xdead_beef;
@@ -444,7 +448,7 @@ fn many_threads_use_one_token() {
     let at = fixture();
     let key = {
         let session = at.session;
-        at.module.ec(session, P256)
+        at.module.generate_ec_pair(session, P256)
     };
     std::thread::scope(|scope| {
         for thread in 0..8u8 {

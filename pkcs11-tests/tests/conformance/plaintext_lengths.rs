@@ -8,7 +8,7 @@ use pkcs11_tests::{Fixture, PIN, Result, call, check, relaxed_fixture};
 use std::ptr::null_mut;
 
 /// The fill byte that shows which parts of a buffer were not written.
-const UNTOUCHED: u8 = 0xee;
+const FILL_BYTE: u8 = 0xee;
 
 struct DecryptSession {
     at: &'static Fixture,
@@ -32,14 +32,14 @@ impl DecryptSession {
         Ok(out)
     }
 
-    fn begin(&self, kind: &mut CK_MECHANISM) {
+    fn init_decrypt(&self, kind: &mut CK_MECHANISM) {
         check(call!(self.at.module, C_DecryptInit, self.session, kind, self.keys[1])).expect("C_DecryptInit");
     }
 
     /// Calls C_Decrypt, or C_DecryptFinal if `sealed` is `None`, with a buffer of `capacity` bytes. Returns the code,
     /// the reported length, and the buffer followed by guard bytes.
     fn finish_decrypt(&self, sealed: Option<&[u8]>, capacity: usize) -> (CK_RV, usize, Vec<u8>) {
-        let (module, mut memory, mut length) = (&self.at.module, vec![UNTOUCHED; 600], capacity as CK_ULONG);
+        let (module, mut memory, mut length) = (&self.at.module, vec![FILL_BYTE; 600], capacity as CK_ULONG);
         let out = memory.as_mut_ptr();
         let code = match sealed.map(pointer_and_length) {
             Some((data, size)) => call!(module, C_Decrypt, self.session, data, size, out, &mut length),
@@ -55,24 +55,28 @@ impl DecryptSession {
                 let (code, needed, memory) = self.finish_decrypt(sealed, capacity);
                 assert_eq!(code, CKR_BUFFER_TOO_SMALL, "{name}: {capacity} bytes");
                 assert!((plain.len()..plain.len() + 256).contains(&needed), "{name}: {capacity} bytes");
-                assert!(memory.iter().all(|byte| *byte == UNTOUCHED), "{name}: {capacity} bytes");
+                assert!(memory.iter().all(|byte| *byte == FILL_BYTE), "{name}: {capacity} bytes");
             }
         }
         let (code, length, memory) = self.finish_decrypt(sealed, plain.len());
         assert_eq!((code, &memory[..length]), (CKR_OK, plain), "{name}");
-        assert!(memory[length..].iter().all(|byte| *byte == UNTOUCHED), "{name}: bytes were written past the buffer");
+        assert!(
+            memory[length..].iter().all(|byte| *byte == FILL_BYTE),
+            "{name}: bytes were written past the buffer"
+        );
     }
 
     /// Checks both single-part and multi-part decryption.
     fn check_single_and_multi_part(&self, kind: &mut CK_MECHANISM, sealed: &[u8], plain: &[u8]) {
         let name = format!("{:#x} of {} bytes", kind.mechanism, plain.len());
         let (module, (data, size)) = (&self.at.module, pointer_and_length(sealed));
-        self.begin(kind);
-        let mut longest = 0;
-        check(call!(module, C_Decrypt, self.session, data, size, null_mut(), &mut longest)).expect("length");
-        assert!(longest as usize >= plain.len(), "{name}");
+        self.init_decrypt(kind);
+        let mut max_length = 0;
+        check(call!(module, C_Decrypt, self.session, data, size, null_mut(), &mut max_length))
+            .expect("length");
+        assert!(max_length as usize >= plain.len(), "{name}");
         self.assert_exact_buffer_suffices(Some(sealed), plain, &name);
-        self.begin(kind);
+        self.init_decrypt(kind);
         // After CKR_BUFFER_TOO_SMALL, an application may switch to multi-part calls.
         assert_eq!(self.finish_decrypt(Some(sealed), plain.len() - 1).0, CKR_BUFFER_TOO_SMALL, "{name}");
         let (mut first, mut length) = (vec![0; 600], 600);
@@ -86,7 +90,7 @@ impl DecryptSession {
 fn exact_size_plaintext_buffer_is_accepted() {
     let at = relaxed_fixture();
     let (module, session) = (&at.module, at.open());
-    let (aes, rsa) = (module.aes(session), module.rsa(session));
+    let (aes, rsa) = (module.generate_aes_key(session), module.generate_rsa_pair(session));
     let des3 = module.generate(session, CKM_DES3_KEY_GEN, &[]).expect("a key");
     let of_aes = [
         CKM_AES_CBC_PAD,
@@ -102,16 +106,16 @@ fn exact_size_plaintext_buffer_is_accepted() {
         .chain([(CKM_DES3_CBC_PAD, [des3; 2])]);
     for (kind, keys) in kinds {
         let (run, mut kind) = (DecryptSession { at, session, keys }, mechanism(kind));
-        let mut walked = 0;
+        let mut tested = 0;
         for length in [1, 5, 15, 16, 17, 47, 48] {
             let plain: Vec<u8> = (0..length).collect();
             // Unpadded block modes reject partial blocks, so those lengths are skipped.
             if let Ok(sealed) = run.encrypt(&mut kind, &plain) {
                 run.check_single_and_multi_part(&mut kind, &sealed, &plain);
-                walked += 1;
+                tested += 1;
             }
         }
-        assert!(walked >= 2, "{:#x}", kind.mechanism);
+        assert!(tested >= 2, "{:#x}", kind.mechanism);
     }
     let run = DecryptSession { at, session, keys: [aes; 2] };
     let sealed = run.encrypt(&mut ccm(5), b"plain").expect("C_Encrypt");
@@ -131,7 +135,7 @@ fn always_authenticate_key_does_not_leak_plaintext_lengths() {
     let run = DecryptSession { at, session, keys: [pair.public, pair.private] };
     let sealed =
         [&b"short"[..], b"a longer one"].map(|plain| run.encrypt(&mut kind, plain).expect("C_Encrypt"));
-    run.begin(&mut kind);
+    run.init_decrypt(&mut kind);
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("the password");
     for sealed in &sealed {
         let (code, needed, _) = run.finish_decrypt(Some(sealed), 4);

@@ -7,12 +7,16 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::ptr::null_mut;
 
-fn start() -> (&'static Fixture, CK_SESSION_HANDLE) {
+fn open_fixture_session() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
 }
 
 /// Generates a key pair whose private key has CKA_ALWAYS_AUTHENTICATE.
-fn always_authenticate_pair(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[Attribute]) -> KeyPairHandles {
+fn generate_always_authenticate_pair(
+    at: &Fixture,
+    session: CK_SESSION_HANDLE,
+    uses: &[Attribute],
+) -> KeyPairHandles {
     let private = [&[yes(CKA_ALWAYS_AUTHENTICATE)], uses].concat();
     let public = [number(CKA_MODULUS_BITS, 2048)];
     at.module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("a pair")
@@ -21,8 +25,9 @@ fn always_authenticate_pair(at: &Fixture, session: CK_SESSION_HANDLE, uses: &[At
 /// Every error ends an operation, except a buffer that is too short (§5.11.2 and similar).
 #[test]
 fn null_pointer_terminates_operation() {
-    let (at, session) = start();
-    let (module, aes, ec) = (&at.module, at.module.aes(session), at.module.ec(session, P256));
+    let (at, session) = open_fixture_session();
+    let (module, aes, ec) =
+        (&at.module, at.module.generate_aes_key(session), at.module.generate_ec_pair(session, P256));
     let (mut data, mut out) = ([0u8; 32], [0u8; 64]);
     let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
     let (mut ecb, mut hash, mut ecdsa) =
@@ -50,8 +55,9 @@ fn null_pointer_terminates_operation() {
 
 #[test]
 fn null_pointer_terminates_multipart_message() {
-    let (at, session) = start();
-    let (module, ec, mut ecdsa) = (&at.module, at.module.ec(session, P256), mechanism(CKM_ECDSA_SHA256));
+    let (at, session) = open_fixture_session();
+    let (module, ec, mut ecdsa) =
+        (&at.module, at.module.generate_ec_pair(session, P256), mechanism(CKM_ECDSA_SHA256));
     let (mut signature, none) = ([0u8; 64], null_mut());
     check(call!(module, C_MessageSignInit, session, &mut ecdsa, ec.private)).expect("C_MessageSignInit");
     for _ in 0..2 {
@@ -66,10 +72,10 @@ fn null_pointer_terminates_multipart_message() {
 /// A CKU_CONTEXT_SPECIFIC login authorises one operation: the one most recently started or rejected (§5.6.8).
 #[test]
 fn context_specific_login_authorizes_one_operation() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let (module, mut pkcs) = (&at.module, mechanism(CKM_RSA_PKCS));
     assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, PIN), Err(CKR_OPERATION_NOT_INITIALIZED));
-    let pair = always_authenticate_pair(at, session, &[yes(CKA_SIGN), yes(CKA_DECRYPT)]);
+    let pair = generate_always_authenticate_pair(at, session, &[yes(CKA_SIGN), yes(CKA_DECRYPT)]);
     let (mut data, mut out) = ([0u8; 256], [0u8; 256]);
     let (data, out) = (data.as_mut_ptr(), out.as_mut_ptr());
     let sign = || call!(module, C_Sign, session, data, 32, out, &mut 256);
@@ -144,7 +150,7 @@ fn unwrap_key(
 /// CKM_AES_KEY_WRAP pads with zeros. The unwrapped key is as long as CKA_VALUE_LEN says (§6.13.7).
 #[test]
 fn key_wrap_accepts_keys_of_any_length() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let (module, under, mut kind) =
         (&at.module, at.module.aes_wrapping_key(session), mechanism(CKM_AES_KEY_WRAP));
     for (length, sealed_length) in [(20, 32), (5, 24), (16, 24), (32, 40)] {
@@ -162,7 +168,9 @@ fn key_wrap_accepts_keys_of_any_length() {
         let cut = unwrap_key(at, session, (&mut kind, under), &sealed, &short);
         assert_eq!(cut, Err(CKR_WRAPPED_KEY_INVALID), "{length}");
     }
-    for (pair, key_type) in [(module.ec(session, P256), CKK_EC), (module.rsa(session), CKK_RSA)] {
+    for (pair, key_type) in
+        [(module.generate_ec_pair(session, P256), CKK_EC), (module.generate_rsa_pair(session), CKK_RSA)]
+    {
         let sealed = wrap_key(at, session, &mut kind, under, pair.private).expect("C_WrapKey");
         let output = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, key_type)];
         let back = unwrap_key(at, session, (&mut kind, under), &sealed, &output).expect("C_UnwrapKey");
@@ -174,9 +182,9 @@ fn key_wrap_accepts_keys_of_any_length() {
 /// C_WrapKey with a token-generated nonce (§6.13.5, §6.13.6), including nonce lengths that CCM allows and GCM does not.
 #[test]
 fn wrap_parameters_support_token_generated_nonce() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let (module, under) = (&at.module, at.module.aes_wrapping_key(session));
-    let key = module.aes(session);
+    let key = module.generate_aes_key(session);
     for (kind, length) in [(CKM_AES_GCM, 12), (CKM_AES_CCM, 12), (CKM_AES_CCM, 7), (CKM_AES_CCM, 11)] {
         let (mut nonce, mut aad) = (vec![0u8; length], b"header".to_vec());
         let (place, size) = (nonce.as_mut_ptr(), length as CK_ULONG);
@@ -222,8 +230,9 @@ fn wrap_parameters_support_token_generated_nonce() {
 
 #[test]
 fn mismatched_public_key_info_is_rejected() {
-    let (at, session) = start();
-    let (module, one, other) = (&at.module, at.module.ec(session, P256), at.module.ec(session, P256));
+    let (at, session) = open_fixture_session();
+    let (module, one, other) =
+        (&at.module, at.module.generate_ec_pair(session, P256), at.module.generate_ec_pair(session, P256));
     let info = |key| module.attribute(session, key, CKA_PUBLIC_KEY_INFO).expect("CKA_PUBLIC_KEY_INFO");
     let import = |scalar: &[u8], info: &[u8]| {
         let template = [
@@ -256,10 +265,12 @@ fn mismatched_public_key_info_is_rejected() {
 
 #[test]
 fn ec_point_search_matches_raw_and_der_encodings() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let module = &at.module;
-    let pairs =
-        [(module.ed(session), CKK_EC_EDWARDS, ED25519), (module.x25519(session), CKK_EC_MONTGOMERY, X25519)];
+    let pairs = [
+        (module.generate_ed25519_pair(session), CKK_EC_EDWARDS, ED25519),
+        (module.generate_x25519_pair(session), CKK_EC_MONTGOMERY, X25519),
+    ];
     for (pair, key_type, params) in pairs {
         let held = module.attribute(session, pair.public, CKA_EC_POINT).expect("point");
         module.destroy(session, pair.public).expect("C_DestroyObject");
@@ -281,25 +292,29 @@ fn ec_point_search_matches_raw_and_der_encodings() {
 
 #[test]
 fn ml_kem_produces_keys_of_requested_length() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     let (module, pair) =
         (&at.module, at.module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768));
     for (key_type, length) in [(CKK_AES, 16), (CKK_AES, 24), (CKK_AES, 32), (CKK_GENERIC_SECRET, 16)] {
         let asked = [number(CKA_KEY_TYPE, key_type), number(CKA_VALUE_LEN, length)];
-        let (ciphertext, ours) = module.encapsulate(session, pair.public, &asked).expect("C_EncapsulateKey");
-        let theirs =
+        let (ciphertext, encapsulated) =
+            module.encapsulate(session, pair.public, &asked).expect("C_EncapsulateKey");
+        let decapsulated =
             module.decapsulate(session, pair.private, &asked, &ciphertext).expect("C_DecapsulateKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
-        assert_eq!(check_value(ours), check_value(theirs), "{length}");
-        assert_eq!(module.attribute(session, ours, CKA_VALUE_LEN), Ok(length.to_ne_bytes().to_vec()));
+        assert_eq!(check_value(encapsulated), check_value(decapsulated), "{length}");
+        assert_eq!(module.attribute(session, encapsulated, CKA_VALUE_LEN), Ok(length.to_ne_bytes().to_vec()));
     }
     let long = [number(CKA_VALUE_LEN, 33)];
-    assert!(module.encapsulate(session, pair.public, &long).is_err(), "a key longer than the 32-byte shared secret should be rejected");
+    assert!(
+        module.encapsulate(session, pair.public, &long).is_err(),
+        "a key longer than the 32-byte shared secret should be rejected"
+    );
 }
 
 #[test]
 fn invalid_rsa_exponent_is_template_inconsistent() {
-    let (at, session) = start();
+    let (at, session) = open_fixture_session();
     for exponent in [&[1][..], &[4], &[0], &[1, 0, 0, 0, 1]] {
         let public = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, exponent)];
         let made = at.module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &[]);

@@ -6,14 +6,19 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, check};
 use std::ptr::null_mut;
 
-fn save(module: &Module, session: CK_SESSION_HANDLE) -> Vec<u8> {
+fn save_state(module: &Module, session: CK_SESSION_HANDLE) -> Vec<u8> {
     let (mut state, mut length) = (vec![0; 1024], 1024);
     check(call!(module, C_GetOperationState, session, state.as_mut_ptr(), &mut length)).expect("save");
     state.truncate(length as usize);
     state
 }
 
-fn restore(module: &Module, session: CK_SESSION_HANDLE, state: &[u8], key: CK_OBJECT_HANDLE) -> Result<()> {
+fn restore_state(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    state: &[u8],
+    key: CK_OBJECT_HANDLE,
+) -> Result<()> {
     let (pointer, length) = (state.as_ptr().cast_mut(), state.len() as CK_ULONG);
     check(call!(module, C_SetOperationState, session, pointer, length, 0, key))
 }
@@ -46,25 +51,25 @@ fn saved_state_is_bound_to_its_slot_login_and_initialization() {
     module.login(officer, CKU_USER, PIN).expect("user login");
 
     let session = session_with_active_digest(&module);
-    let digest = save(&module, session);
-    restore(&module, session, &digest, 0).expect("restoring in the original session");
+    let digest = save_state(&module, session);
+    restore_state(&module, session, &digest, 0).expect("restoring in the original session");
     let mut elsewhere = 0;
     check(call!(module, C_OpenSession, 1, RW, null_mut(), None, &mut elsewhere)).expect("C_OpenSession");
-    assert_eq!(restore(&module, elsewhere, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "another slot");
+    assert_eq!(restore_state(&module, elsewhere, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "another slot");
 
-    let pair = module.ec(officer, P256);
+    let pair = module.generate_ec_pair(officer, P256);
     check(call!(module, C_SignInit, officer, &mut mechanism(CKM_ECDSA_SHA256), pair.private))
         .expect("C_SignInit");
-    let signing = save(&module, officer);
-    restore(&module, officer, &signing, pair.private).expect("with its key");
+    let signing = save_state(&module, officer);
+    restore_state(&module, officer, &signing, pair.private).expect("with its key");
     check(call!(module, C_Logout, officer)).expect("C_Logout");
-    assert_eq!(restore(&module, officer, &signing, pair.private), Err(CKR_KEY_CHANGED), "after logout");
-    restore(&module, session, &digest, 0).expect("a digest needs no login");
+    assert_eq!(restore_state(&module, officer, &signing, pair.private), Err(CKR_KEY_CHANGED), "after logout");
+    restore_state(&module, session, &digest, 0).expect("a digest needs no login");
 
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     module.initialize(&config).expect("C_Initialize");
     let session = session_with_active_digest(&module);
-    assert_eq!(restore(&module, session, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "after C_Finalize");
-    let again = save(&module, session);
-    restore(&module, session, &again, 0).expect("a newly saved state should be accepted");
+    assert_eq!(restore_state(&module, session, &digest, 0), Err(CKR_SAVED_STATE_INVALID), "after C_Finalize");
+    let again = save_state(&module, session);
+    restore_state(&module, session, &again, 0).expect("a newly saved state should be accepted");
 }

@@ -11,10 +11,10 @@ use std::path::Path;
 use std::ptr::null_mut;
 
 const LABEL: &[u8] = b"the same for all";
-const BUILT_IN: &str = "built-in";
+const BUILT_IN_OBJECT_NAME: &str = "built-in";
 
 /// Creates a key or a data object, and stores `name` in its CKA_ID or CKA_APPLICATION.
-fn create(
+fn create_named_object(
     module: &Module,
     session: CK_SESSION_HANDLE,
     class: CK_OBJECT_CLASS,
@@ -29,22 +29,23 @@ fn create(
     module.create(session, &template).expect("an object")
 }
 
-fn name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> String {
+fn read_object_name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> String {
     let read = |kind| module.attribute(session, object, kind);
     match read(CKA_ID).or_else(|_| read(CKA_APPLICATION)) {
-        Ok(name) => String::from_utf8(name).expect("text"),
+        Ok(read_object_name) => String::from_utf8(read_object_name).expect("text"),
         Err(code) => {
             assert_eq!(code, CKR_ATTRIBUTE_TYPE_INVALID);
-            BUILT_IN.into()
+            BUILT_IN_OBJECT_NAME.into()
         }
     }
 }
 
 /// Returns the names of the search results. Consecutive built-in objects are collapsed into one.
-fn search(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -> Vec<String> {
+fn find_object_names(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -> Vec<String> {
     let found = module.find(session, template).expect("a search");
-    let mut names: Vec<_> = found.into_iter().map(|object| name(module, session, object)).collect();
-    names.dedup_by(|one, other| one == BUILT_IN && other == BUILT_IN);
+    let mut names: Vec<_> =
+        found.into_iter().map(|object| read_object_name(module, session, object)).collect();
+    names.dedup_by(|one, other| one == BUILT_IN_OBJECT_NAME && other == BUILT_IN_OBJECT_NAME);
     names
 }
 
@@ -57,14 +58,14 @@ fn reconnect(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
 
 /// Logs in as the user bob and creates the token's oldest objects: one public object, two keys shared with the default
 /// user, and two keys transferred to that user.
-fn create_as_bob(alone: &ExclusiveFixture) {
-    let module = &alone.module;
-    create_crypto_user(&alone.config, "bob", b"bob-9876");
+fn create_as_bob(exclusive: &ExclusiveFixture) {
+    let module = &exclusive.module;
+    create_crypto_user(&exclusive.config, "bob", b"bob-9876");
     let session = module.session(RW).expect("a session");
     module.login(session, CKU_USER, b"bob:bob-9876").expect("bob");
-    create(module, session, CKO_DATA, "public of bob", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
+    create_named_object(module, session, CKO_DATA, "public of bob", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
     let keys = ["shared 1", "given 1", "shared 2", "given 2"]
-        .map(|name| create(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]));
+        .map(|name| create_named_object(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]));
     for (key, how) in keys.into_iter().zip([SHARED_WITH, OWNER, SHARED_WITH, OWNER]).rev() {
         assert_eq!(set(module, session, key, how, b"user"), CKR_OK);
     }
@@ -72,14 +73,14 @@ fn create_as_bob(alone: &ExclusiveFixture) {
 }
 
 /// Creates keys and data objects in turn, modifies the oldest ones, and returns all names.
-fn create_own(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<String> {
+fn create_user_objects(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<String> {
     let names: Vec<_> = (0..count).map(|number| format!("own {number}")).collect();
     let classes = [CKO_SECRET_KEY, CKO_DATA].into_iter().cycle();
     let stored = [yes(CKA_TOKEN), yes(CKA_PRIVATE)];
     let objects: Vec<_> = names
         .iter()
         .zip(classes)
-        .map(|(name, class)| create(module, session, class, name, &stored))
+        .map(|(name, class)| create_named_object(module, session, class, name, &stored))
         .collect();
     for object in &objects[..2] {
         for label in [b"another", LABEL] {
@@ -93,17 +94,20 @@ fn create_own(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<
 fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
     let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();
     let of_others = names(&["shared 1", "given 1", "shared 2", "given 2", "public of bob"]);
-    let (public, built_in) = (names(&["own public"]), names(&[BUILT_IN]));
+    let (public, built_in) = (names(&["own public"]), names(&[BUILT_IN_OBJECT_NAME]));
     for template in [vec![], vec![bytes(CKA_LABEL, LABEL)], vec![yes(CKA_TOKEN)]] {
         let session = reconnect(module, config);
         let other_session = module.session(RW).expect("a session");
         let mut of_sessions =
             [(other_session, "session 1"), (session, "session 2"), (other_session, "session 3")]
-                .map(|(session, name)| (create(module, session, CKO_DATA, name, &[]), name));
+                .map(|(session, name)| (create_named_object(module, session, CKO_DATA, name, &[]), name));
         of_sessions.sort();
         let of_sessions = names(&of_sessions.map(|(_, name)| name));
         // The newest key is used first, so it has the lowest handle in a process.
-        assert_eq!(search(module, session, &[bytes(CKA_ID, own[own.len() - 2].as_bytes())]).len(), 1);
+        assert_eq!(
+            find_object_names(module, session, &[bytes(CKA_ID, own[own.len() - 2].as_bytes())]).len(),
+            1
+        );
         let expected = match template.first().map(|attribute| attribute.kind) {
             // Without a template, the creator of a public object does not affect its position.
             None => [own, &of_sessions, &of_others, &public, &built_in].concat(),
@@ -111,7 +115,7 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
             Some(_) => [&public, own, &of_others, &built_in].concat(),
         };
         for round in ["first", "second"] {
-            assert_eq!(search(module, session, &template), expected, "{context}, {round} search");
+            assert_eq!(find_object_names(module, session, &template), expected, "{context}, {round} search");
         }
     }
 }
@@ -121,21 +125,21 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
 #[test]
 fn search_order_is_the_same_locally_remotely_and_after_restore() {
     for (count, hidden) in [(2, 40), (36, 0)] {
-        let alone = ExclusiveFixture::with_token();
-        let (module, config) = (&alone.module, &alone.config);
-        create_as_bob(&alone);
+        let exclusive = ExclusiveFixture::with_token();
+        let (module, config) = (&exclusive.module, &exclusive.config);
+        create_as_bob(&exclusive);
         let session = module.session(RW).expect("a session");
         module.login(session, CKU_USER, b"bob:bob-9876").expect("bob");
         for _ in 0..hidden {
-            create(module, session, CKO_SECRET_KEY, "private of bob", &[yes(CKA_TOKEN)]);
+            create_named_object(module, session, CKO_SECRET_KEY, "private of bob", &[yes(CKA_TOKEN)]);
         }
         let session = reconnect(module, config);
-        create(module, session, CKO_DATA, "own public", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
-        let own = create_own(module, session, count);
+        create_named_object(module, session, CKO_DATA, "own public", &[yes(CKA_TOKEN), no(CKA_PRIVATE)]);
+        let own = create_user_objects(module, session, count);
         check_order(module, config, &own, "in the process");
         let service = Service::start(config);
         check_order(module, &service.client, &own, "at a socket");
-        let (_directory, restored) = restored_copy(config);
+        let (_directory, restored) = back_up_and_restore(config);
         check_order(module, &restored, &own, "after a restore");
         let host = Host::start(&restored);
         check_order(module, &network::enroll(&[&host], "client", &[]), &own, "over TLS");
@@ -144,7 +148,7 @@ fn search_order_is_the_same_locally_remotely_and_after_restore() {
 }
 
 /// Restores a backup of this token in a new directory, and returns the configuration there.
-fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
+fn back_up_and_restore(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
     let (directory, restored) = cheap_config();
     let [key, backup] =
         ["recovery.key", "backup"].map(|name| directory.path().join(name).display().to_string());
@@ -164,35 +168,35 @@ fn restored_copy(config: &Path) -> (tempfile::TempDir, std::path::PathBuf) {
 /// in tokens from earlier releases.
 #[test]
 fn keys_are_oldest_first_whatever_their_order_in_the_file() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
+    let exclusive = ExclusiveFixture::with_token();
+    let module = &exclusive.module;
     let session = module.user();
     let names: Vec<_> = (0..8).map(|number| format!("key {number}")).collect();
     for name in &names {
-        create(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]);
+        create_named_object(module, session, CKO_SECRET_KEY, name, &[yes(CKA_TOKEN)]);
     }
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let file = rusqlite::Connection::open(alone.directory().join("token.db")).expect("the file");
+    let file = rusqlite::Connection::open(exclusive.directory().join("token.db")).expect("the file");
     file.execute("UPDATE records SET rowid = 1000 - rowid", []).expect("reversed rows");
     drop(file);
-    module.initialize(&alone.config).expect("C_Initialize");
-    assert_eq!(search(module, module.user(), &[bytes(CKA_LABEL, LABEL)]), names);
+    module.initialize(&exclusive.config).expect("C_Initialize");
+    assert_eq!(find_object_names(module, module.user(), &[bytes(CKA_LABEL, LABEL)]), names);
 }
 
 /// OpenSSL's provider reads the profile objects while it starts, by handles from an earlier search.
 #[test]
 fn handles_of_profile_objects_survive_a_restart_of_the_service() {
-    let alone = ExclusiveFixture::with_token();
-    let (module, profiles) = (&alone.module, [number(CKA_CLASS, CKO_PROFILE)]);
+    let exclusive = ExclusiveFixture::with_token();
+    let (module, profiles) = (&exclusive.module, [number(CKA_CLASS, CKO_PROFILE)]);
     let in_process = module.find(module.user(), &profiles).expect("a search");
-    let service = Service::start(&alone.config);
+    let service = Service::start(&exclusive.config);
     let session = reconnect(module, &service.client);
     let found = module.find(session, &profiles).expect("a search");
     let read = || found.iter().map(|one| module.attribute(session, *one, CKA_PROFILE_ID)).collect::<Vec<_>>();
     let before = read();
     assert!(!before.is_empty() && before.iter().all(Result::is_ok), "{before:?}");
     drop(service);
-    let _service = Service::start(&alone.config);
+    let _service = Service::start(&exclusive.config);
     assert_eq!(read(), before);
     assert_eq!(found, in_process);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::ptr::null_mut;
 
 /// A PKCS#11 function with one input buffer and one output buffer.
-type Transform =
+type InputOutputFunction =
     unsafe extern "C" fn(CK_SESSION_HANDLE, *mut CK_BYTE, CK_ULONG, *mut CK_BYTE, *mut CK_ULONG) -> CK_RV;
 
 /// A session for one test, and an RSA key pair with all usage flags.
@@ -23,7 +23,7 @@ impl RsaSession {
     fn new() -> RsaSession {
         let at = fixture();
         let session = at.open();
-        RsaSession { fixture: at, session, pair: at.module.rsa(session) }
+        RsaSession { fixture: at, session, pair: at.module.generate_rsa_pair(session) }
     }
 
     fn sign_init(&self, mut mechanism: CK_MECHANISM, key: CK_OBJECT_HANDLE) -> Result<()> {
@@ -34,12 +34,12 @@ impl RsaSession {
         check(call!(self.fixture.module, C_VerifyRecoverInit, self.session, &mut mechanism, key))
     }
 
-    fn sign_function(&self) -> Transform {
+    fn sign_function(&self) -> InputOutputFunction {
         // SAFETY: `list` points to the loaded module's function table.
         unsafe { (*self.fixture.module.list).C_SignRecover }.expect("C_SignRecover")
     }
 
-    fn verify_function(&self) -> Transform {
+    fn verify_function(&self) -> InputOutputFunction {
         // SAFETY: `list` points to the loaded module's function table.
         unsafe { (*self.fixture.module.list).C_VerifyRecover }.expect("C_VerifyRecover")
     }
@@ -48,7 +48,7 @@ impl RsaSession {
     /// reported length.
     fn call_with_buffer(
         &self,
-        function: Transform,
+        function: InputOutputFunction,
         input: &[u8],
         capacity: usize,
     ) -> std::result::Result<Vec<u8>, (CK_RV, usize)> {
@@ -64,7 +64,7 @@ impl RsaSession {
         Ok(out)
     }
 
-    fn query_length(&self, function: Transform, input: &[u8]) -> Result<usize> {
+    fn query_length(&self, function: InputOutputFunction, input: &[u8]) -> Result<usize> {
         let (data, size) = (input.as_ptr().cast_mut(), input.len() as CK_ULONG);
         let mut length = 0xdead_beef;
         // SAFETY: the input pointer is valid, and a NULL output pointer only queries the length.
@@ -100,7 +100,7 @@ impl Drop for RsaSession {
 }
 
 /// Lists every mechanism, and whether it advertises signatures with message recovery.
-fn mechanisms() -> Vec<(CK_MECHANISM_TYPE, bool)> {
+fn list_mechanisms_with_recovery_flag() -> Vec<(CK_MECHANISM_TYPE, bool)> {
     let module = &fixture().module;
     let mut count = 0;
     check(call!(module, C_GetMechanismList, 0, null_mut(), &mut count)).expect("count");
@@ -117,7 +117,7 @@ fn mechanisms() -> Vec<(CK_MECHANISM_TYPE, bool)> {
 }
 
 /// Returns the test data for a mechanism, chosen so that all of it is recovered.
-fn data(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
+fn sample_data(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
     match kind {
         CKM_RSA_PKCS => vec![5; 51],
         CKM_RSA_X_509 => [vec![0], vec![7; 255]].concat(),
@@ -128,9 +128,9 @@ fn data(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
 #[test]
 fn data_is_recovered_from_its_signature() {
     let run = RsaSession::new();
-    let mut walked = 0;
-    for (kind, _) in mechanisms().into_iter().filter(|(_, recovers)| *recovers) {
-        let (data, sign, verify) = (data(kind), run.sign_function(), run.verify_function());
+    let mut tested = 0;
+    for (kind, _) in list_mechanisms_with_recovery_flag().into_iter().filter(|(_, recovers)| *recovers) {
+        let (data, sign, verify) = (sample_data(kind), run.sign_function(), run.verify_function());
         run.sign_init(mechanism(kind), run.pair.private).expect("C_SignRecoverInit");
         assert_eq!(run.query_length(sign, &data), Ok(256));
         assert_eq!(run.call_with_buffer(sign, &data, 255), Err((CKR_BUFFER_TOO_SMALL, 256)));
@@ -153,9 +153,9 @@ fn data_is_recovered_from_its_signature() {
         let start = memory.as_mut_ptr();
         let code = call!(run.fixture.module, C_VerifyRecover, run.session, start, 256, start, &mut length);
         assert_eq!((code, &memory[..length as usize]), (CKR_OK, &data[..]), "{kind:#x} in place");
-        walked += 1;
+        tested += 1;
     }
-    assert!(walked >= 2, "only {walked} mechanisms were tested");
+    assert!(tested >= 2, "only {tested} mechanisms were tested");
     for length in [0, 1, 245] {
         let data = vec![0xff; length];
         let signature = run.sign(CKM_RSA_PKCS, run.pair.private, &data).expect("sign");
@@ -169,7 +169,7 @@ fn invalid_signature_recovers_no_data() {
     let run = RsaSession::new();
     for kind in [CKM_RSA_PKCS, CKM_RSA_X_509] {
         let (private, public) = (run.pair.private, run.pair.public);
-        let signature = run.sign(kind, private, &data(kind)).expect("sign");
+        let signature = run.sign(kind, private, &sample_data(kind)).expect("sign");
         for cut in [&signature[1..], &[&signature[..], &[0]].concat(), &[]] {
             assert_eq!(run.recover(kind, public, cut), Err(CKR_SIGNATURE_LEN_RANGE), "{kind:#x}");
         }
@@ -180,10 +180,18 @@ fn invalid_signature_recovers_no_data() {
             "{kind:#x}: a signature above the modulus should be rejected"
         );
         let again = run.call_with_buffer(run.verify_function(), &signature, 256);
-        assert_eq!(again, Err((CKR_OPERATION_NOT_INITIALIZED, 256)), "an error should terminate the operation");
+        assert_eq!(
+            again,
+            Err((CKR_OPERATION_NOT_INITIALIZED, 256)),
+            "an error should terminate the operation"
+        );
         let long = vec![1; 257];
         assert_eq!(run.sign(kind, private, &long), Err(CKR_DATA_LEN_RANGE), "{kind:#x}");
-        assert_eq!(run.recover(kind, public, &signature), Ok(data(kind)), "the session should still be usable");
+        assert_eq!(
+            run.recover(kind, public, &signature),
+            Ok(sample_data(kind)),
+            "the session should still be usable"
+        );
     }
     let signature = run.sign(CKM_RSA_PKCS, run.pair.private, b"data").expect("sign");
     for place in [0, 100, 255] {
@@ -205,9 +213,9 @@ fn invalid_signature_recovers_no_data() {
     {
         let signature =
             run.sign(CKM_RSA_X_509, run.pair.private, &block(start, padding)).expect("a raw signature");
-        let answer = run.recover(CKM_RSA_PKCS, run.pair.public, &signature);
+        let result = run.recover(CKM_RSA_PKCS, run.pair.public, &signature);
         let expected = if good { Ok(vec![9; 245]) } else { Err(CKR_SIGNATURE_INVALID) };
-        assert_eq!(answer, expected, "{start:?} and {padding} bytes");
+        assert_eq!(result, expected, "{start:?} and {padding} bytes");
     }
 }
 
@@ -215,7 +223,7 @@ fn invalid_signature_recovers_no_data() {
 fn wrong_keys_mechanisms_and_states_are_rejected() {
     let run = RsaSession::new();
     let (module, session, pair) = (&run.fixture.module, run.session, run.pair);
-    let (aes, ec) = (module.aes(session), module.ec(session, P256));
+    let (aes, ec) = (module.generate_aes_key(session), module.generate_ec_pair(session, P256));
     for kind in [CKM_RSA_PKCS, CKM_RSA_X_509] {
         for (key, code) in [
             (aes, CKR_KEY_TYPE_INCONSISTENT),
@@ -235,7 +243,8 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
         }
         run.sign_init(with_invalid_parameter(kind), pair.private)
             .expect("C_SignRecoverInit, which has no parameter");
-        run.verify_init(mechanism(kind), pair.public).expect("signing and verification may be active together");
+        run.verify_init(mechanism(kind), pair.public)
+            .expect("signing and verification may be active together");
         assert_eq!(run.sign_init(mechanism(kind), pair.private), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
         // These operations are single-part, and their state cannot be saved.
@@ -255,7 +264,8 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER | CKF_VERIFY), CKR_OK);
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(call!(module, C_SessionCancel, session, CKF_VERIFY_RECOVER), CKR_OK);
-        run.verify_init(mechanism(kind), pair.public).expect("the previous operation should have been cancelled");
+        run.verify_init(mechanism(kind), pair.public)
+            .expect("the previous operation should have been cancelled");
         assert_eq!(call!(module, C_VerifyRecoverInit, session, null_mut(), 0), CKR_OK);
         run.sign_init(mechanism(kind), pair.private).expect("C_SignRecoverInit");
         assert_eq!(call!(module, C_SessionCancel, session, CKF_SIGN_RECOVER), CKR_OK);
@@ -263,13 +273,13 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
         assert_eq!(run.call_with_buffer(run.sign_function(), b"data", 256), early);
         assert_eq!(run.call_with_buffer(run.verify_function(), &[1; 256], 256), early);
     }
-    for (kind, _) in mechanisms().into_iter().filter(|(_, recovers)| !*recovers) {
+    for (kind, _) in list_mechanisms_with_recovery_flag().into_iter().filter(|(_, recovers)| !*recovers) {
         let refusals = [CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID];
-        for answer in [
+        for result in [
             run.sign_init(parameterless_mechanism(kind), pair.private),
             run.verify_init(parameterless_mechanism(kind), pair.public),
         ] {
-            assert!(answer.is_err_and(|code| refusals.contains(&code)), "{kind:#x}: {answer:x?}");
+            assert!(result.is_err_and(|code| refusals.contains(&code)), "{kind:#x}: {result:x?}");
         }
     }
 }
@@ -312,11 +322,11 @@ fn verify_recover_attribute_defaults_to_verify_attribute() {
     ] {
         let key = import_public_key(&run, &modulus, &exponent, usage);
         assert_eq!(read(key, CKA_VERIFY_RECOVER), [u8::from(may)], "{}", usage.len());
-        let answer = run.recover(CKM_RSA_PKCS, key, &signature);
+        let result = run.recover(CKM_RSA_PKCS, key, &signature);
         let expected = if may { Ok(b"data".to_vec()) } else { Err(CKR_KEY_FUNCTION_NOT_PERMITTED) };
-        assert_eq!(answer, expected, "{} words", usage.len());
+        assert_eq!(result, expected, "{} words", usage.len());
     }
-    let ec = module.ec(session, P256);
+    let ec = module.generate_ec_pair(session, P256);
     assert_eq!(read(ec.public, CKA_VERIFY_RECOVER), [0], "EC keys should not have CKA_VERIFY_RECOVER");
 
     // `CKA_SIGN_RECOVER` is off unless the template sets it. It can be enabled later.
@@ -328,7 +338,8 @@ fn verify_recover_attribute_defaults_to_verify_attribute() {
     let mut list = template(&change);
     let list = list.as_mut_ptr();
     assert_eq!(call!(module, C_SetAttributeValue, session, plain.private, list, 2), CKR_OK);
-    let signature = run.sign(CKM_RSA_PKCS, plain.private, b"data").expect("signing should succeed with CKA_SIGN_RECOVER");
+    let signature =
+        run.sign(CKM_RSA_PKCS, plain.private, b"data").expect("signing should succeed with CKA_SIGN_RECOVER");
     assert_eq!(run.recover(CKM_RSA_PKCS, plain.public, &signature), Ok(b"data".to_vec()));
 }
 
@@ -349,7 +360,7 @@ fn always_authenticate_key_needs_a_login_for_each_signature() {
 }
 
 /// Runs openssl with space-separated arguments, and returns its standard output.
-fn openssl(run: &RsaSession, arguments: &str) -> Vec<u8> {
+fn run_openssl(run: &RsaSession, arguments: &str) -> Vec<u8> {
     let ran = Command::new("openssl")
         .args(arguments.split(' '))
         .current_dir(run.fixture.directory())
@@ -368,24 +379,32 @@ fn signature_recovery_interoperates_with_openssl() {
         |name: &str, bytes: &[u8]| std::fs::write(run.fixture.directory().join(name), bytes).expect(name);
     let ours = run.fixture.module.attribute(run.session, run.pair.public, CKA_PUBLIC_KEY_INFO);
     write("ours.der", &ours.expect("public key"));
-    openssl(&run, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out theirs.pem");
-    let modulus = String::from_utf8(openssl(&run, "rsa -in theirs.pem -noout -modulus")).expect("text");
+    run_openssl(&run, "genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out theirs.pem");
+    let modulus = String::from_utf8(run_openssl(&run, "rsa -in theirs.pem -noout -modulus")).expect("text");
     let digits = modulus.trim().strip_prefix("Modulus=").expect("a modulus");
     let byte = |place: usize| u8::from_str_radix(&digits[place..place + 2], 16).expect("a byte");
     let modulus: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
-    let theirs = import_public_key(&run, &modulus, &[1, 0, 1], &[]);
+    let openssl_key = import_public_key(&run, &modulus, &[1, 0, 1], &[]);
     // `openssl pkeyutl -sign` rejects input longer than a digest. For raw RSA, use `-decrypt`, which performs the same
     // private key operation.
     for (kind, padding, sign) in [(CKM_RSA_PKCS, "pkcs1", "-sign"), (CKM_RSA_X_509, "none", "-decrypt")] {
-        let (data, padding) = (data(kind), format!("-pkeyopt rsa_padding_mode:{padding}"));
+        let (data, padding) = (sample_data(kind), format!("-pkeyopt rsa_padding_mode:{padding}"));
         write("signature", &run.sign(kind, run.pair.private, &data).expect("sign"));
         let arguments =
             format!("pkeyutl -verifyrecover -pubin -keyform DER -inkey ours.der {padding} -in signature");
-        assert_eq!(openssl(&run, &arguments), data, "{padding}: OpenSSL should recover the data");
+        assert_eq!(run_openssl(&run, &arguments), data, "{padding}: OpenSSL should recover the data");
         write("data", &data);
-        let signature = openssl(&run, &format!("pkeyutl {sign} -inkey theirs.pem {padding} -in data"));
-        assert_eq!(run.recover(kind, theirs, &signature), Ok(data), "{padding}: the token should recover OpenSSL's data");
+        let signature = run_openssl(&run, &format!("pkeyutl {sign} -inkey theirs.pem {padding} -in data"));
+        assert_eq!(
+            run.recover(kind, openssl_key, &signature),
+            Ok(data),
+            "{padding}: the token should recover OpenSSL's data"
+        );
         let other = run.recover(CKM_RSA_PKCS, run.pair.public, &signature);
-        assert_eq!(other, Err(CKR_SIGNATURE_INVALID), "{padding}: another key's signature should be rejected");
+        assert_eq!(
+            other,
+            Err(CKR_SIGNATURE_INVALID),
+            "{padding}: another key's signature should be rejected"
+        );
     }
 }

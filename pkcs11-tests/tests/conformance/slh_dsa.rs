@@ -45,7 +45,7 @@ sets! {
 }
 
 /// Builds a CKM_SLH_DSA mechanism that points to `parameter`, which must outlive the mechanism.
-fn mechanism(parameter: &mut CK_SIGN_ADDITIONAL_CONTEXT) -> CK_MECHANISM {
+fn slh_dsa_mechanism(parameter: &mut CK_SIGN_ADDITIONAL_CONTEXT) -> CK_MECHANISM {
     CK_MECHANISM {
         mechanism: CKM_SLH_DSA,
         pParameter: std::ptr::from_mut(parameter).cast(),
@@ -63,7 +63,7 @@ fn context(context: &'static [u8]) -> CK_SIGN_ADDITIONAL_CONTEXT {
 
 /// Signs in two parts, after a query for the length.
 fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<Vec<u8>> {
-    check(call!(module, C_SignInit, session, &mut mechanism(&mut context(b"context")), key))?;
+    check(call!(module, C_SignInit, session, &mut slh_dsa_mechanism(&mut context(b"context")), key))?;
     for part in [&b"a mes"[..], b"sage"] {
         let (data, size) = (part.as_ptr().cast_mut(), part.len() as CK_ULONG);
         check(call!(module, C_SignUpdate, session, data, size))?;
@@ -82,13 +82,13 @@ fn verify(
     text: &'static [u8],
     signature: &[u8],
 ) -> Result<()> {
-    check(call!(module, C_VerifyInit, session, &mut mechanism(&mut context(text)), key))?;
+    check(call!(module, C_VerifyInit, session, &mut slh_dsa_mechanism(&mut context(text)), key))?;
     let (signature, length) = (signature.as_ptr().cast_mut(), signature.len() as CK_ULONG);
     let data = b"a message".as_ptr().cast_mut();
     check(call!(module, C_Verify, session, data, 9, signature, length))
 }
 
-fn read(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
+fn read_attribute(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
     fixture().module.attribute(session, object, kind).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"))
 }
 
@@ -102,8 +102,11 @@ fn signatures_of_every_parameter_set_verify_independently() {
         let pair = module
             .generate_pair(session, CKM_SLH_DSA_KEY_PAIR_GEN, &sets, &READABLE_KEY_ATTRIBUTES())
             .expect(name);
-        let value = read(session, pair.public, CKA_VALUE);
-        assert_eq!((value.len(), read(session, pair.private, CKA_VALUE).len()), (*public, 2 * public));
+        let value = read_attribute(session, pair.public, CKA_VALUE);
+        assert_eq!(
+            (value.len(), read_attribute(session, pair.private, CKA_VALUE).len()),
+            (*public, 2 * public)
+        );
         let mut made = sign(module, session, pair.private).expect(name);
         assert_eq!(made.len(), *signature, "{name}");
         assert!(good(&value, b"a message", &made, b"context"), "{name}");
@@ -148,7 +151,7 @@ fn imported_keys_match_the_nist_vectors() {
         // On import, the token recomputes the public root from the seeds. The result must match the test vector's
         // public key.
         let key = create(&whole).expect("private key");
-        assert!(read(session, key, CKA_PUBLIC_KEY_INFO).ends_with(&field("pk")));
+        assert!(read_attribute(session, key, CKA_PUBLIC_KEY_INFO).ends_with(&field("pk")));
         for at in [0, whole.len() / 2, whole.len() - 1] {
             let mut wrong = whole.clone();
             wrong[at] ^= 1;
@@ -176,7 +179,11 @@ fn private_key_survives_wrap_and_unwrap() {
         call!(module, C_UnwrapKey, session, &mut kwp, wrapping, wrapped, length, list, count, &mut back);
     assert_eq!(code, CKR_OK);
     for kind in [CKA_VALUE, CKA_PARAMETER_SET, CKA_PUBLIC_KEY_INFO] {
-        assert_eq!(read(session, back, kind), read(session, pair.private, kind), "{kind:#x}");
+        assert_eq!(
+            read_attribute(session, back, kind),
+            read_attribute(session, pair.private, kind),
+            "{kind:#x}"
+        );
     }
 }
 

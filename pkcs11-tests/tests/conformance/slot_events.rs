@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 /// Whether this thread sleeps, according to the kernel.
 fn is_sleeping(thread: libc::pid_t) -> bool {
-    let state = std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("the thread's stat file");
+    let state =
+        std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("the thread's stat file");
     state.rsplit(") ").next().is_some_and(|rest| rest.starts_with('S'))
 }
 
 #[test]
-fn blocking_wait_for_slot_event_freed_by_finalize() {
+fn finalize_wakes_threads_waiting_for_a_slot_event() {
     const WAITERS: usize = 64;
     let (_directory, config) = cheap_config();
     let module: &'static Module = Box::leak(Box::new(Module::load()));

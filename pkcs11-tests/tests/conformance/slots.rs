@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 
 const SLOTS: [CK_SLOT_ID; 2] = [3, 70_000];
 
-fn config(directory: &Path) -> PathBuf {
+fn write_config(directory: &Path) -> PathBuf {
     let mut text = String::from("log = \"LOG\"\nlog_level = \"trace\"\n");
     text = text.replace("LOG", directory.join("log").to_str().expect("path"));
     for slot in [70_000, 3] {
@@ -23,16 +23,16 @@ fn config(directory: &Path) -> PathBuf {
     path
 }
 
-fn open(module: &Module, slot: CK_SLOT_ID, flags: CK_FLAGS) -> Result<CK_SESSION_HANDLE> {
+fn open_session(module: &Module, slot: CK_SLOT_ID, flags: CK_FLAGS) -> Result<CK_SESSION_HANDLE> {
     let mut session = 0;
     check(call!(module, C_OpenSession, slot, flags, null_mut(), None, &mut session))?;
     Ok(session)
 }
 
-fn info(module: &Module, slot: CK_SLOT_ID) -> CK_TOKEN_INFO {
-    let mut info = CK_TOKEN_INFO::default();
-    assert_eq!(call!(module, C_GetTokenInfo, slot, &mut info), CKR_OK);
-    info
+fn token_info(module: &Module, slot: CK_SLOT_ID) -> CK_TOKEN_INFO {
+    let mut token_info = CK_TOKEN_INFO::default();
+    assert_eq!(call!(module, C_GetTokenInfo, slot, &mut token_info), CKR_OK);
+    token_info
 }
 
 fn init_token(module: &Module, slot: CK_SLOT_ID, label: &str) {
@@ -44,7 +44,7 @@ fn init_token(module: &Module, slot: CK_SLOT_ID, label: &str) {
 
 fn init_token_with_user(module: &Module, slot: CK_SLOT_ID, label: &str) -> CK_SESSION_HANDLE {
     init_token(module, slot, label);
-    let session = open(module, slot, RW).expect("session");
+    let session = open_session(module, slot, RW).expect("session");
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
@@ -62,7 +62,7 @@ fn check_slot_ids(module: &Module) {
     assert_eq!(call!(module, C_GetSlotList, CK_FALSE, slots.as_mut_ptr(), &mut count), CKR_OK);
     assert_eq!(&slots[..count as usize], SLOTS);
     for slot in [0, 4, CK_ULONG::MAX] {
-        assert_eq!(open(module, slot, RW), Err(CKR_SLOT_ID_INVALID));
+        assert_eq!(open_session(module, slot, RW), Err(CKR_SLOT_ID_INVALID));
         assert_eq!(call!(module, C_GetMechanismList, slot, null_mut(), &mut count), CKR_SLOT_ID_INVALID);
         assert_eq!(call!(module, C_CloseAllSessions, slot), CKR_SLOT_ID_INVALID);
     }
@@ -80,7 +80,7 @@ fn check_token_isolation(module: &Module) {
         init_token_with_user(module, SLOTS[0], "caf\u{e9}"),
         init_token_with_user(module, SLOTS[1], "second"),
     );
-    let (one, two) = (info(module, SLOTS[0]), info(module, SLOTS[1]));
+    let (one, two) = (token_info(module, SLOTS[0]), token_info(module, SLOTS[1]));
     assert!(one.label.starts_with("caf\u{e9}  ".as_bytes()) && two.label.starts_with(b"second  "));
     assert_ne!(one.serialNumber, two.serialNumber);
     let flags = CKF_RNG
@@ -98,9 +98,9 @@ fn check_token_isolation(module: &Module) {
         (session_state(module, first), session_state(module, second)),
         (CKS_RW_USER_FUNCTIONS, CKS_RW_PUBLIC_SESSION)
     );
-    let read_only = open(module, SLOTS[0], CKF_SERIAL_SESSION).expect("read-only session");
+    let read_only = open_session(module, SLOTS[0], CKF_SERIAL_SESSION).expect("read-only session");
     assert_eq!(session_state(module, read_only), CKS_RO_USER_FUNCTIONS);
-    let counts = |slot| (info(module, slot).ulSessionCount, info(module, slot).ulRwSessionCount);
+    let counts = |slot| (token_info(module, slot).ulSessionCount, token_info(module, slot).ulRwSessionCount);
     assert_eq!((counts(SLOTS[0]), counts(SLOTS[1])), ((2, 1), (1, 1)));
 
     let key = [number(CKA_VALUE_LEN, 16), yes(CKA_TOKEN), bytes(CKA_LABEL, b"mine")];
@@ -109,7 +109,11 @@ fn check_token_isolation(module: &Module) {
     assert_eq!(module.attribute(second, key, CKA_LABEL), Err(CKR_OBJECT_HANDLE_INVALID));
     assert_eq!(module.destroy(read_only, key), Err(CKR_SESSION_READ_ONLY));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[0]), CKR_OK);
-    assert_eq!(session_state(module, second), CKS_RW_PUBLIC_SESSION, "the other slot's session should stay open");
+    assert_eq!(
+        session_state(module, second),
+        CKS_RW_PUBLIC_SESSION,
+        "the other slot's session should stay open"
+    );
     assert_eq!((counts(SLOTS[0]), counts(SLOTS[1])), ((0, 0), (1, 1)));
     assert_eq!(call!(module, C_CloseAllSessions, SLOTS[1]), CKR_OK);
 }
@@ -121,7 +125,7 @@ fn check_user_isolation(module: &Module, config: &Path) {
         .env("STRONGROOM_PASSWORD", "annas-pass")
         .expect_success();
 
-    let session = open(module, SLOTS[0], RW).expect("session");
+    let session = open_session(module, SLOTS[0], RW).expect("session");
     let login = |pin: &[u8], name: &[u8]| {
         let (pin, pin_length) = (pin.as_ptr().cast_mut(), pin.len() as CK_ULONG);
         let (name, length) = (name.as_ptr().cast_mut(), name.len() as CK_ULONG);
@@ -151,7 +155,10 @@ fn check_user_isolation(module: &Module, config: &Path) {
 
 fn check_log_has_no_secrets(directory: &Path) {
     let log = std::fs::read_to_string(directory.join("log")).expect("log");
-    assert!(log.contains("C_LoginUser: CKR_PIN_INCORRECT"), "the log should list calls and return codes:\n{log}");
+    assert!(
+        log.contains("C_LoginUser: CKR_PIN_INCORRECT"),
+        "the log should list calls and return codes:\n{log}"
+    );
     assert!(log.contains("C_OpenSession: CKR_SLOT_ID_INVALID"));
     for secret in [PIN, SO_PIN, b"annas-pass"] {
         let secret = std::str::from_utf8(secret).expect("text");
@@ -167,7 +174,7 @@ fn tokens_and_users_are_isolated() {
     let broken = directory.path().join("broken.toml");
     std::fs::write(&broken, "[[slot]]\nid = \"zero\"\n").expect("configuration");
     assert_eq!(module.initialize(&broken), Err(CKR_ARGUMENTS_BAD));
-    let config = config(directory.path());
+    let config = write_config(directory.path());
     module.initialize(&config).expect("C_Initialize");
     check_slot_ids(&module);
     check_token_isolation(&module);

@@ -24,7 +24,7 @@ impl SignedDigest {
     fn new(params: &[u8], fits: fn(&[u8]) -> bool) -> SignedDigest {
         let at = fixture();
         let session = at.open();
-        let pair = at.module.ec(session, params);
+        let pair = at.module.generate_ec_pair(session, params);
         for number in 0..1000u16 {
             let mut digest = [0x17; 32];
             digest[..2].copy_from_slice(&number.to_be_bytes());
@@ -64,7 +64,7 @@ impl SignedDigest {
 
 /// Java strips the leading zero bytes that r and s have in common, which PKCS#11 3.2 §6.3.1 allows.
 #[test]
-fn jdk_short_ecdsa_signatures() {
+fn jdk_shortened_ecdsa_signatures_are_accepted() {
     // One in four signatures with P-521 can be shortened.
     let signed = SignedDigest::new(P521, |s| s[0] == 0 && s[66] == 0 && s[1] != 0);
     assert_eq!(signed.verify(&signed.signature), Ok(()));
@@ -87,8 +87,9 @@ fn jdk_short_ecdsa_signatures() {
 #[test]
 fn jdk_generic_secrets_derive_and_sign() {
     let (at, text) = (fixture(), include_str!("../../../examples/java/strongroom.cfg"));
-    let (_, part) =
-        text.split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {").expect("the generic secret section of the configuration");
+    let (_, part) = text
+        .split_once("attributes(*, CKO_SECRET_KEY, CKK_GENERIC_SECRET) = {")
+        .expect("the generic secret section of the configuration");
     let (part, _) = part.split_once('}').expect("the closing brace of the section");
     let output = part.lines().map(str::trim).filter(|line| !line.is_empty()).map(|line| match line {
         "CKA_DERIVE = true" => yes(CKA_DERIVE),
@@ -113,7 +114,7 @@ fn jdk_generic_secrets_derive_and_sign() {
 }
 
 /// Decrypts padded data in parts, as `Cipher.doFinal` does, into a buffer of `capacity` bytes in total.
-fn decrypt(
+fn decrypt_like_java(
     at: &Fixture,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
@@ -127,14 +128,14 @@ fn decrypt(
     check(call!(at.module, C_DecryptUpdate, session, data, size, out.as_mut_ptr(), &mut first))?;
     let mut last = capacity as CK_ULONG - first;
     let end = out.as_mut_ptr().wrapping_add(first as usize);
-    let answer = call!(at.module, C_DecryptFinal, session, end, &mut last);
-    if answer == CKR_BUFFER_TOO_SMALL {
+    let code = call!(at.module, C_DecryptFinal, session, end, &mut last);
+    if code == CKR_BUFFER_TOO_SMALL {
         // The operation stays active, and a retry with the reported length succeeds.
         let mut more = vec![0; last as usize];
         check(call!(at.module, C_DecryptFinal, session, more.as_mut_ptr(), &mut last)).expect("again");
-        return Err(answer);
+        return Err(code);
     }
-    check(answer)?;
+    check(code)?;
     out.truncate((first + last) as usize);
     Ok(out)
 }
@@ -145,7 +146,7 @@ fn decrypt(
 fn jdk_padded_decryption_into_exact_size_buffer() {
     let at = fixture();
     let session = at.open();
-    let key = at.module.aes(session);
+    let key = at.module.generate_aes_key(session);
     let data: Vec<u8> = (0..100).collect();
     for length in [0, 1, 15, 16, 17, 31, 32, 100] {
         let (mut cbc, mut sealed, mut size) = (mechanism(CKM_AES_CBC_PAD), vec![0; 128], 128);
@@ -154,19 +155,31 @@ fn jdk_padded_decryption_into_exact_size_buffer() {
         check(call!(at.module, C_Encrypt, session, plain, count, sealed.as_mut_ptr(), &mut size))
             .expect("C_Encrypt");
         sealed.truncate(size as usize);
-        assert_eq!(decrypt(at, session, key, &sealed, length).as_deref(), Ok(&data[..length]), "{length}");
+        assert_eq!(
+            decrypt_like_java(at, session, key, &sealed, length).as_deref(),
+            Ok(&data[..length]),
+            "{length}"
+        );
         if length % 16 > 0 {
-            assert_eq!(decrypt(at, session, key, &sealed, length - 1), Err(CKR_BUFFER_TOO_SMALL), "{length}");
+            assert_eq!(
+                decrypt_like_java(at, session, key, &sealed, length - 1),
+                Err(CKR_BUFFER_TOO_SMALL),
+                "{length}"
+            );
         }
         let half = &sealed[..sealed.len() - 3];
         let through = half.len() / 16 * 16;
-        assert_eq!(decrypt(at, session, key, half, through), Err(CKR_ENCRYPTED_DATA_LEN_RANGE), "{length}");
+        assert_eq!(
+            decrypt_like_java(at, session, key, half, through),
+            Err(CKR_ENCRYPTED_DATA_LEN_RANGE),
+            "{length}"
+        );
         let last = sealed.len() - 1;
         let mut bad = sealed.clone();
         bad[last.saturating_sub(16)] ^= 0x80;
         if length >= 16 {
             assert_eq!(
-                decrypt(at, session, key, &bad, last - 15),
+                decrypt_like_java(at, session, key, &bad, last - 15),
                 Err(CKR_ENCRYPTED_DATA_INVALID),
                 "{length}"
             );
@@ -175,9 +188,9 @@ fn jdk_padded_decryption_into_exact_size_buffer() {
 }
 
 /// Runs `strongroom key …` on the fixture's token, and returns its standard output followed by its standard error.
-fn key_command(at: &Fixture, words: &[&str]) -> String {
+fn run_key_command(at: &Fixture, args: &[&str]) -> String {
     let mut command = cli::program();
-    command.arg("key").args(words).arg("--config").arg(&at.config);
+    command.arg("key").args(args).arg("--config").arg(&at.config);
     let ran = command.env("STRONGROOM_PIN", std::str::from_utf8(PIN).expect("text")).run();
     [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text")).concat()
 }
@@ -191,9 +204,9 @@ fn cli_shows_a_name_for_unlabelled_java_keys() {
     let public = [bytes(CKA_EC_PARAMS, P256)];
     module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &beside).expect("a pair");
     let hidden = "Java does not show an-alias";
-    let list = key_command(at, &["list"]);
+    let list = run_key_command(at, &["list"]);
     assert!(list.contains("an-alias  private") && list.contains(hidden), "{list}");
-    assert!(key_command(at, &["info", "an-alias"]).contains("P-256"));
+    assert!(run_key_command(at, &["info", "an-alias"]).contains("P-256"));
 
     let certificate = [
         number(CKA_CLASS, CKO_CERTIFICATE),
@@ -204,9 +217,9 @@ fn cli_shows_a_name_for_unlabelled_java_keys() {
         bytes(CKA_VALUE, b"\x30\x03\x02\x01\x01"),
     ];
     module.create(session, &[&certificate[..], &beside].concat()).expect("a certificate");
-    let list = key_command(at, &["list"]);
+    let list = run_key_command(at, &["list"]);
     assert!(list.contains("web server  private") && !list.contains(hidden), "{list}");
     for name in ["web server", "an-alias"] {
-        assert!(key_command(at, &["info", name]).contains("P-256"), "{name}");
+        assert!(run_key_command(at, &["info", name]).contains("P-256"), "{name}");
     }
 }

@@ -26,16 +26,16 @@ fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
 /// logged in.
 #[test]
 fn no_login_outlives_the_last_session() {
-    let alone = ExclusiveFixture::new();
+    let exclusive = ExclusiveFixture::new();
     // Make the KDF take much longer than the pause before the session is closed.
-    let config = std::fs::read_to_string(&alone.config).expect("configuration");
-    std::fs::write(&alone.config, config.replace("passes = 1", "passes = 60")).expect("configuration");
-    let module = &alone.module;
-    module.initialize(&alone.config).expect("C_Initialize");
+    let config = std::fs::read_to_string(&exclusive.config).expect("configuration");
+    std::fs::write(&exclusive.config, config.replace("passes = 1", "passes = 60")).expect("configuration");
+    let module = &exclusive.module;
+    module.initialize(&exclusive.config).expect("C_Initialize");
     module.create_token();
     for _ in 0..3 {
         // Reinitialise to clear the cached PIN check; otherwise the login would be instant.
-        alone.reinitialize();
+        exclusive.reinitialize();
         let session = module.session(RW).expect("session");
         let begins = Barrier::new(2);
         std::thread::scope(|scope| {
@@ -46,7 +46,10 @@ fn no_login_outlives_the_last_session() {
             begins.wait();
             std::thread::sleep(Duration::from_millis(20));
             assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
-            assert!(login.join().expect("login").is_err(), "the login finished before the session was closed");
+            assert!(
+                login.join().expect("login").is_err(),
+                "the login finished before the session was closed"
+            );
         });
         let next = module.session(RW).expect("session");
         assert_eq!(session_state(module, next), CKS_RW_PUBLIC_SESSION);
@@ -55,9 +58,9 @@ fn no_login_outlives_the_last_session() {
 
 /// One thread repeatedly calls C_SignInit while another logs out. After the logout, no signing operation is active.
 #[test]
-fn no_signature_begins_after_the_logout() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
+fn no_signing_operation_starts_after_logout() {
+    let exclusive = ExclusiveFixture::with_token();
+    let module = &exclusive.module;
     let keeper = module.session(RW).expect("session");
     let session = module.session(RW).expect("session");
     let over = AtomicBool::new(false);
@@ -112,7 +115,7 @@ fn no_signature_begins_after_the_logout() {
 }
 
 /// Creates a FIFO at the log file's path and fills it. Returns its read end.
-fn full_pipe(path: &Path) -> File {
+fn create_full_fifo(path: &Path) -> File {
     let name = std::ffi::CString::new(path.to_str().expect("path")).expect("path");
     // SAFETY: `name` is a valid NUL-terminated string.
     assert_eq!(unsafe { libc::mkfifo(name.as_ptr(), 0o600) }, 0);
@@ -125,22 +128,22 @@ fn full_pipe(path: &Path) -> File {
 }
 
 /// Whether C_Initialize works in a forked child, and does not hang.
-fn can_initialize_in_child(alone: &ExclusiveFixture) -> bool {
-    ForkedChild::start(|| alone.module.initialize(&alone.config).is_ok()).wait_for_success()
+fn can_initialize_in_child(exclusive: &ExclusiveFixture) -> bool {
+    ForkedChild::start(|| exclusive.module.initialize(&exclusive.config).is_ok()).wait_for_success()
 }
 
 /// One thread is blocked writing a log line while another forks. The child must not block on that.
 #[test]
 fn forked_child_does_not_block_on_the_parents_log() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
+    let exclusive = ExclusiveFixture::with_token();
+    let module = &exclusive.module;
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let pipe = alone.config.with_extension("pipe");
-    let text = std::fs::read_to_string(&alone.config).expect("configuration");
-    std::fs::write(&alone.config, format!("log = \"{}\"\nlog_level = \"trace\"\n{text}", pipe.display()))
+    let pipe = exclusive.config.with_extension("pipe");
+    let text = std::fs::read_to_string(&exclusive.config).expect("configuration");
+    std::fs::write(&exclusive.config, format!("log = \"{}\"\nlog_level = \"trace\"\n{text}", pipe.display()))
         .expect("configuration");
-    let reader = full_pipe(&pipe);
-    module.initialize(&alone.config).expect("C_Initialize");
+    let reader = create_full_fifo(&pipe);
+    module.initialize(&exclusive.config).expect("C_Initialize");
     let session = module.session(RW).expect("session");
     std::thread::scope(|scope| {
         let wrong = scope.spawn(|| module.login(session, CKU_USER, b"wrong-pin"));
@@ -156,7 +159,7 @@ fn forked_child_does_not_block_on_the_parents_log() {
         // The log line is written shortly after the failure is counted.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!wrong.is_finished(), "writing the log line should have blocked");
-        let begins = can_initialize_in_child(&alone);
+        let begins = can_initialize_in_child(&exclusive);
         // Drain the pipe, so that the parent can write its log line.
         let mut emptied = reader;
         let _ = std::io::Read::read(&mut emptied, &mut [0; 1 << 16]);
@@ -169,8 +172,8 @@ fn forked_child_does_not_block_on_the_parents_log() {
 /// Threads wait for the module's locks while another one forks. No child may hang at such a lock.
 #[test]
 fn forked_child_does_not_deadlock_on_contended_locks() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
+    let exclusive = ExclusiveFixture::with_token();
+    let module = &exclusive.module;
     let done = AtomicBool::new(false);
     let stuck = std::thread::scope(|scope| {
         for _ in 0..8 {
@@ -181,7 +184,7 @@ fn forked_child_does_not_deadlock_on_contended_locks() {
                 }
             });
         }
-        let stuck = (0..100).filter(|_| !can_initialize_in_child(&alone)).count();
+        let stuck = (0..100).filter(|_| !can_initialize_in_child(&exclusive)).count();
         done.store(true, Ordering::Relaxed);
         stuck
     });
@@ -192,9 +195,9 @@ fn forked_child_does_not_deadlock_on_contended_locks() {
 /// active operations continue. Once the files are back, suspending the key terminates the active operations too.
 #[test]
 fn active_operation_continues_while_token_files_are_missing() {
-    let alone = ExclusiveFixture::with_token();
+    let exclusive = ExclusiveFixture::with_token();
     let (module, session, other) =
-        (&alone.module, alone.module.user(), alone.module.session(RW).expect("session"));
+        (&exclusive.module, exclusive.module.user(), exclusive.module.session(RW).expect("session"));
     let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"mac"), number(CKA_VALUE_LEN, 32)];
     let key = module.generate(session, CKM_AES_KEY_GEN, &own).expect("key");
     let begin = |session| {
@@ -205,10 +208,10 @@ fn active_operation_continues_while_token_files_are_missing() {
     assert_eq!((begin(session), part()), (CKR_OK, CKR_OK));
     assert!(ForkedChild::start(|| true).wait_for_success());
     let names = ["token.db", "token.db-wal", "token.db-shm"];
-    let away = alone.directory().join("away");
+    let away = exclusive.directory().join("away");
     std::fs::create_dir(&away).expect("creating the directory");
     for name in names {
-        std::fs::rename(alone.directory().join(name), away.join(name)).expect(name);
+        std::fs::rename(exclusive.directory().join(name), away.join(name)).expect(name);
     }
     let until = Instant::now() + Duration::from_secs(20);
     while begin(other) == CKR_OK {
@@ -219,10 +222,10 @@ fn active_operation_continues_while_token_files_are_missing() {
         assert_eq!(part(), CKR_OK);
     }
     for name in names {
-        std::fs::rename(away.join(name), alone.directory().join(name)).expect(name);
+        std::fs::rename(away.join(name), exclusive.directory().join(name)).expect(name);
     }
-    cli::command(&alone.config, &["key", "suspend", "mac"]).user_password(PIN).expect_success();
-    let refusal = std::iter::repeat_with(part).find(|answer| *answer != CKR_OK || Instant::now() > until);
+    cli::command(&exclusive.config, &["key", "suspend", "mac"]).user_password(PIN).expect_success();
+    let refusal = std::iter::repeat_with(part).find(|code| *code != CKR_OK || Instant::now() > until);
     assert_eq!(refusal, Some(CKR_KEY_FUNCTION_NOT_PERMITTED));
 }
 
@@ -230,8 +233,8 @@ fn active_operation_continues_while_token_files_are_missing() {
 /// keys.
 #[test]
 fn gnutls_makes_ed25519_keys_with_ckm_eddsa() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
+    let exclusive = ExclusiveFixture::with_token();
+    let module = &exclusive.module;
     let session = module.user();
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(module, C_GetMechanismInfo, 0, CKM_EDDSA, &mut info), CKR_OK);

@@ -113,7 +113,7 @@ fn make_object_calls(module: &Module, session: CK_SESSION_HANDLE) {
 }
 
 fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
-    let pair = module.ec(session, P256);
+    let pair = module.generate_ec_pair(session, P256);
     let (mut signature, mut length) = ([0u8; 64], 64);
     let mut pss = CK_RSA_PKCS_PSS_PARAMS { hashAlg: CKM_SHA256, mgf: CKG_MGF1_SHA256, sLen: 20 };
     let mut wrong = CK_MECHANISM {
@@ -151,7 +151,7 @@ fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
 }
 
 /// Runs `f` in a forked child, where it must return true. Returns the child's process ID.
-fn in_child(f: impl FnOnce() -> bool) -> i32 {
+fn run_in_forked_child(f: impl FnOnce() -> bool) -> i32 {
     let child = ForkedChild::start(f);
     let number = child.pid();
     assert!(child.wait_for_success());
@@ -161,9 +161,9 @@ fn in_child(f: impl FnOnce() -> bool) -> i32 {
 /// Checks that a forked child's calls are traced with the child's process ID. Daemons close every file descriptor after
 /// a fork, so a new file may reuse the trace file's descriptor number. The module must not write to that new file.
 fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
-    let child = in_child(|| call!(module, C_SessionCancel, session, CKF_DIGEST) == CKR_OK);
+    let child = run_in_forked_child(|| call!(module, C_SessionCancel, session, CKF_DIGEST) == CKR_OK);
     println!("child {child}");
-    let daemon = in_child(|| {
+    let daemon = run_in_forked_child(|| {
         for descriptor in 3..256 {
             // SAFETY: this closes only the child's inherited descriptors, which the test code does not use again.
             unsafe { libc::close(descriptor) };
@@ -204,7 +204,7 @@ fn assert_no_secrets(text: &[u8], client_output: &[u8]) {
 }
 
 /// Returns the trace's lines without the leading time, process and thread, and without the trailing duration.
-fn calls(text: &str) -> Vec<&str> {
+fn parse_trace_calls(text: &str) -> Vec<&str> {
     let call = |line: &'_ str| -> usize { line.find("C_").unwrap_or_else(|| panic!("no call: {line}")) };
     text.lines()
         .map(|line| {
@@ -256,7 +256,7 @@ fn trace_records_calls_but_no_secrets() {
     let text = std::fs::read(&trace).expect("the trace");
     assert_no_secrets(&text, &ran.stdout);
     let text = String::from_utf8(text).expect("text");
-    let calls = calls(&text);
+    let calls = parse_trace_calls(&text);
     for line in EXPECTED_TRACE_FRAGMENTS {
         assert!(calls.iter().any(|call| call.contains(line)), "not in the trace: {line}\n{text}");
     }
@@ -289,6 +289,6 @@ fn configured_trace_is_appended_to_by_several_processes() {
 fn unwritable_trace_is_reported_once() {
     let (directory, config) = cheap_config();
     let ran = run_traced_client(&config, Some(&directory.path().join("no/such/folder")));
-    let words = String::from_utf8_lossy(&ran.stderr);
-    assert_eq!(words.matches("strongroom: cannot open trace file ").count(), 1, "{words}");
+    let stderr = String::from_utf8_lossy(&ran.stderr);
+    assert_eq!(stderr.matches("strongroom: cannot open trace file ").count(), 1, "{stderr}");
 }

@@ -34,13 +34,13 @@ fn trust_anchor_template() -> Vec<Attribute> {
     made
 }
 
-fn with(mut base: Vec<Attribute>, more: Attribute) -> Vec<Attribute> {
+fn with_attribute(mut base: Vec<Attribute>, more: Attribute) -> Vec<Attribute> {
     base.retain(|attribute| attribute.kind != more.kind);
     base.push(more);
     base
 }
 
-fn without(mut base: Vec<Attribute>, kind: CK_ATTRIBUTE_TYPE) -> Vec<Attribute> {
+fn without_attribute(mut base: Vec<Attribute>, kind: CK_ATTRIBUTE_TYPE) -> Vec<Attribute> {
     base.retain(|attribute| attribute.kind != kind);
     base
 }
@@ -56,7 +56,7 @@ impl TrustSession {
         self.module.login(self.session, user, pin).expect("login");
     }
 
-    fn make(&self, attributes: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
+    fn create_object(&self, attributes: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         self.module.create(self.session, attributes)
     }
 
@@ -64,39 +64,45 @@ impl TrustSession {
         self.module.find(self.session, &search_template()).expect("search").len()
     }
 
-    fn trust(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> CK_TRUST {
+    fn read_trust_value(&self, object: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> CK_TRUST {
         let value = self.module.attribute(self.session, object, kind).expect("an attribute");
         CK_ULONG::from_ne_bytes(value.try_into().expect("a CK_TRUST"))
     }
 }
 
 fn check_invalid_templates(at: &TrustSession) {
-    let hashless = without(trust_anchor_template(), CKA_HASH_OF_CERTIFICATE);
+    let hashless = without_attribute(trust_anchor_template(), CKA_HASH_OF_CERTIFICATE);
     for (attributes, code) in [
-        (without(trust_anchor_template(), CKA_ISSUER), CKR_TEMPLATE_INCOMPLETE),
-        (without(trust_anchor_template(), CKA_SERIAL_NUMBER), CKR_TEMPLATE_INCOMPLETE),
+        (without_attribute(trust_anchor_template(), CKA_ISSUER), CKR_TEMPLATE_INCOMPLETE),
+        (without_attribute(trust_anchor_template(), CKA_SERIAL_NUMBER), CKR_TEMPLATE_INCOMPLETE),
         (hashless.clone(), CKR_TEMPLATE_INCOMPLETE),
-        (with(trust_anchor_template(), number(CKA_TRUST_IPSEC_IKE, 5)), CKR_ATTRIBUTE_VALUE_INVALID),
         (
-            with(trust_anchor_template(), number(CKA_TRUST_OCSP_SIGNING, CK_ULONG::MAX)),
+            with_attribute(trust_anchor_template(), number(CKA_TRUST_IPSEC_IKE, 5)),
             CKR_ATTRIBUTE_VALUE_INVALID,
         ),
-        (with(trust_anchor_template(), bytes(CKA_TRUST_SERVER_AUTH, b"x")), CKR_ATTRIBUTE_VALUE_INVALID),
         (
-            with(trust_anchor_template(), bytes(CKA_HASH_OF_CERTIFICATE, &[9; 20])),
+            with_attribute(trust_anchor_template(), number(CKA_TRUST_OCSP_SIGNING, CK_ULONG::MAX)),
             CKR_ATTRIBUTE_VALUE_INVALID,
         ),
-        (with(trust_anchor_template(), bytes(CKA_VALUE, b"x")), CKR_ATTRIBUTE_TYPE_INVALID),
+        (
+            with_attribute(trust_anchor_template(), bytes(CKA_TRUST_SERVER_AUTH, b"x")),
+            CKR_ATTRIBUTE_VALUE_INVALID,
+        ),
+        (
+            with_attribute(trust_anchor_template(), bytes(CKA_HASH_OF_CERTIFICATE, &[9; 20])),
+            CKR_ATTRIBUTE_VALUE_INVALID,
+        ),
+        (with_attribute(trust_anchor_template(), bytes(CKA_VALUE, b"x")), CKR_ATTRIBUTE_TYPE_INVALID),
         // Only an officer can create a public trust object.
-        (with(trust_anchor_template(), no(CKA_PRIVATE)), CKR_ATTRIBUTE_READ_ONLY),
+        (with_attribute(trust_anchor_template(), no(CKA_PRIVATE)), CKR_ATTRIBUTE_READ_ONLY),
     ] {
-        assert_eq!(at.make(&attributes), Err(code));
+        assert_eq!(at.create_object(&attributes), Err(code));
     }
     // Distrust needs no hash: it applies to every certificate with that issuer and serial number.
     let mut distrust = hashless;
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_ANCHOR).bytes);
     distrust.retain(|attribute| attribute.bytes != number(0, CKT_TRUST_MUST_VERIFY_TRUST).bytes);
-    let object = at.make(&distrust).expect("distrust");
+    let object = at.create_object(&distrust).expect("distrust");
     // A distrust object without a certificate hash cannot be changed to trusted.
     let raised = set(&at.module, at.session, object, CKA_TRUST_SERVER_AUTH, &CKT_TRUSTED.to_ne_bytes());
     assert_eq!(raised, CKR_TEMPLATE_INCOMPLETE);
@@ -113,24 +119,31 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
     let session = module.session(RW).expect("C_OpenSession");
     let at = TrustSession { module, session };
     let module = &at.module;
-    assert_eq!(at.make(&trust_anchor_template()), Err(CKR_USER_NOT_LOGGED_IN));
+    assert_eq!(at.create_object(&trust_anchor_template()), Err(CKR_USER_NOT_LOGGED_IN));
 
     at.log_in(CKU_USER, PIN);
     check_invalid_templates(&at);
-    let own = at.make(&trust_anchor_template()).expect("creating a trust object with NSS's template");
+    let own =
+        at.create_object(&trust_anchor_template()).expect("creating a trust object with NSS's template");
     assert_eq!(module.find(session, &search_template()), Ok(vec![own]));
-    assert_eq!(at.trust(own, CKA_TRUST_SERVER_AUTH), CKT_TRUST_ANCHOR);
-    assert_eq!(at.trust(own, CKA_TRUST_EMAIL_PROTECTION), CKT_NOT_TRUSTED);
-    assert_eq!(at.trust(own, CKA_TRUST_TIME_STAMPING), CKT_TRUST_UNKNOWN, "an omitted trust value should be CKT_TRUST_UNKNOWN");
+    assert_eq!(at.read_trust_value(own, CKA_TRUST_SERVER_AUTH), CKT_TRUST_ANCHOR);
+    assert_eq!(at.read_trust_value(own, CKA_TRUST_EMAIL_PROTECTION), CKT_NOT_TRUSTED);
+    assert_eq!(
+        at.read_trust_value(own, CKA_TRUST_TIME_STAMPING),
+        CKT_TRUST_UNKNOWN,
+        "an omitted trust value should be CKT_TRUST_UNKNOWN"
+    );
     assert_eq!(module.attribute(session, own, CKA_PRIVATE), Ok(vec![CK_TRUE]));
     // The trust values may change, but not the attributes that identify the certificate.
     assert_eq!(set(module, session, own, CKA_TRUST_SERVER_AUTH, &CKT_NOT_TRUSTED.to_ne_bytes()), CKR_OK);
-    assert_eq!(at.trust(own, CKA_TRUST_SERVER_AUTH), CKT_NOT_TRUSTED);
+    assert_eq!(at.read_trust_value(own, CKA_TRUST_SERVER_AUTH), CKT_NOT_TRUSTED);
     for kind in [CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_HASH_OF_CERTIFICATE] {
         assert_eq!(set(module, session, own, kind, b"x"), CKR_ATTRIBUTE_READ_ONLY);
     }
     // A session trust object may be public, because only this application sees it. A copy on the token must be private.
-    let here = at.make(&without(trust_anchor_template(), CKA_TOKEN)).expect("a session trust object");
+    let here = at
+        .create_object(&without_attribute(trust_anchor_template(), CKA_TOKEN))
+        .expect("a session trust object");
     assert_eq!(module.attribute(session, here, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     let copied = |attributes: &[Attribute]| {
         let (mut list, mut copy) = (template(attributes), 0);
@@ -149,7 +162,7 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
     assert_eq!(at.count_trust_objects(), 0);
     at.log_in(CKU_SO, SO_PIN);
     assert_eq!(at.count_trust_objects(), 0);
-    let common = at.make(&trust_anchor_template()).expect("the officer's trust object");
+    let common = at.create_object(&trust_anchor_template()).expect("the officer's trust object");
     assert_eq!(module.attribute(session, common, CKA_PRIVATE), Ok(vec![CK_FALSE]));
     at.log_in(CKU_USER, b"bob:bobs-pin");
     let common = module.find(session, &search_template()).expect("search");

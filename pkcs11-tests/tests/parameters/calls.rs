@@ -79,7 +79,7 @@ macro_rules! messages {
     };
 }
 
-fn digest(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_digest_init(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
     let code = call!(module(), C_DigestInit, session, with);
     call!(module(), C_DigestInit, session, null_mut());
     code
@@ -103,7 +103,7 @@ pub fn destroy_created(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJEC
     code
 }
 
-fn generate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_generate_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes = [number(CKA_VALUE_LEN, 32), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let (mut list, mut key) = (template(&attributes), 0);
     // Only PBKDF2 needs `CKA_KEY_TYPE` in the template; the other mechanisms imply the key type.
@@ -112,7 +112,7 @@ fn generate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HA
     destroy_created(session, code, &[key])
 }
 
-fn generate_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_generate_key_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes = [bytes(CKA_EC_PARAMS, P256)];
     let (mut list, mut public, mut private) = (template(&attributes), 0, 0);
     let (start, none) = (list.as_mut_ptr(), null_mut());
@@ -124,15 +124,15 @@ fn generate_pair(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, _: CK_OBJE
 /// Returns a key that every wrapping key may wrap.
 pub fn wrappable_key(session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     static KEY: std::sync::OnceLock<CK_OBJECT_HANDLE> = std::sync::OnceLock::new();
-    *KEY.get_or_init(|| module().secret(session))
+    *KEY.get_or_init(|| module().generate_generic_secret(session))
 }
 
-fn wrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_wrap_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut out, mut length) = ([0; 8192], 8192);
     call!(module(), C_WrapKey, session, with, key, wrappable_key(session), out.as_mut_ptr(), &mut length)
 }
 
-fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_unwrap_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let (mut list, mut data, mut new) = (template(&attributes), [3; 256], 0);
     let (start, data) = (list.as_mut_ptr(), data.as_mut_ptr());
@@ -140,7 +140,7 @@ fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HA
     destroy_created(session, code, &[new])
 }
 
-fn derive(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_derive_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let attributes =
         [number(CKA_VALUE_LEN, 16), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), yes(CKA_EXTRACTABLE)];
     let (mut list, mut new) = (template(&attributes), 0);
@@ -148,14 +148,14 @@ fn derive(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HA
     destroy_created(session, code, &[new])
 }
 
-fn encapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_encapsulate_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut out, mut length, mut new) = ([0; 2048], 2048, 0);
     let (out, length) = (out.as_mut_ptr(), &mut length);
     let code = call!(module(), C_EncapsulateKey, session, with, key, null_mut(), 0, out, length, &mut new);
     destroy_created(session, code, &[new])
 }
 
-fn decapsulate(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_decapsulate_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut data, mut new) = ([3; 1088], 0);
     let code = call!(
         module(),
@@ -185,12 +185,12 @@ pub const CALLS: [Call; 19] = [
     messages!(C_MessageSignInit C_MessageSignFinal NONE),
     messages!(C_MessageVerifyInit C_MessageVerifyFinal NONE),
     Call { name: "C_VerifySignatureInit", run: verify_signature, codes: codes::NONE },
-    Call { name: "C_DigestInit", run: digest, codes: codes::NONE },
-    Call { name: "C_GenerateKey", run: generate, codes: codes::GENERATE },
-    Call { name: "C_GenerateKeyPair", run: generate_pair, codes: codes::GENERATE },
-    Call { name: "C_WrapKey", run: wrap, codes: codes::NONE },
-    Call { name: "C_UnwrapKey", run: unwrap, codes: codes::UNWRAP },
-    Call { name: "C_DeriveKey", run: derive, codes: codes::DERIVE },
-    Call { name: "C_EncapsulateKey", run: encapsulate, codes: codes::NONE },
-    Call { name: "C_DecapsulateKey", run: decapsulate, codes: codes::NONE },
+    Call { name: "C_DigestInit", run: fuzz_digest_init, codes: codes::NONE },
+    Call { name: "C_GenerateKey", run: fuzz_generate_key, codes: codes::GENERATE },
+    Call { name: "C_GenerateKeyPair", run: fuzz_generate_key_pair, codes: codes::GENERATE },
+    Call { name: "C_WrapKey", run: fuzz_wrap_key, codes: codes::NONE },
+    Call { name: "C_UnwrapKey", run: fuzz_unwrap_key, codes: codes::UNWRAP },
+    Call { name: "C_DeriveKey", run: fuzz_derive_key, codes: codes::DERIVE },
+    Call { name: "C_EncapsulateKey", run: fuzz_encapsulate_key, codes: codes::NONE },
+    Call { name: "C_DecapsulateKey", run: fuzz_decapsulate_key, codes: codes::NONE },
 ];

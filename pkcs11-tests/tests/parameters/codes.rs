@@ -34,9 +34,12 @@ pub const DERIVE: &[CK_RV] = &[
 
 /// Returns whether the code is permitted. `is_key_accepted` says whether the function accepts the key with a valid
 /// parameter.
-pub fn is_permitted(call: &Call, fits: bool, code: CK_RV) -> bool {
-    let others = if fits { call.codes } else { MISMATCH_ERRORS };
+pub fn is_permitted(call: &Call, is_key_accepted: bool, code: CK_RV) -> bool {
+    let others = if is_key_accepted { call.codes } else { MISMATCH_ERRORS };
     // Two huge lengths in one parameter exceed the maximum size of a request to a service.
     let is_long = code == CKR_HOST_MEMORY && service::is_requested();
-    is_long || PARAMETER_ERRORS.contains(&code) || others.contains(&code) || (fits && code == CKR_OK)
+    is_long
+        || PARAMETER_ERRORS.contains(&code)
+        || others.contains(&code)
+        || (is_key_accepted && code == CKR_OK)
 }

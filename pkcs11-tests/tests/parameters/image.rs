@@ -3,7 +3,7 @@
 //! one region that is larger than anything the module reads.
 
 use cryptoki_sys::*;
-use pkcs11_tests::params::size_at;
+use pkcs11_tests::params::buffer_size_at;
 use pkcs11_tests::seeded_rng::SeededRng;
 use std::ptr::null_mut;
 
@@ -22,7 +22,7 @@ pub struct ParameterImage {
 }
 
 /// The start and end of each mapping that this process has now.
-fn mappings() -> Vec<(usize, usize)> {
+fn read_memory_mappings() -> Vec<(usize, usize)> {
     let text = std::fs::read_to_string("/proc/self/maps").expect("/proc/self/maps");
     let one = |line: &str| {
         let (range, rights) = line.split_once(' ')?;
@@ -37,7 +37,11 @@ impl ParameterImage {
     /// Makes a deep copy of a mechanism's parameter, which must live as long as the process.
     pub fn of(mechanism: &CK_MECHANISM) -> ParameterImage {
         let (start, length) = (mechanism.pParameter as usize, mechanism.ulParameterLen as usize);
-        if start == 0 { ParameterImage::blank(0) } else { ParameterImage::read(start, length, &mappings()) }
+        if start == 0 {
+            ParameterImage::blank(0)
+        } else {
+            ParameterImage::read(start, length, &read_memory_mappings())
+        }
     }
 
     pub fn blank(length: usize) -> ParameterImage {
@@ -51,17 +55,20 @@ impl ParameterImage {
     fn read(start: usize, length: usize, mapped: &[(usize, usize)]) -> ParameterImage {
         // SAFETY: the caller has checked that these bytes are in mapped memory.
         let bytes = unsafe { std::slice::from_raw_parts(start as *const u8, length) }.to_vec();
-        let target = |place: usize| {
-            let address = usize::from_ne_bytes(bytes[place..place + WORD_SIZE].try_into().expect("a word"));
+        let target = |word_offset: usize| {
+            let address =
+                usize::from_ne_bytes(bytes[word_offset..word_offset + WORD_SIZE].try_into().expect("a word"));
             let (_, end) = mapped.iter().find(|(start, end)| (*start..*end).contains(&address))?;
             // A constant is copied as bytes, without following pointers in it.
             let constant = || ParameterImage::read(address, 16.min(end - address), &[]);
             Some((
-                place,
-                size_at(address).map_or_else(constant, |size| ParameterImage::read(address, size, mapped)),
+                word_offset,
+                buffer_size_at(address)
+                    .map_or_else(constant, |size| ParameterImage::read(address, size, mapped)),
             ))
         };
-        let pointers = (0..bytes.len() / WORD_SIZE).filter_map(|place| target(place * WORD_SIZE)).collect();
+        let pointers =
+            (0..bytes.len() / WORD_SIZE).filter_map(|word_offset| target(word_offset * WORD_SIZE)).collect();
         ParameterImage { bytes, pointers }
     }
 
@@ -76,42 +83,42 @@ impl ParameterImage {
     }
 
     /// Applies one random mutation, to this structure or to one that it points to.
-    pub fn mutate(&mut self, chance: &mut SeededRng) {
-        if !self.pointers.is_empty() && chance.below(3) == 0 {
-            let place = chance.below(self.pointers.len());
-            return self.pointers[place].1.mutate(chance);
+    pub fn mutate(&mut self, rng: &mut SeededRng) {
+        if !self.pointers.is_empty() && rng.next_below(3) == 0 {
+            let position = rng.next_below(self.pointers.len());
+            return self.pointers[position].1.mutate(rng);
         }
         // A zero word may be a NULL pointer, so a structure that has one is not filled with random bytes.
         let open = self.bytes.chunks_exact(WORD_SIZE).any(|word| word == [0; WORD_SIZE]);
-        if self.pointers.is_empty() && !open && chance.below(4) == 0 {
-            return self.bytes.iter_mut().for_each(|byte| *byte = chance.next_u64() as u8);
+        if self.pointers.is_empty() && !open && rng.next_below(4) == 0 {
+            return self.bytes.iter_mut().for_each(|byte| *byte = rng.next_u64() as u8);
         }
         if self.bytes.len() < WORD_SIZE {
-            return self.bytes.iter_mut().for_each(|byte| *byte ^= chance.next_u64() as u8);
+            return self.bytes.iter_mut().for_each(|byte| *byte ^= rng.next_u64() as u8);
         }
-        let place = chance.below(self.bytes.len() / WORD_SIZE) * WORD_SIZE;
-        self.pointers.retain(|(pointer, _)| *pointer != place);
-        let word = &mut self.bytes[place..place + WORD_SIZE];
+        let position = rng.next_below(self.bytes.len() / WORD_SIZE) * WORD_SIZE;
+        self.pointers.retain(|(pointer, _)| *pointer != position);
+        let word = &mut self.bytes[position..position + WORD_SIZE];
         let old = u64::from_ne_bytes((&*word).try_into().expect("a word"));
         let new = match old {
             // Zero may be a NULL pointer or an integer. Replace it with a pointer to zeros, which is also a huge
             // integer.
-            0 => return self.pointers.push((place, ParameterImage::blank(64))),
+            0 => return self.pointers.push((position, ParameterImage::blank(64))),
             old if old > 1 << 32 => 0,
-            old => extreme_value(old, chance),
+            old => extreme_value(old, rng),
         };
         word.copy_from_slice(&new.to_ne_bytes());
     }
 }
 
-fn extreme_value(old: u64, chance: &mut SeededRng) -> u64 {
-    match chance.below(6) {
+fn extreme_value(old: u64, rng: &mut SeededRng) -> u64 {
+    match rng.next_below(6) {
         0 => old.wrapping_add(1),
         1 => old.wrapping_sub(1),
-        2 => chance.next_u64() >> chance.below(64),
-        3 => 1 << chance.below(64),
-        4 => (1 << chance.below(64)) - 1,
-        _ => chance.choose(&[
+        2 => rng.next_u64() >> rng.next_below(64),
+        3 => 1 << rng.next_below(64),
+        4 => (1 << rng.next_below(64)) - 1,
+        _ => rng.choose(&[
             0,
             1,
             12,

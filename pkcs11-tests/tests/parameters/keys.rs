@@ -31,9 +31,9 @@ impl KeyPool {
             curve(BP384),
             montgomery(X25519),
             montgomery(X448),
-            at.ed(session),
+            at.generate_ed25519_pair(session),
             pair(CKM_EC_EDWARDS_KEY_PAIR_GEN, ED448, &[], &[]),
-            at.dh(session),
+            at.generate_dh_pair(session),
             at.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65),
             at.pair_with_parameter_set(session, CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F),
             at.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768),
@@ -84,8 +84,8 @@ impl KeyPool {
     }
 
     /// Returns a random key of this kind, or of any kind if `kind` is `None`.
-    pub fn random_key(&self, kind: Option<KeyKind>, chance: &mut SeededRng) -> CK_OBJECT_HANDLE {
+    pub fn random_key(&self, kind: Option<KeyKind>, rng: &mut SeededRng) -> CK_OBJECT_HANDLE {
         let fits = |key: &&(_, KeyKind)| kind.is_none_or(|kind| key.1 == kind);
-        chance.choose(&self.0.iter().filter(fits).collect::<Vec<_>>()).0
+        rng.choose(&self.0.iter().filter(fits).collect::<Vec<_>>()).0
     }
 }

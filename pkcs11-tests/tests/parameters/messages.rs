@@ -82,20 +82,20 @@ fn fuzz_single_part<const ENCRYPTS: bool>(
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
-    let (place, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
+    let (parameter, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
     let (mut data, mut out, mut length) = ([5; DATA_LENGTH], [0; DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let (data, out, count, length) = (data.as_mut_ptr(), out.as_mut_ptr(), length, &mut length);
     within_message_operation::<ENCRYPTS>(
         session,
         with.mechanism,
         key,
-        || either!(ENCRYPTS, C_EncryptMessage or C_DecryptMessage, session, place, size, none, 0, data, count, out, length),
+        || either!(ENCRYPTS, C_EncryptMessage or C_DecryptMessage, session, parameter, size, none, 0, data, count, out, length),
     )
 }
 
-fn begin<const ENCRYPTS: bool>(session: CK_SESSION_HANDLE, with: &CK_MECHANISM) -> CK_RV {
-    let (place, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
-    either!(ENCRYPTS, C_EncryptMessageBegin or C_DecryptMessageBegin, session, place, size, none, 0)
+fn begin_message<const ENCRYPTS: bool>(session: CK_SESSION_HANDLE, with: &CK_MECHANISM) -> CK_RV {
+    let (parameter, size, none) = (with.pParameter, with.ulParameterLen, null_mut());
+    either!(ENCRYPTS, C_EncryptMessageBegin or C_DecryptMessageBegin, session, parameter, size, none, 0)
 }
 
 fn fuzz_begin<const ENCRYPTS: bool>(
@@ -103,7 +103,9 @@ fn fuzz_begin<const ENCRYPTS: bool>(
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
-    within_message_operation::<ENCRYPTS>(session, with.mechanism, key, || begin::<ENCRYPTS>(session, with))
+    within_message_operation::<ENCRYPTS>(session, with.mechanism, key, || {
+        begin_message::<ENCRYPTS>(session, with)
+    })
 }
 
 /// Processes the last part of a message that was begun with a valid parameter.
@@ -112,23 +114,31 @@ fn fuzz_last_part<const ENCRYPTS: bool>(
     with: &mut CK_MECHANISM,
     key: CK_OBJECT_HANDLE,
 ) -> CK_RV {
-    let (place, size, flags) = (with.pParameter, with.ulParameterLen, CKF_END_OF_MESSAGE);
+    let (parameter, size, flags) = (with.pParameter, with.ulParameterLen, CKF_END_OF_MESSAGE);
     let (mut data, mut out, mut length) = ([5; DATA_LENGTH], [0; DATA_LENGTH], DATA_LENGTH as CK_ULONG);
     let (data, out, count, length) = (data.as_mut_ptr(), out.as_mut_ptr(), length, &mut length);
     within_message_operation::<ENCRYPTS>(session, with.mechanism, key, || {
         let good = valid_parameter(with.mechanism);
-        assert_eq!(begin::<ENCRYPTS>(session, &good), CKR_OK);
-        either!(ENCRYPTS, C_EncryptMessageNext or C_DecryptMessageNext, session, place, size, data, count, out, length, flags)
+        assert_eq!(begin_message::<ENCRYPTS>(session, &good), CKR_OK);
+        either!(ENCRYPTS, C_EncryptMessageNext or C_DecryptMessageNext, session, parameter, size, data, count, out, length, flags)
     })
 }
 
-fn wrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_authenticated_wrap(
+    session: CK_SESSION_HANDLE,
+    with: &mut CK_MECHANISM,
+    key: CK_OBJECT_HANDLE,
+) -> CK_RV {
     let (mut out, mut length, none) = ([0; 64], 64, null_mut());
     let (target, other) = (out.as_mut_ptr(), wrappable_key(session));
     call!(module(), C_WrapKeyAuthenticated, session, with, key, other, none, 0, target, &mut length)
 }
 
-fn unwrap(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn fuzz_authenticated_unwrap(
+    session: CK_SESSION_HANDLE,
+    with: &mut CK_MECHANISM,
+    key: CK_OBJECT_HANDLE,
+) -> CK_RV {
     let attributes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
     let (mut list, mut data, mut new, none) = (template(&attributes), [3; DATA_LENGTH], 0, null_mut());
     let (start, data, count) = (list.as_mut_ptr(), data.as_mut_ptr(), DATA_LENGTH as CK_ULONG);
@@ -156,6 +166,6 @@ pub const CALLS: [Call; 8] = [
     Call { name: "C_DecryptMessage", run: fuzz_single_part::<false>, codes: codes::DECRYPT_MESSAGE },
     Call { name: "C_DecryptMessageBegin", run: fuzz_begin::<false>, codes: codes::DECRYPT_MESSAGE },
     Call { name: "C_DecryptMessageNext", run: fuzz_last_part::<false>, codes: codes::DECRYPT_MESSAGE },
-    Call { name: "C_WrapKeyAuthenticated", run: wrap, codes: codes::NONE },
-    Call { name: "C_UnwrapKeyAuthenticated", run: unwrap, codes: codes::UNWRAP },
+    Call { name: "C_WrapKeyAuthenticated", run: fuzz_authenticated_wrap, codes: codes::NONE },
+    Call { name: "C_UnwrapKeyAuthenticated", run: fuzz_authenticated_unwrap, codes: codes::UNWRAP },
 ];

@@ -69,10 +69,10 @@ fn finalise_under_load(module: &Module, config: &Path) {
 }
 
 /// Returns the growth of resident memory, in bytes, over `times` repetitions, after as many warm-up repetitions.
-fn memory_growth(times: usize, mut work: impl FnMut()) -> usize {
-    (0..times).for_each(|_| work());
+fn measure_memory_growth(times: usize, mut f: impl FnMut()) -> usize {
+    (0..times).for_each(|_| f());
     let before = resident_bytes();
-    (0..times).for_each(|_| work());
+    (0..times).for_each(|_| f());
     resident_bytes().saturating_sub(before)
 }
 
@@ -80,31 +80,31 @@ fn assert_no_memory_growth(module: &Module, config: &Path) {
     const MAX_GROWTH_BYTES: usize = 2 << 20;
     let keeper = module.session(RW).expect("session");
     module.login(keeper, CKU_USER, PIN).expect("login");
-    let sessions = memory_growth(20_000, || {
+    let sessions = measure_memory_growth(20_000, || {
         let session = module.session(RW).expect("session");
         check(call!(module, C_CloseSession, session)).expect("close");
     });
     assert!(sessions < MAX_GROWTH_BYTES, "20,000 sessions leaked {sessions} bytes");
-    let pair = module.ec(keeper, P256);
-    let operations = memory_growth(5_000, || {
+    let pair = module.generate_ec_pair(keeper, P256);
+    let operations = measure_memory_growth(5_000, || {
         let (mut hash, mut out, mut length) = ([1u8; 32], [0u8; 64], 64);
         assert_eq!(call!(module, C_SignInit, keeper, &mut mechanism(CKM_ECDSA), pair.private), CKR_OK);
         let code = call!(module, C_Sign, keeper, hash.as_mut_ptr(), 32, out.as_mut_ptr(), &mut length);
         assert_eq!(code, CKR_OK);
     });
     assert!(operations < MAX_GROWTH_BYTES, "5,000 signatures leaked {operations} bytes");
-    let objects = memory_growth(5_000, || {
+    let objects = measure_memory_growth(5_000, || {
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
     assert!(objects < MAX_GROWTH_BYTES, "5,000 session keys leaked {objects} bytes");
-    let token_objects = memory_growth(300, || {
+    let token_objects = measure_memory_growth(300, || {
         let key = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)];
         let key = module.generate(keeper, CKM_AES_KEY_GEN, &key).expect("key");
         module.destroy(keeper, key).expect("destroy");
     });
     assert!(token_objects < MAX_GROWTH_BYTES, "300 token keys leaked {token_objects} bytes");
-    let libraries = memory_growth(300, || {
+    let libraries = measure_memory_growth(300, || {
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
         module.initialize(config).expect("C_Initialize");
         module.session(RW).expect("session");

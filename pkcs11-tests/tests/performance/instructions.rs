@@ -11,7 +11,7 @@ use pkcs11_tests::{PIN, RW, call, fixture, module_path};
 use std::process::Command;
 
 const ROUNDS: u64 = 200;
-const RETRIES: usize = 2;
+const MAX_RETRIES: usize = 2;
 
 /// Instruction ceilings for one call in the debug build, 2% above the last measurement. C_OpenSession, and calls that
 /// are the first to use a key, poll the token file if some time has passed, so they cost more on a busy machine. Their
@@ -47,7 +47,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
 #[ignore = "the role that is counted"]
 fn work() {
     let (module, session) = (&fixture().module, fixture().session);
-    let (pair, aes) = (module.ec(session, P256), module.aes(session));
+    let (pair, aes) = (module.generate_ec_pair(session, P256), module.generate_aes_key(session));
     let label = bytes(CKA_LABEL, b"one of many");
     let stored = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), label.clone()];
     module.generate(session, CKM_AES_KEY_GEN, &stored).expect("a token key");
@@ -62,7 +62,7 @@ fn work() {
     let wrapped = module.wrap(session, mechanism(CKM_AES_KEY_WRAP), wrapping, inner).expect("wrapped");
     let new_aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
     let new_aes_32 = [&new_aes[..], &[number(CKA_VALUE_LEN, 32)]].concat();
-    let base = module.derivation_key(session);
+    let base = module.generate_derivation_key(session);
     let kem = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
     let (mut plain, mut sealed) = ([5u8; 64], [0u8; 80]);
     while_counting(&mut || {
@@ -113,7 +113,7 @@ fn instructions_per_call(list: &str, function: &str) -> u64 {
 }
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
-fn measure() -> Vec<u64> {
+fn measure_instruction_counts() -> Vec<u64> {
     let directory = tempfile::tempdir().expect("temporary directory");
     let out = directory.path().join("counts");
     let run = |program: &str, arguments: &[&str]| {
@@ -139,12 +139,13 @@ fn no_call_takes_more_instructions_than_before() {
     let exceeds = |counts: &[u64]| {
         is_debug_build && counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
     };
-    let mut lowest = measure();
+    let mut lowest = measure_instruction_counts();
     // Load on the machine can only add instructions, to whichever call next polls the token file. A real regression
     // shows in every run, so retry and keep the lowest counts.
-    for _ in 0..RETRIES {
+    for _ in 0..MAX_RETRIES {
         if exceeds(&lowest) {
-            lowest = lowest.into_iter().zip(measure()).map(|(old, new)| old.min(new)).collect();
+            lowest =
+                lowest.into_iter().zip(measure_instruction_counts()).map(|(old, new)| old.min(new)).collect();
         }
     }
     for (count, (name, ceiling)) in lowest.iter().zip(INSTRUCTION_CEILINGS) {

@@ -25,16 +25,16 @@ fn generate_aes(
 }
 
 /// Calls `f` until it fails, at most a million times. Returns the number of successful calls, and the last return code.
-fn repeat_until_error(mut work: impl FnMut() -> Result<()>) -> (usize, CK_RV) {
+fn repeat_until_error(mut f: impl FnMut() -> Result<()>) -> (usize, CK_RV) {
     for done in 0..MILLION {
-        if let Err(code) = work() {
+        if let Err(code) = f() {
             return (done, code);
         }
     }
     (MILLION, CKR_OK)
 }
 
-fn start(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
+fn initialize_and_log_in(module: &Module, config: &Path) -> CK_SESSION_HANDLE {
     module.initialize(config).expect("C_Initialize");
     module.user()
 }
@@ -43,7 +43,7 @@ fn check_memory_per_key(module: &Module, config: &Path, before: usize) {
     module.initialize(config).expect("C_Initialize");
     module.create_token();
     let session = module.user();
-    let pair = module.ec(session, P256);
+    let pair = module.generate_ec_pair(session, P256);
     assert_eq!(sign(module, session, pair.private), CKR_OK);
     let base = resident_bytes() - before;
     println!("the module, logged in, one key used: {} KiB", base >> 10);
@@ -54,7 +54,7 @@ fn check_memory_per_key(module: &Module, config: &Path, before: usize) {
         generate_aes(module, session, Some(label)).expect("a key");
     }
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
-    let session = start(module, config);
+    let session = initialize_and_log_in(module, config);
     let before = resident_bytes();
     for label in &labels {
         let key = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("a search")[0];
@@ -105,9 +105,9 @@ fn limit_address_space(more: usize) {
     let pages = std::fs::read_to_string("/proc/self/statm").expect("statm");
     let used =
         pages.split(' ').next().and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * 4096;
-    let most = libc::rlimit { rlim_cur: (used + more) as u64, rlim_max: libc::RLIM_INFINITY };
+    let limit = libc::rlimit { rlim_cur: (used + more) as u64, rlim_max: libc::RLIM_INFINITY };
     // SAFETY: only sets a resource limit of this process.
-    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_AS, &most) }, 0);
+    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_AS, &limit) }, 0);
 }
 
 /// Child process with a limited address space.

@@ -73,8 +73,8 @@ fn create_users(config: &Path, numbers: std::ops::Range<usize>) {
         .expect_success();
 }
 
-fn command(config: &Path, words: &[&str]) -> Command {
-    let mut command = cli::command(config, words);
+fn command(config: &Path, args: &[&str]) -> Command {
+    let mut command = cli::command(config, args);
     command.user_password(PIN).officer_password(SO_PIN);
     command
 }
@@ -82,14 +82,14 @@ fn command(config: &Path, words: &[&str]) -> Command {
 /// Runs a command. Returns its CPU time and the number of lines that it printed.
 // The child is reaped with `wait4`, but clippy recognises only `Child::wait`.
 #[allow(clippy::zombie_processes)]
-fn measure_command(config: &Path, words: &[&str]) -> (Duration, usize) {
-    let mut child = command(config, words).stdout(Stdio::piped()).spawn().expect("strongroom");
+fn measure_command(config: &Path, args: &[&str]) -> (Duration, usize) {
+    let mut child = command(config, args).stdout(Stdio::piped()).spawn().expect("strongroom");
     let mut output = String::new();
     child.stdout.take().expect("output").read_to_string(&mut output).expect("text");
     let (mut status, mut usage) = (0, std::mem::MaybeUninit::<libc::rusage>::zeroed());
     // SAFETY: both pointers refer to locals, and nothing else waits for this child.
     let ended = unsafe { libc::wait4(child.id() as i32, &mut status, 0, usage.as_mut_ptr()) };
-    assert!(ended > 0 && status == 0, "{words:?}: {status}");
+    assert!(ended > 0 && status == 0, "{args:?}: {status}");
     // SAFETY: `usage` was zero-initialised and then filled in by `wait4`.
     let usage = unsafe { usage.assume_init() };
     let time = |time: libc::timeval| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000);
@@ -109,17 +109,17 @@ fn measure_listings(
     module.create_token();
     module.user();
     let lists = [&["key", "list"][..], &["key", "list", "--json"], &["user", "list"], &["audit", "list"]];
-    let mut times = lists.map(|words| (words.join(" "), [Duration::ZERO; 2]));
+    let mut times = lists.map(|args| (args.join(" "), [Duration::ZERO; 2]));
     let (mut key_count, mut user_count) = (0, 0);
     for (size, part) in [10, 1].into_iter().enumerate() {
         generate_keys(&module, key_count..keys / part);
         create_users(&config, user_count..users / part);
         (key_count, user_count) = (keys / part, users / part);
-        for (words, (_, times)) in lists.iter().zip(&mut times) {
-            let (time, lines) = measure_command(&config, words);
+        for (args, (_, times)) in lists.iter().zip(&mut times) {
+            let (time, lines) = measure_command(&config, args);
             times[size] = time;
-            let least = if words[0] == "user" { user_count } else { key_count };
-            assert!(lines > least || words.contains(&"--json"), "{words:?}: {lines} lines");
+            let min_lines = if args[0] == "user" { user_count } else { key_count };
+            assert!(lines > min_lines || args.contains(&"--json"), "{args:?}: {lines} lines");
         }
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
         at_each_size(&module, &config, key_count);
@@ -133,9 +133,9 @@ fn measure_listings(
 
 /// Checks that on a terminal (provided by `script`), `key list` decrypts only the first part of a very long list.
 fn assert_terminal_list_is_truncated(config: &Path, keys: usize) {
-    let words = format!("{} key list --config {}", tool_path().display(), config.display());
+    let args = format!("{} key list --config {}", tool_path().display(), config.display());
     let mut script = Command::new("script");
-    script.args(["--quiet", "--return", "--command", &words, "/dev/null"]).stdin(Stdio::null());
+    script.args(["--quiet", "--return", "--command", &args, "/dev/null"]).stdin(Stdio::null());
     let shown = script.user_password(PIN).output();
     let shown = String::from_utf8(shown.expect("script, of util-linux").stdout).expect("text");
     assert!(
@@ -147,7 +147,7 @@ fn assert_terminal_list_is_truncated(config: &Path, keys: usize) {
 }
 
 /// Runs a search that fetches all results with a single C_FindObjects call. Returns the number of results.
-fn search(
+fn count_search_results(
     module: &Module,
     session: CK_SESSION_HANDLE,
     attributes: &mut [CK_ATTRIBUTE],
@@ -162,7 +162,7 @@ fn search(
 }
 
 /// The processor time that a service has used so far, in all its threads.
-fn processor_time(service: &Service) -> Duration {
+fn service_cpu_time(service: &Service) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both pointers refer to locals, and the process is a child that has not been reaped.
     unsafe {
@@ -180,16 +180,16 @@ fn measure_through_service(module: &Module, config: &Path, keys: usize) -> [Dura
     let session = module.user();
     let find = |name: &str, attributes: &[Attribute]| {
         let (mut found, start) = (vec![0; keys + 100], Instant::now());
-        let count = search(module, session, &mut template(attributes), &mut found);
+        let count = count_search_results(module, session, &mut template(attributes), &mut found);
         let (time, mib) = (start.elapsed(), service.resident_bytes() >> 20);
         println!("at a service, {name}: {count} results in {time:?}; the service has {mib} MiB");
         found.truncate(count);
         found
     };
-    let start = processor_time(&service);
+    let start = service_cpu_time(&service);
     let all = find("all handles", &[]);
     let by_class = find("by class", &[number(CKA_CLASS, CKO_SECRET_KEY)]);
-    let searched = processor_time(&service);
+    let searched = service_cpu_time(&service);
     assert_eq!(by_class.len(), keys);
     // The keys were created concurrently, so the two searches may return adjacent keys in a different order.
     let (stored, built_in) = all.split_at(keys);
@@ -197,11 +197,11 @@ fn measure_through_service(module: &Module, config: &Path, keys: usize) -> [Dura
     assert_eq!(built_in[0], find("profiles", &[number(CKA_CLASS, CKO_PROFILE)])[0]);
     assert_eq!(find("by id", &[bytes(CKA_ID, SHARED_ID)]).len(), SHARED_ID_KEY_COUNT);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let (before_list, list_start) = (processor_time(&service), Instant::now());
+    let (before_list, list_start) = (service_cpu_time(&service), Instant::now());
     let (_, lines) = measure_command(&service.client, &["key", "list"]);
     println!("at a service, key list: {lines} lines in {:?}", list_start.elapsed());
     assert!(lines > keys, "{lines} lines");
-    [searched - start, processor_time(&service) - before_list]
+    [searched - start, service_cpu_time(&service) - before_list]
 }
 
 /// Child process: runs the searches of [`MAX_INSTRUCTIONS`].
@@ -214,7 +214,9 @@ fn role_search() {
     let mut found = vec![0; 20_000];
     for attributes in [&few[..], &few, &[], &[]] {
         let (mut attributes, mut count) = (template(attributes), 0);
-        while_counting_search(&mut || count = search(&module, session, &mut attributes, &mut found));
+        while_counting_search(&mut || {
+            count = count_search_results(&module, session, &mut attributes, &mut found)
+        });
         assert!(
             if attributes.is_empty() { count > 1000 } else { count == SHARED_ID_KEY_COUNT },
             "{count} results"
@@ -225,8 +227,8 @@ fn role_search() {
 /// Callgrind counts only what runs in here, and writes one file for each call.
 #[inline(never)]
 #[unsafe(no_mangle)]
-fn while_counting_search(work: &mut dyn FnMut()) {
-    work();
+fn while_counting_search(f: &mut dyn FnMut()) {
+    f();
 }
 
 /// Returns the instruction count of each search in [`role_search`].

@@ -52,7 +52,7 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Like [`code_lines`], but expands each `use` statement, however nested or wrapped, into one line per imported path.
-fn code_with_paths(text: &str) -> Vec<(usize, String)> {
+fn expand_imports(text: &str) -> Vec<(usize, String)> {
     let (mut found, mut lines) = (Vec::new(), code_lines(text));
     while let Some((number, line)) = lines.next() {
         let mut statement = line.to_owned();
@@ -106,7 +106,7 @@ fn nested_and_multiline_imports_are_detected() {
     const MODULES: &[(&str, u32)] = &[("error", 0), ("store", 1), ("token", 2), ("ffi", 3)];
     let text = "pub use crate::{\n    error::{Error, lock},\n    // store,\n    token::{self as t},\n};\ncrate::ffi::f();";
     let imports =
-        code_with_paths(text).into_iter().flat_map(|(_, line)| find_imports(&line, "crate::", MODULES));
+        expand_imports(text).into_iter().flat_map(|(_, line)| find_imports(&line, "crate::", MODULES));
     assert_eq!(imports.map(|(parent, _)| *parent).collect::<Vec<_>>(), ["error", "error", "token", "ffi"]);
 }
 
@@ -168,7 +168,7 @@ fn modules_import_only_from_lower_layers() {
                 continue;
             };
             let prefixes = import_prefixes(parent, parts.len());
-            for (number, line) in code_with_paths(text) {
+            for (number, line) in expand_imports(text) {
                 for (name, other) in prefixes.iter().flat_map(|prefix| find_imports(&line, prefix, &modules))
                 {
                     import_count += 1;
@@ -181,7 +181,13 @@ fn modules_import_only_from_lower_layers() {
             }
             for (number, line) in code_lines(text).filter(|_| parts.len() <= 2) {
                 let out = ["super::super::super", "super::super::{"].iter().any(|up| line.contains(up));
-                assert!(!out, "{}:{}: use a path that starts with {}", path.display(), number + 1, prefixes[0]);
+                assert!(
+                    !out,
+                    "{}:{}: use a path that starts with {}",
+                    path.display(),
+                    number + 1,
+                    prefixes[0]
+                );
             }
         }
         assert!(import_count > 20, "only {import_count} imports found in {parent}: the scan is broken");
@@ -191,14 +197,15 @@ fn modules_import_only_from_lower_layers() {
 /// `key.rs` uses all of its submodules, so any import from it would create a dependency cycle.
 #[test]
 fn key_subcommands_do_not_import_from_parent_module() {
-    let (_, order) = LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("the layers of the key commands");
+    let (_, order) =
+        LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("the layers of the key commands");
     let has_layer = |name: &str| order.split_whitespace().any(|known| known == name);
     for (path, text) in sources() {
         let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
         let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
         assert!(has_layer(own), "{}: add this module to LAYERS", path.display());
         let prefixes = import_prefixes(KEY_COMMANDS, below.iter().count());
-        for (number, line) in code_with_paths(&text) {
+        for (number, line) in expand_imports(&text) {
             for name in prefixes.iter().flat_map(|prefix| names_after(&line, prefix)) {
                 assert!(has_layer(name), "{}:{}: move {name} out of key.rs", path.display(), number + 1);
             }
@@ -265,7 +272,12 @@ fn c_structs_stay_in_ffi() {
         }
         for (number, line) in code_lines(&text) {
             for name in structs {
-                assert!(!line.contains(name), "{}:{}: {name} is used outside the ffi layer", path.display(), number + 1);
+                assert!(
+                    !line.contains(name),
+                    "{}:{}: {name} is used outside the ffi layer",
+                    path.display(),
+                    number + 1
+                );
             }
         }
     }
@@ -282,8 +294,12 @@ fn mechanisms_are_listed_once() {
             continue;
         }
         let program = text.split("#[cfg(test)]").next().unwrap_or_default();
-        let find_imports: usize = code_lines(program).map(|(_, l)| l.matches("CKM_").count()).sum();
-        assert!(find_imports <= 3, "{}: {find_imports} mechanisms named outside mechanism/", path.display());
+        let mechanism_count: usize = code_lines(program).map(|(_, l)| l.matches("CKM_").count()).sum();
+        assert!(
+            mechanism_count <= 3,
+            "{}: {mechanism_count} mechanisms named outside mechanism/",
+            path.display()
+        );
     }
 }
 
@@ -318,10 +334,10 @@ fn differential_tests_cover_functions_of_both_backends() {
         for name in functions(aws_lc_source).iter().filter(|name| portable_code.contains(name)) {
             shared += 1;
             let (module_named, called) = (format!("aws_lc::{module}::"), format!("{name}("));
-            let is_there =
+            let is_covered =
                 differential_tests().any(|(_, text)| text.contains(&module_named) && text.contains(&called));
             let wanted = !NOT_COMPARED.contains(&format!("{module}::{name}").as_str());
-            assert!(is_there || !wanted, "{module}::{name} is not in crypto/differential/randomized");
+            assert!(is_covered || !wanted, "{module}::{name} is not in crypto/differential/randomized");
         }
     }
     assert!(shared > 50, "only {shared} functions found: the scan is broken");

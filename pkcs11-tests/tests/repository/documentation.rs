@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 const SKIPPED_DIRECTORIES: [&str; 4] = ["target", ".git", "released", "vectors"];
 
-fn root() -> &'static Path {
+fn repository_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository")
 }
 
 /// Returns the path and text of every project file whose name ends with `ending`.
-fn files(ending: &str) -> Vec<(PathBuf, String)> {
+fn read_project_files(ending: &str) -> Vec<(PathBuf, String)> {
     fn walk(directory: &Path, ending: &str, found: &mut Vec<(PathBuf, String)>) {
         for entry in fs::read_dir(directory).expect("read the directory") {
             let path = entry.expect("an entry").path();
@@ -26,17 +26,17 @@ fn files(ending: &str) -> Vec<(PathBuf, String)> {
         }
     }
     let mut found = Vec::new();
-    walk(root(), ending, &mut found);
+    walk(repository_root(), ending, &mut found);
     found
 }
 
 /// Converts a Markdown heading to its link anchor.
-fn anchor(heading: &str) -> String {
+fn heading_to_anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-fn headings(page: &Path) -> Vec<String> {
+fn read_headings(page: &Path) -> Vec<String> {
     let text = fs::read_to_string(page).expect("a page");
     let mut in_code = false;
     let is_heading = |line: &&str| {
@@ -49,7 +49,7 @@ fn headings(page: &Path) -> Vec<String> {
 #[test]
 fn markdown_links_resolve() {
     let mut links = 0;
-    for (page, text) in files(".md") {
+    for (page, text) in read_project_files(".md") {
         let directory = page.parent().expect("the parent directory");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.contains("://") || link.contains(char::is_whitespace) {
@@ -59,8 +59,9 @@ fn markdown_links_resolve() {
             let (path, part) = link.split_once('#').unwrap_or((link, ""));
             let target = if path.is_empty() { page.clone() } else { directory.join(path) };
             assert!(target.exists(), "{}: the target of {link} does not exist", page.display());
-            let is_there = || headings(&target).iter().any(|heading| anchor(heading) == part);
-            assert!(part.is_empty() || is_there(), "{}: {link} has no such heading", page.display());
+            let is_present =
+                || read_headings(&target).iter().any(|heading| heading_to_anchor(heading) == part);
+            assert!(part.is_empty() || is_present(), "{}: {link} has no such heading", page.display());
         }
     }
     assert!(links > 100, "only {links} links found: the scan is broken");
@@ -71,7 +72,7 @@ fn markdown_links_resolve() {
 fn pages_referenced_in_code_exist() {
     let mut named = 0;
     let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    for (file, text) in [".rs", ".sh", "run", ".toml"].iter().flat_map(|ending| files(ending)) {
+    for (file, text) in [".rs", ".sh", "run", ".toml"].iter().flat_map(|ending| read_project_files(ending)) {
         let text = text.replace("\n//! ", " ").replace("\n/// ", " ");
         for (end, _) in text.match_indices(".md") {
             let begin = text[..end].rfind(|c| !is_path_char(c)).map_or(0, |before| before + 1);
@@ -82,12 +83,13 @@ fn pages_referenced_in_code_exist() {
             }
             named += 1;
             let beside = file.parent().expect("the parent directory").join(name);
-            let page = if root().join(name).exists() { root().join(name) } else { beside };
+            let page =
+                if repository_root().join(name).exists() { repository_root().join(name) } else { beside };
             assert!(page.exists(), "{}: {name} does not exist", file.display());
             if let Some(heading) = rest.strip_prefix(", \"").and_then(|rest| rest.split('"').next()) {
                 let heading = heading.trim_end_matches(',');
-                let is_there = headings(&page).iter().any(|there| there == heading);
-                assert!(is_there, "{}: {name} has no heading {heading:?}", file.display());
+                let is_present = read_headings(&page).iter().any(|there| there == heading);
+                assert!(is_present, "{}: {name} has no heading {heading:?}", file.display());
             }
         }
     }
@@ -101,7 +103,7 @@ fn pages_referenced_in_code_exist() {
 fn documented_commands_do_not_destroy_data_without_warning() {
     const CONFIG: &str = "/etc/strongroom/config.toml";
     let mut pages = 0;
-    for (page, text) in files(".md") {
+    for (page, text) in read_project_files(".md") {
         let paragraphs: Vec<_> = text.split("\n\n").collect();
         for (number, paragraph) in paragraphs.iter().enumerate() {
             let has_warning = paragraphs[number.saturating_sub(1)..=number]
@@ -128,7 +130,7 @@ fn documented_commands_do_not_destroy_data_without_warning() {
 }
 
 /// The rows of the threat model that cannot be tested, each with the reason.
-const UNTESTED: [(&str, &str); 3] = [
+const UNTESTABLE_THREATS: [(&str, &str); 3] = [
     ("the swap space", "what the kernel writes there is its own choice"),
     ("the program's own buffers", "the program wipes them, not the library"),
     ("a debugger on the program, or root", "nothing is defended"),
@@ -137,7 +139,7 @@ const UNTESTED: [(&str, &str); 3] = [
 /// A test declares the row that it covers with a comment: `/// Threat model, "Section": the row's first cell`.
 #[test]
 fn each_row_of_the_threat_model_has_a_test() {
-    let page = fs::read_to_string(root().join("docs/threat-model.md")).expect("the page");
+    let page = fs::read_to_string(repository_root().join("docs/threat-model.md")).expect("the page");
     let (mut section, mut rows) = (String::new(), Vec::new());
     for line in page.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -152,7 +154,7 @@ fn each_row_of_the_threat_model_has_a_test() {
         section != "The key hierarchy" && !titles.iter().any(|title| cell.starts_with(title))
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
-    for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| files(ending)) {
+    for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| read_project_files(ending)) {
         for line in text.lines().filter(|_| !file.ends_with("repository/documentation.rs")) {
             let comment = line.trim_start().trim_start_matches(['/', '#']).trim_start();
             let Some((section, cell)) = comment.strip_prefix(mark).and_then(|row| row.split_once("\": "))
@@ -164,7 +166,7 @@ fn each_row_of_the_threat_model_has_a_test() {
             covered.push(row);
         }
     }
-    let has_reason = |cell: &str| UNTESTED.iter().any(|(untested, _)| *untested == cell);
+    let has_reason = |cell: &str| UNTESTABLE_THREATS.iter().any(|(untested, _)| *untested == cell);
     let missing: Vec<_> = rows.iter().filter(|row| !covered.contains(row) && !has_reason(&row.1)).collect();
     assert!(missing.is_empty(), "no test covers these rows of the threat model: {missing:#?}");
     assert!(rows.len() > 40, "only {} rows found: the scan is broken", rows.len());
@@ -173,16 +175,17 @@ fn each_row_of_the_threat_model_has_a_test() {
 /// The last cell of each row must name existing tests or scripts, or explain why there are none.
 #[test]
 fn each_documented_assumption_has_a_test() {
-    let page = fs::read_to_string(root().join("docs/assumptions.md")).expect("the page");
-    let sources: String = files(".rs").into_iter().map(|(_, text)| text).collect();
+    let page = fs::read_to_string(repository_root().join("docs/assumptions.md")).expect("the page");
+    let sources: String = read_project_files(".rs").into_iter().map(|(_, text)| text).collect();
     let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| assumption"));
     let mut named = 0;
     for row in rows {
         let tests = row.trim_end_matches(" |").rsplit(" | ").next().expect("a cell");
         assert!(tests.starts_with('`') || tests.starts_with("none: "), "no test: {row}");
         for test in tests.split('`').skip(1).step_by(2) {
-            let is_there = root().join(test).is_file() || sources.contains(&format!("fn {test}("));
-            assert!(is_there, "there is no test {test}");
+            let is_present =
+                repository_root().join(test).is_file() || sources.contains(&format!("fn {test}("));
+            assert!(is_present, "there is no test {test}");
             named += 1;
         }
     }

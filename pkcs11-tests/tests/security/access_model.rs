@@ -23,7 +23,7 @@ use pkcs11_tests::model_based::user;
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_user() {
-    user::play();
+    user::run_user_process();
 }
 
 /// Child process: a program that inspects the token or stays idle.
@@ -34,29 +34,29 @@ fn role_program() {
 }
 
 /// Returns the model for `tokens` tokens, without the rules named in `PROMISES_LEAVE_OUT`.
-fn model(tokens: usize) -> Model {
+fn build_model(tokens: usize) -> Model {
     let left_out = std::env::var("PROMISES_LEAVE_OUT").unwrap_or_default();
-    Model::new(tokens, TokenRelation::Clones, &Rule::named(&left_out))
+    Model::new(tokens, TokenRelation::Clones, &Rule::parse_list(&left_out))
 }
 
 #[test]
 fn key_access_matches_the_model() {
     let fresh = TemplateTokens::new(1);
     let fixtures = [(); 2].map(|()| ModelDriver::new(fresh.copies(), "role_user"));
-    search(fixtures.into(), &model(1), 20);
+    search(fixtures.into(), &build_model(1), 20);
 }
 
 #[test]
 fn key_access_matches_the_model_in_cloned_tokens() {
     let fresh = TemplateTokens::new(2);
     let fixtures = [(); 2].map(|()| ModelDriver::new(fresh.copies(), "role_user"));
-    search(fixtures.into(), &model(2), 8);
+    search(fixtures.into(), &build_model(2), 8);
 }
 
 #[test]
 fn key_access_matches_the_model_at_a_service() {
     let fresh = TemplateTokens::new(1);
-    search(vec![ModelDriver::new(fresh.copies_at_service(), "role_user")], &model(1), 6);
+    search(vec![ModelDriver::new(fresh.copies_behind_service(), "role_user")], &build_model(1), 6);
 }
 
 /// Checks that the model-based tests can fail. Each rule has a command sequence for which a model without that rule
@@ -69,7 +69,7 @@ fn violation_of_each_rule_would_be_detected() {
     let mut play = |rule: Rule, steps: &[Step], fixture: &mut ModelDriver<_>, tokens: usize| {
         let models = [&[][..], &[rule]].map(|left_out| Model::new(tokens, TokenRelation::Clones, left_out));
         assert!(search::differ(steps, models), "{rule:?}: the sequence does not distinguish the two models");
-        if let Err((_, wrong)) = search::play(fixture, steps, model(tokens)) {
+        if let Err((_, wrong)) = search::run_sequence(fixture, steps, build_model(tokens)) {
             println!("\n{rule:?}: {wrong}\n{}", fixture.script());
             broken.push(rule);
         }
@@ -96,7 +96,7 @@ fn invariants_hold_in_fixed_scenarios() {
     let mut runner = Runner::new(&template, "role_program");
     let mut failed = Vec::new();
     for (name, key, actions) in SCENARIOS {
-        match runner.play(*key, actions.iter().copied(), actions.len()) {
+        match runner.run_actions(*key, actions.iter().copied(), actions.len()) {
             Ok(played) => assert!(played.starts_with(actions), "{name}: only {played:?} applied"),
             Err(failure) => {
                 println!("\n{name}: {failure}");

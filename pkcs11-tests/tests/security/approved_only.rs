@@ -13,7 +13,7 @@ use pkcs11_tests::{ALLOW_SWITCHES, Module, Result, call, check};
 use std::ptr::null_mut;
 
 /// Creates a fixture in which slot 0 has `approved_only` set and slot 1 allows every mechanism.
-fn strict() -> ExclusiveFixture {
+fn create_approved_only_fixture() -> ExclusiveFixture {
     let at = ExclusiveFixture::new();
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let mut text = text.replace("[slot.kdf]", "approved_only = true\n[slot.kdf]");
@@ -25,7 +25,7 @@ fn strict() -> ExclusiveFixture {
     at
 }
 
-fn mechanisms(module: &Module, slot: CK_SLOT_ID) -> Vec<(CK_MECHANISM_TYPE, CK_FLAGS)> {
+fn list_mechanisms(module: &Module, slot: CK_SLOT_ID) -> Vec<(CK_MECHANISM_TYPE, CK_FLAGS)> {
     let mut count = 0;
     assert_eq!(call!(module, C_GetMechanismList, slot, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
@@ -40,11 +40,14 @@ fn mechanisms(module: &Module, slot: CK_SLOT_ID) -> Vec<(CK_MECHANISM_TYPE, CK_F
 
 #[test]
 fn all_advertised_mechanisms_work() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let bench = MechanismTester::new(&at.module);
-    let served = mechanisms(&at.module, 0);
+    let served = list_mechanisms(&at.module, 0);
     for (kind, flags) in &served {
-        assert!(bench.check_all_operations(*kind, *flags) > 0, "{kind:#x} is advertised but supports no operation");
+        assert!(
+            bench.check_all_operations(*kind, *flags) > 0,
+            "{kind:#x} is advertised but supports no operation"
+        );
     }
     let has = |kind| served.iter().any(|(served, _)| *served == kind);
     for kind in [CKM_SHA256_RSA_PKCS, CKM_ECDSA_SHA384, CKM_AES_GCM, CKM_ML_DSA, CKM_ML_KEM, CKM_SHA256_HMAC]
@@ -64,7 +67,7 @@ fn try_init_operations(
     kind: CK_MECHANISM_TYPE,
     flags: CK_FLAGS,
 ) -> Vec<CK_RV> {
-    let (key, none) = (module.aes(session), null_mut::<CK_ATTRIBUTE>());
+    let (key, none) = (module.generate_aes_key(session), null_mut::<CK_ATTRIBUTE>());
     let bare = CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 };
     let with = if flags & CKF_GENERATE != 0 { bare } else { any_mechanism(kind) };
     let with = &raw mut *Box::leak(Box::new(with));
@@ -99,11 +102,11 @@ fn try_init_operations(
 
 #[test]
 fn unapproved_mechanisms_are_rejected() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
-    let served = mechanisms(module, 0);
+    let served = list_mechanisms(module, 0);
     let mut refused = 0;
-    for (kind, flags) in mechanisms(module, 1) {
+    for (kind, flags) in list_mechanisms(module, 1) {
         if served.iter().any(|(served, _)| *served == kind) {
             continue;
         }
@@ -120,7 +123,7 @@ fn unapproved_mechanisms_are_rejected() {
 }
 
 /// Returns the result of C_SignInit or C_EncryptInit, and cancels the operation if it started.
-fn init(
+fn try_sign_or_encrypt_init(
     module: &Module,
     session: CK_SESSION_HANDLE,
     signs: bool,
@@ -139,10 +142,14 @@ fn init(
 
 #[test]
 fn unapproved_parameters_are_rejected() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
     let bad = CKR_MECHANISM_PARAM_INVALID;
-    let (aes, rsa, secret) = (module.aes(session), module.rsa(session), module.secret(session));
+    let (aes, rsa, secret) = (
+        module.generate_aes_key(session),
+        module.generate_rsa_pair(session),
+        module.generate_generic_secret(session),
+    );
     let gcm = |iv: &[u8; 12], bits| {
         let params = CK_GCM_PARAMS {
             pIv: leak_copy(iv),
@@ -154,15 +161,15 @@ fn unapproved_parameters_are_rejected() {
         with(CKM_AES_GCM, params)
     };
     // A caller-supplied nonce is rejected, even after a token-generated one. So is a short tag.
-    assert_eq!(init(module, session, false, gcm(&[0; 12], 128), aes), CKR_OK);
-    assert_eq!(init(module, session, false, gcm(&[9; 12], 128), aes), bad);
-    assert_eq!(init(module, session, false, gcm(&[0; 12], 64), aes), bad);
+    assert_eq!(try_sign_or_encrypt_init(module, session, false, gcm(&[0; 12], 128), aes), CKR_OK);
+    assert_eq!(try_sign_or_encrypt_init(module, session, false, gcm(&[9; 12], 128), aes), bad);
+    assert_eq!(try_sign_or_encrypt_init(module, session, false, gcm(&[0; 12], 64), aes), bad);
     for (iv, expected) in [([0; 12], CKR_OK), ([9; 12], bad), ([0; 12], CKR_OK)] {
         // Finish the operation, so that the next one may reuse its cached state. The token must still check the next
         // nonce.
-        let try_init_operations = call!(module, C_EncryptInit, session, &mut gcm(&iv, 128), aes);
-        assert_eq!(try_init_operations, expected);
-        if try_init_operations == CKR_OK {
+        let init_code = call!(module, C_EncryptInit, session, &mut gcm(&iv, 128), aes);
+        assert_eq!(init_code, expected);
+        if init_code == CKR_OK {
             let (mut data, mut length) = ([1; 32], 32);
             assert_eq!(
                 call!(module, C_Encrypt, session, data.as_mut_ptr(), 16, data.as_mut_ptr(), &mut length),
@@ -178,11 +185,17 @@ fn unapproved_parameters_are_rejected() {
         (pss(CKM_SHA256, CKG_MGF1_SHA1, 32), bad),
         (pss(CKM_SHA256, CKG_MGF1_SHA256, 33), bad),
     ] {
-        assert_eq!(init(module, session, true, params, rsa.private), expected);
+        assert_eq!(try_sign_or_encrypt_init(module, session, true, params, rsa.private), expected);
     }
     for (length, expected) in [(4 as CK_ULONG, CKR_OK), (3, bad)] {
-        assert_eq!(init(module, session, true, with(CKM_AES_CMAC_GENERAL, length), aes), expected);
-        assert_eq!(init(module, session, true, with(CKM_SHA256_HMAC_GENERAL, length), secret), expected);
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, true, with(CKM_AES_CMAC_GENERAL, length), aes),
+            expected
+        );
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, true, with(CKM_SHA256_HMAC_GENERAL, length), secret),
+            expected
+        );
     }
     let password = |password: &[u8], salt, iterations| -> Result<()> {
         let key = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
@@ -195,12 +208,13 @@ fn unapproved_parameters_are_rejected() {
         assert_eq!(password(short, salt, iterations), Err(bad));
     }
     let hkdf = with(CKM_HKDF_DERIVE, CK_HKDF_PARAMS { prfHashMechanism: CKM_BLAKE2B_256, ..HKDF });
-    let derived = module.derive(session, hkdf, module.derivation_key(session), &[number(CKA_VALUE_LEN, 32)]);
+    let derived =
+        module.derive(session, hkdf, module.generate_derivation_key(session), &[number(CKA_VALUE_LEN, 32)]);
     assert_eq!(derived, Err(bad));
 }
 
 /// Returns the result of C_EncryptMessage with this nonce generator.
-fn message(
+fn try_encrypt_message(
     module: &Module,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
@@ -215,11 +229,11 @@ fn message(
         pTag: tag.as_mut_ptr(),
         ulTagBits: 128,
     };
-    let (place, size, none) = ((&raw mut gcm).cast(), size_of_val(&gcm) as CK_ULONG, null_mut());
+    let (parameter, size, none) = ((&raw mut gcm).cast(), size_of_val(&gcm) as CK_ULONG, null_mut());
     let mut plain = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: none, ulParameterLen: 0 };
     assert_eq!(call!(module, C_MessageEncryptInit, session, &mut plain, key), CKR_OK);
     let (data, out, none) = (data.as_mut_ptr(), out.as_mut_ptr(), null_mut());
-    let code = call!(module, C_EncryptMessage, session, place, size, none, 0, data, 8, out, &mut length);
+    let code = call!(module, C_EncryptMessage, session, parameter, size, none, 0, data, 8, out, &mut length);
     assert_eq!(call!(module, C_MessageEncryptFinal, session), CKR_OK);
     code
 }
@@ -227,27 +241,35 @@ fn message(
 /// Parameters are also checked for key derivation, key wrapping, signatures and message-based encryption.
 #[test]
 fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
     let bad = CKR_MECHANISM_PARAM_INVALID;
-    let (aes, secret) = (module.aes(session), module.secret(session));
+    let (aes, secret) = (module.generate_aes_key(session), module.generate_generic_secret(session));
     for (generator, expected) in
         [(CKG_GENERATE, CKR_OK), (CKG_GENERATE_RANDOM, CKR_OK), (CKG_NO_GENERATE, bad)]
     {
-        assert_eq!(message(module, session, aes, generator), expected, "{generator:#x}");
+        assert_eq!(try_encrypt_message(module, session, aes, generator), expected, "{generator:#x}");
     }
     for (prf, expected) in [(CKM_SHA512_HMAC, None), (CKM_BLAKE2B_512_HMAC, Some(bad))] {
         let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 32)];
         let with = sp800_108(CKM_SP800_108_COUNTER_KDF, prf, &fields, b"");
-        let derived =
-            module.derive(session, with, module.derivation_key(session), &[number(CKA_VALUE_LEN, 32)]);
+        let derived = module.derive(
+            session,
+            with,
+            module.generate_derivation_key(session),
+            &[number(CKA_VALUE_LEN, 32)],
+        );
         assert_eq!(derived.err(), expected, "{prf:#x}");
     }
     for (hash, expected) in [(CKM_SHA384, CKR_OK), (CKM_SHA224, bad)] {
         let mac = CK_TLS_MAC_PARAMS { prfHashMechanism: hash, ulMacLength: 12, ulServerOrClient: 1 };
-        assert_eq!(init(module, session, true, with(CKM_TLS12_MAC, mac), secret), expected, "{hash:#x}");
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, true, with(CKM_TLS12_MAC, mac), secret),
+            expected,
+            "{hash:#x}"
+        );
     }
-    let wrapping = module.wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P256);
+    let wrapping = module.generate_wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P256);
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 16)];
     let open = module.generate(session, CKM_AES_KEY_GEN, &open).expect("a key");
     for (kdf, expected) in [(CKD_SHA256_KDF, CKR_OK), (CKD_NULL, bad)] {
@@ -258,25 +280,32 @@ fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
         let code = call!(module, C_WrapKey, session, &mut with, wrapping.public, open, none, &mut length);
         assert_eq!(code, expected, "{kdf:#x}");
     }
-    let ed = module.ed(session);
+    let ed = module.generate_ed25519_pair(session);
     for (hashes, expected) in [(CK_TRUE, CKR_OK), (CK_FALSE, bad)] {
         let context =
             CK_EDDSA_PARAMS { phFlag: hashes, ulContextDataLen: 4, pContextData: leak_copy(b"text") };
-        assert_eq!(init(module, session, true, with(CKM_EDDSA, context), ed.private), expected);
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, true, with(CKM_EDDSA, context), ed.private),
+            expected
+        );
     }
     for (set, expected) in [(CKP_ML_DSA_44, CKR_OK), (CKP_ML_DSA_65, CKR_KEY_SIZE_RANGE)] {
         let pair = module.pair_with_parameter_set(session, CKM_ML_DSA_KEY_PAIR_GEN, set);
         let with = mechanism(CKM_HASH_ML_DSA_SHA256);
-        assert_eq!(init(module, session, true, with, pair.private), expected, "the hash must be at least as strong as the key");
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, true, with, pair.private),
+            expected,
+            "the hash must be at least as strong as the key"
+        );
     }
 }
 
 /// ECDH with `CKD_NULL` may produce a generic secret as the input for a KDF, but not an AES key.
 #[test]
 fn key_agreement_without_kdf_cannot_produce_aes_key() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
-    let (own, peer) = (module.ec(session, P256), module.ec(session, P256));
+    let (own, peer) = (module.generate_ec_pair(session, P256), module.generate_ec_pair(session, P256));
     let point = module.attribute(session, peer.public, CKA_EC_POINT).expect("a point");
     let derive = |kdf, kind| {
         let key = [number(CKA_KEY_TYPE, kind), number(CKA_VALUE_LEN, 32)];
@@ -288,14 +317,14 @@ fn key_agreement_without_kdf_cannot_produce_aes_key() {
     assert_eq!(derive(CKD_BLAKE2B_256_KDF, CKK_AES), Err(CKR_MECHANISM_PARAM_INVALID));
 }
 
-fn secret(kind: CK_KEY_TYPE, length: usize) -> Vec<Attribute> {
+fn secret_key_template(kind: CK_KEY_TYPE, length: usize) -> Vec<Attribute> {
     let value = bytes(CKA_VALUE, &vec![0x5a; length]);
     vec![number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, kind), value, yes(CKA_SIGN)]
 }
 
 #[test]
 fn unapproved_keys_are_rejected() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
     for (kind, length, expected) in [
         (CKK_GENERIC_SECRET, 14, None),
@@ -305,7 +334,11 @@ fn unapproved_keys_are_rejected() {
         (CKK_CHACHA20, 32, Some(CKR_ATTRIBUTE_VALUE_INVALID)),
         (CKK_DES3, 24, Some(CKR_ATTRIBUTE_VALUE_INVALID)),
     ] {
-        assert_eq!(module.create(session, &secret(kind, length)).err(), expected, "{kind:#x} of {length}");
+        assert_eq!(
+            module.create(session, &secret_key_template(kind, length)).err(),
+            expected,
+            "{kind:#x} of {length}"
+        );
     }
     let secp256k1 = b"\x06\x05\x2b\x81\x04\x00\x0a";
     for curve in [BP384, secp256k1] {
@@ -326,7 +359,10 @@ fn unapproved_keys_are_rejected() {
     ];
     let old = module.create(session, &old).expect("an old public key");
     assert_eq!(call!(module, C_VerifyInit, session, &mut mechanism(CKM_SHA256_RSA_PKCS), old), CKR_OK);
-    assert_eq!(init(module, session, false, mechanism(CKM_RSA_PKCS_OAEP), old), CKR_KEY_SIZE_RANGE);
+    assert_eq!(
+        try_sign_or_encrypt_init(module, session, false, mechanism(CKM_RSA_PKCS_OAEP), old),
+        CKR_KEY_SIZE_RANGE
+    );
 }
 
 /// Keys that were made before `approved_only` was set stay on the token, but cannot be used.
@@ -338,9 +374,11 @@ fn existing_unapproved_keys_are_unusable() {
     let public = [bytes(CKA_EC_PARAMS, BP384), yes(CKA_TOKEN)];
     let private = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"old")];
     module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &private).expect("a brainpool pair");
-    let short =
-        [&secret(CKK_GENERIC_SECRET, 10)[..], &[yes(CKA_TOKEN), yes(CKA_VERIFY), bytes(CKA_LABEL, b"short")]]
-            .concat();
+    let short = [
+        &secret_key_template(CKK_GENERIC_SECRET, 10)[..],
+        &[yes(CKA_TOKEN), yes(CKA_VERIFY), bytes(CKA_LABEL, b"short")],
+    ]
+    .concat();
     module.create(session, &short).expect("a short secret");
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     std::fs::write(&at.config, text.replace("[slot.kdf]", "approved_only = true\n[slot.kdf]"))
@@ -351,9 +389,15 @@ fn existing_unapproved_keys_are_unusable() {
         module.find(session, &[number(CKA_CLASS, class), bytes(CKA_LABEL, label)]).expect("a search")[0]
     };
     let old = find(CKO_PRIVATE_KEY, b"old");
-    assert_eq!(init(module, session, true, mechanism(CKM_ECDSA_SHA384), old), CKR_KEY_FUNCTION_NOT_PERMITTED);
+    assert_eq!(
+        try_sign_or_encrypt_init(module, session, true, mechanism(CKM_ECDSA_SHA384), old),
+        CKR_KEY_FUNCTION_NOT_PERMITTED
+    );
     let short = find(CKO_SECRET_KEY, b"short");
-    assert_eq!(init(module, session, true, mechanism(CKM_SHA256_HMAC), short), CKR_KEY_SIZE_RANGE);
+    assert_eq!(
+        try_sign_or_encrypt_init(module, session, true, mechanism(CKM_SHA256_HMAC), short),
+        CKR_KEY_SIZE_RANGE
+    );
 }
 
 fn validation_flags(module: &Module, session: CK_SESSION_HANDLE) -> CK_FLAGS {
@@ -379,7 +423,11 @@ fn defined_validation_flags(module: &Module, session: CK_SESSION_HANDLE) -> CK_F
 type ApprovalCase = (bool, CK_MECHANISM, CK_OBJECT_HANDLE, CK_RV);
 
 fn approval_cases(module: &Module, session: CK_SESSION_HANDLE) -> [ApprovalCase; 5] {
-    let (rsa, aes, secret) = (module.rsa(session), module.aes(session), module.secret(session));
+    let (rsa, aes, secret) = (
+        module.generate_rsa_pair(session),
+        module.generate_aes_key(session),
+        module.generate_generic_secret(session),
+    );
     [
         (true, mechanism(CKM_SHA256_RSA_PKCS), rsa.private, CKR_OK),
         (true, mechanism(CKM_SHA1_RSA_PKCS), rsa.private, CKR_MECHANISM_INVALID),
@@ -393,11 +441,16 @@ fn approval_cases(module: &Module, session: CK_SESSION_HANDLE) -> [ApprovalCase;
 /// operation must set no validation flag, because the flag would claim a FIPS validation.
 #[test]
 fn approved_operations_set_exactly_the_defined_validation_flags() {
-    let at = strict();
+    let at = create_approved_only_fixture();
     let (module, session) = (&at.module, at.module.user());
     let all = defined_validation_flags(module, session);
     for (signs, with, key, verdict) in approval_cases(module, session) {
-        assert_eq!(init(module, session, signs, with, key), verdict, "{:#x}", with.mechanism);
+        assert_eq!(
+            try_sign_or_encrypt_init(module, session, signs, with, key),
+            verdict,
+            "{:#x}",
+            with.mechanism
+        );
         if verdict == CKR_OK {
             assert_eq!(validation_flags(module, session), all, "{:#x}", with.mechanism);
         }
@@ -414,11 +467,11 @@ fn validation_flags_are_set_only_for_approved_operations() {
     let flags = || validation_flags(module, session);
     assert_eq!(flags(), 0, "before any operation");
     for (signs, with, key, verdict) in approval_cases(module, session) {
-        assert_eq!(init(module, session, signs, with, key), CKR_OK);
+        assert_eq!(try_sign_or_encrypt_init(module, session, signs, with, key), CKR_OK);
         assert_eq!(flags(), if verdict == CKR_OK { all } else { 0 }, "{:#x}", with.mechanism);
     }
     let key = module.generate(session, CKM_CHACHA20_KEY_GEN, &[no(CKA_TOKEN)]);
     assert!(key.is_ok() && flags() == 0);
-    module.aes(session);
+    module.generate_aes_key(session);
     assert_eq!(flags(), all);
 }

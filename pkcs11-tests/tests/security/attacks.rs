@@ -24,13 +24,13 @@ const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + 1;
 
 struct AttackFixture {
     module: Module,
-    made: Mutex<[bool; ALLOW_SWITCHES.len() + 3]>,
-    _folder: tempfile::TempDir,
+    initialized_slots: Mutex<[bool; ALLOW_SWITCHES.len() + 3]>,
+    _directory: tempfile::TempDir,
 }
 
 fn attack_fixture() -> &'static AttackFixture {
-    static PLACE: OnceLock<AttackFixture> = OnceLock::new();
-    PLACE.get_or_init(|| {
+    static FIXTURE: OnceLock<AttackFixture> = OnceLock::new();
+    FIXTURE.get_or_init(|| {
         let directory = tempfile::tempdir().expect("temporary directory");
         let config: PathBuf = directory.path().join("config.toml");
         let mut text = String::new();
@@ -44,7 +44,7 @@ fn attack_fixture() -> &'static AttackFixture {
         std::fs::write(&config, text).expect("configuration");
         let module = Module::load();
         module.initialize(&config).expect("C_Initialize");
-        AttackFixture { module, made: Mutex::default(), _folder: directory }
+        AttackFixture { module, initialized_slots: Mutex::default(), _directory: directory }
     })
 }
 
@@ -66,17 +66,17 @@ impl AttackSession {
         log_in(CKU_USER, pkcs11_tests::PIN);
     }
 
-    fn slot(slot: usize) -> AttackSession {
-        let AttackFixture { module, made, .. } = attack_fixture();
-        let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
-        let slot_id = slot as CK_SLOT_ID;
+    fn open_on_slot(open_on_slot: usize) -> AttackSession {
+        let AttackFixture { module, initialized_slots, .. } = attack_fixture();
+        let mut initialized_slots = initialized_slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let slot_id = open_on_slot as CK_SLOT_ID;
         let open = || {
             let mut session = 0;
             check(call!(module, C_OpenSession, slot_id, RW, null_mut(), None, &mut session))
                 .expect("session");
             session
         };
-        if !std::mem::replace(&mut made[slot], true) {
+        if !std::mem::replace(&mut initialized_slots[open_on_slot], true) {
             let (pin, mut label) = (SO_PIN.as_ptr().cast_mut(), [b' '; 32]);
             check(call!(module, C_InitToken, slot_id, pin, SO_PIN.len() as CK_ULONG, label.as_mut_ptr()))
                 .expect("C_InitToken");
@@ -90,16 +90,16 @@ impl AttackSession {
     }
 
     fn strict() -> AttackSession {
-        AttackSession::slot(0)
+        AttackSession::open_on_slot(0)
     }
 
-    fn with(switch: &str) -> AttackSession {
-        let place = ALLOW_SWITCHES.iter().position(|import_aes| *import_aes == switch);
-        AttackSession::slot(1 + place.unwrap_or_else(|| panic!("there is no switch {switch}")))
+    fn with_switch(switch: &str) -> AttackSession {
+        let position = ALLOW_SWITCHES.iter().position(|name| *name == switch);
+        AttackSession::open_on_slot(1 + position.unwrap_or_else(|| panic!("there is no switch {switch}")))
     }
 
     /// Generates an AES key of `length` bytes with the given usage attributes.
-    fn aes(&self, length: CK_ULONG, uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
+    fn generate_aes(&self, length: CK_ULONG, uses: &[Attribute]) -> Result<CK_OBJECT_HANDLE> {
         self.module.generate(
             self.session,
             CKM_AES_KEY_GEN,
@@ -108,8 +108,8 @@ impl AttackSession {
     }
 
     /// Generates the attack's target: a sensitive but extractable key.
-    fn target(&self, length: CK_ULONG) -> CK_OBJECT_HANDLE {
-        self.aes(length, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a target")
+    fn generate_target_key(&self, length: CK_ULONG) -> CK_OBJECT_HANDLE {
+        self.generate_aes(length, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a target")
     }
 
     /// Imports an AES key with a known value.
@@ -178,7 +178,12 @@ impl AttackSession {
         self.module.attribute(self.session, key, kind)
     }
 
-    fn rsa(&self, bits: CK_ULONG, public: &[Attribute], private: &[Attribute]) -> Result<KeyPairHandles> {
+    fn generate_rsa_pair(
+        &self,
+        bits: CK_ULONG,
+        public: &[Attribute],
+        private: &[Attribute],
+    ) -> Result<KeyPairHandles> {
         let public = [&[number(CKA_MODULUS_BITS, bits)], public].concat();
         self.module.generate_pair(self.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, private)
     }
@@ -193,9 +198,17 @@ impl AttackSession {
 
 /// Asserts that the attack fails with `refused` under the default key rules, and succeeds on a token where `switch`
 /// relaxes a rule.
-fn fails_unless(switch: &str, refused: CK_RV, attack: impl Fn(&AttackSession) -> Result<()>) {
-    assert_eq!(attack(&AttackSession::strict()), Err(refused), "the default key rules should block the attack");
-    assert_eq!(attack(&AttackSession::with(switch)), Ok(()), "with {switch}");
+fn assert_blocked_unless_allowed(
+    switch: &str,
+    refused: CK_RV,
+    attack: impl Fn(&AttackSession) -> Result<()>,
+) {
+    assert_eq!(
+        attack(&AttackSession::strict()),
+        Err(refused),
+        "the default key rules should block the attack"
+    );
+    assert_eq!(attack(&AttackSession::with_switch(switch)), Ok(()), "with {switch}");
 }
 
 /// Mechanisms that the key rules disable are not advertised either.
@@ -220,9 +233,7 @@ fn mechanism_list_reflects_enabled_switches() {
         assert_eq!(call!(module, C_GetMechanismList, slot as CK_SLOT_ID, start, &mut count), CKR_OK);
         kinds.contains(&kind)
     };
-    let slot = |switch: &str| {
-        1 + ALLOW_SWITCHES.iter().position(|import_aes| *import_aes == switch).expect("a switch")
-    };
+    let slot = |switch: &str| 1 + ALLOW_SWITCHES.iter().position(|name| *name == switch).expect("a switch");
     for (switch, kind, flag) in [
         ("unauthenticated_wrap", CKM_AES_CBC, CKF_WRAP | CKF_UNWRAP),
         ("unauthenticated_wrap", CKM_AES_CBC_PAD, CKF_WRAP | CKF_UNWRAP),

@@ -25,50 +25,55 @@ fn serial_guard() -> MutexGuard<'static, ()> {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn audit(fixture: &Fixture, args: &[&str]) -> Output {
+fn run_audit_command(fixture: &Fixture, args: &[&str]) -> Output {
     let mut command = cli::program();
     command.arg("--config").arg(&fixture.config).arg("audit").args(args);
     command.officer_password(pkcs11_tests::SO_PIN).run()
 }
 
-fn text(bytes: &[u8]) -> String {
+fn to_lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Runs a command that must succeed, and returns its output.
-fn run_ok(fixture: &Fixture, words: &[&str]) -> String {
-    let ran = audit(fixture, words);
-    assert!(ran.status.success(), "{words:?}: {}{}", text(&ran.stdout), text(&ran.stderr));
-    text(&ran.stdout)
+fn run_audit_successfully(fixture: &Fixture, words: &[&str]) -> String {
+    let ran = run_audit_command(fixture, words);
+    assert!(
+        ran.status.success(),
+        "{words:?}: {}{}",
+        to_lossy_string(&ran.stdout),
+        to_lossy_string(&ran.stderr)
+    );
+    to_lossy_string(&ran.stdout)
 }
 
-fn entries(fixture: &Fixture, words: &[&str]) -> Vec<Value> {
-    let all = run_ok(fixture, &[&["list", "--json"], words].concat());
+fn list_audit_entries(fixture: &Fixture, words: &[&str]) -> Vec<Value> {
+    let all = run_audit_successfully(fixture, &[&["list", "--json"], words].concat());
     all.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
-fn events(entries: &[Value]) -> Vec<&str> {
+fn event_names(entries: &[Value]) -> Vec<&str> {
     entries.iter().map(|entry| entry["event"].as_str().expect("event")).collect()
 }
 
 /// Returns the audit entries that this process caused while `f` ran.
 fn entries_during(fixture: &Fixture, f: impl FnOnce()) -> Vec<Value> {
-    let before = entries(fixture, &[]).len();
+    let before = list_audit_entries(fixture, &[]).len();
     f();
     let here = |entry: &Value| entry["process"]["pid"] == std::process::id();
-    entries(fixture, &[]).into_iter().skip(before).filter(here).collect()
+    list_audit_entries(fixture, &[]).into_iter().skip(before).filter(here).collect()
 }
 
-fn aes(fixture: &Fixture, more: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn generate_aes_token_key(fixture: &Fixture, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     let own = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), bytes(CKA_LABEL, b"label that is not told")];
     fixture.module.generate(fixture.session, CKM_AES_KEY_GEN, &[&own, more].concat()).expect("key")
 }
 
-fn id(fixture: &Fixture, object: CK_OBJECT_HANDLE) -> String {
-    text(&fixture.module.attribute(fixture.session, object, CKA_UNIQUE_ID).expect("CKA_UNIQUE_ID"))
+fn read_unique_id(fixture: &Fixture, object: CK_OBJECT_HANDLE) -> String {
+    to_lossy_string(&fixture.module.attribute(fixture.session, object, CKA_UNIQUE_ID).expect("CKA_UNIQUE_ID"))
 }
 
-fn set(fixture: &Fixture, object: CK_OBJECT_HANDLE, attribute: &Attribute) {
+fn set_attribute(fixture: &Fixture, object: CK_OBJECT_HANDLE, attribute: &Attribute) {
     let mut list = template(std::slice::from_ref(attribute));
     let code = call!(fixture.module, C_SetAttributeValue, fixture.session, object, list.as_mut_ptr(), 1);
     assert_eq!(code, CKR_OK);
@@ -103,7 +108,7 @@ fn unwrap(fixture: &Fixture, under: CK_OBJECT_HANDLE, wrapped: &mut [u8]) -> CK_
     key
 }
 
-fn cmac(fixture: &Fixture, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn sign_with_cmac(fixture: &Fixture, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut data, mut out, mut length) = (*b"text", [0; 16], 16);
     let (module, session) = (&fixture.module, fixture.session);
     match call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key) {
@@ -114,12 +119,12 @@ fn cmac(fixture: &Fixture, key: CK_OBJECT_HANDLE) -> CK_RV {
 
 #[test]
 fn key_lifecycle_and_wrapping_are_recorded() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
     let mut named = Vec::new();
     let report = entries_during(fixture, || {
-        let under = aes(fixture, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]);
-        let key = aes(fixture, &[yes(CKA_EXTRACTABLE)]);
+        let under = generate_aes_token_key(fixture, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]);
+        let key = generate_aes_token_key(fixture, &[yes(CKA_EXTRACTABLE)]);
         let (public, private) =
             ([bytes(CKA_EC_PARAMS, P256), yes(CKA_TOKEN)], [yes(CKA_TOKEN), yes(CKA_PRIVATE)]);
         let pair =
@@ -128,13 +133,14 @@ fn key_lifecycle_and_wrapping_are_recorded() {
         let again = unwrap(fixture, under, &mut wrapped);
         let note = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN), yes(CKA_PRIVATE), bytes(CKA_VALUE, b"v")];
         let note = module.create(session, &note).expect("C_CreateObject");
-        set(fixture, note, &bytes(CKA_LABEL, b"another"));
-        named =
-            [under, key, pair.public, pair.private, again, note].map(|object| id(fixture, object)).to_vec();
+        set_attribute(fixture, note, &bytes(CKA_LABEL, b"another"));
+        named = [under, key, pair.public, pair.private, again, note]
+            .map(|object| read_unique_id(fixture, object))
+            .to_vec();
         module.destroy(session, again).expect("C_DestroyObject");
     });
     let expected = ["generate", "generate", "generate-pair", "wrap", "unwrap", "create", "modify", "destroy"];
-    assert_eq!(events(&report), expected);
+    assert_eq!(event_names(&report), expected);
     let objects: Vec<_> = report.iter().map(|entry| entry["objects"].clone()).collect();
     let (under, key, public, private) = (&named[0], &named[1], &named[2], &named[3]);
     let about = |ids: &[&String]| serde_json::json!(ids);
@@ -148,15 +154,15 @@ fn key_lifecycle_and_wrapping_are_recorded() {
     assert!(report.iter().all(|entry| entry["actor"]["name"] == "user" && entry["actor"]["role"] == "CU"));
     let all = format!("{report:?}");
     assert!(!all.contains("label that") && !all.contains("another"), "{all}");
-    let of_key = entries(fixture, &["--object", key]);
-    assert_eq!(events(&of_key), ["generate", "wrap"]);
+    let of_key = list_audit_entries(fixture, &["--object", key]);
+    assert_eq!(event_names(&of_key), ["generate", "wrap"]);
 }
 
 #[test]
 fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
-    let key = aes(fixture, &[]);
+    let key = generate_aes_token_key(fixture, &[]);
     let report = entries_during(fixture, || {
         let own = [number(CKA_VALUE_LEN, 32), no(CKA_TOKEN), yes(CKA_WRAP)];
         let passing = module.generate(session, CKM_AES_KEY_GEN, &own).expect("session key");
@@ -164,48 +170,61 @@ fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
         let other = module.generate(session, CKM_AES_KEY_GEN, &other).expect("session key");
         wrap(fixture, passing, other);
         module.destroy(session, passing).expect("destroy");
-        assert_eq!((0..20).map(|_| cmac(fixture, key)).max(), Some(CKR_OK));
+        assert_eq!((0..20).map(|_| sign_with_cmac(fixture, key)).max(), Some(CKR_OK));
         let bad = module.generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 33), yes(CKA_TOKEN)]);
         assert!(bad.is_err());
     });
-    assert_eq!(report, Vec::<Value>::new(), "session objects, ordinary key uses and failed calls must not be logged");
+    assert_eq!(
+        report,
+        Vec::<Value>::new(),
+        "session objects, ordinary key uses and failed calls must not be logged"
+    );
 }
 
 #[test]
 fn audit_use_attribute_records_each_use() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
-    let key = aes(fixture, &[yes(AUDIT_USE)]);
+    let key = generate_aes_token_key(fixture, &[yes(AUDIT_USE)]);
     assert_eq!(module.attribute(session, key, AUDIT_USE), Ok(vec![CK_TRUE]));
     let report = entries_during(fixture, || {
-        assert_eq!((0..3).map(|_| cmac(fixture, key)).max(), Some(CKR_OK));
+        assert_eq!((0..3).map(|_| sign_with_cmac(fixture, key)).max(), Some(CKR_OK));
         let mut wrong = mechanism(CKM_ECDSA);
         assert_eq!(call!(module, C_SignInit, session, &mut wrong, key), CKR_KEY_TYPE_INCONSISTENT);
     });
-    assert_eq!(events(&report), ["use", "use", "use"], "expected one entry for each operation that started");
+    assert_eq!(
+        event_names(&report),
+        ["use", "use", "use"],
+        "expected one entry for each operation that started"
+    );
     let details = (&report[0]["details"]["purpose"], &report[0]["details"]["mechanism"]);
     assert_eq!(details, (&"sign".into(), &"CKM_AES_CMAC".into()));
-    assert_eq!(report[0]["objects"][0], id(fixture, key).as_str());
+    assert_eq!(report[0]["objects"][0], read_unique_id(fixture, key).as_str());
     // The owner may turn off usage auditing, and that change is itself audited.
     let report = entries_during(fixture, || {
-        set(fixture, key, &no(AUDIT_USE));
-        assert_eq!(cmac(fixture, key), CKR_OK);
+        set_attribute(fixture, key, &no(AUDIT_USE));
+        assert_eq!(sign_with_cmac(fixture, key), CKR_OK);
     });
-    assert_eq!(events(&report), ["modify"]);
+    assert_eq!(event_names(&report), ["modify"]);
     assert_eq!(report[0]["details"]["attributes"], "CKA_STRONGROOM_AUDIT_USE");
-    let plain = aes(fixture, &[]);
-    assert_eq!(module.attribute(session, plain, AUDIT_USE), Ok(vec![CK_FALSE]), "the attribute should default to false");
+    let plain = generate_aes_token_key(fixture, &[]);
+    assert_eq!(
+        module.attribute(session, plain, AUDIT_USE),
+        Ok(vec![CK_FALSE]),
+        "the attribute should default to false"
+    );
 }
 
 #[test]
 fn unauthenticated_caller_cannot_flood_log_with_session_keys() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);
-    let stored = aes(fixture, &[yes(AUDIT_USE), no(CKA_PRIVATE)]);
+    let stored = generate_aes_token_key(fixture, &[yes(AUDIT_USE), no(CKA_PRIVATE)]);
     let uses = |key: &dyn Fn() -> CK_OBJECT_HANDLE| {
-        let entries =
-            entries_during(fixture, || (0..30).for_each(|_| assert_eq!(cmac(fixture, key()), CKR_OK)));
-        events(&entries).iter().filter(|event| **event == "use").count()
+        let entries = entries_during(fixture, || {
+            (0..30).for_each(|_| assert_eq!(sign_with_cmac(fixture, key()), CKR_OK))
+        });
+        event_names(&entries).iter().filter(|event| **event == "use").count()
     };
     check(call!(module, C_Logout, session)).expect("logout");
     let own = [number(CKA_VALUE_LEN, 32), yes(AUDIT_USE), no(CKA_PRIVATE)];
@@ -220,7 +239,7 @@ fn unauthenticated_caller_cannot_flood_log_with_session_keys() {
 
 #[test]
 fn module_logins_are_recorded() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.open());
     let report = entries_during(fixture, || {
         check(call!(module, C_Logout, session)).expect("logout");
@@ -245,30 +264,30 @@ fn module_logins_are_recorded() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-fn openssl(words: &[&str], directory: &Path) -> Output {
+fn run_openssl(words: &[&str], directory: &Path) -> Output {
     Command::new("openssl").args(words).current_dir(directory).output().expect("openssl must be installed")
 }
 
 /// Returns the SHA-256 hash of a line, computed by openssl.
 fn sha256(line: &str, directory: &Path) -> String {
     std::fs::write(directory.join("line"), line).expect("line");
-    let ran = openssl(&["dgst", "-sha256", "-r", "line"], directory);
-    text(&ran.stdout)[..64].to_owned()
+    let ran = run_openssl(&["dgst", "-sha256", "-r", "line"], directory);
+    to_lossy_string(&ran.stdout)[..64].to_owned()
 }
 
 #[test]
 fn export_is_verifiable_with_openssl() {
-    let (_alone, fixture) = (serial_guard(), fixture());
-    aes(fixture, &[]);
+    let (_guard, fixture) = (serial_guard(), fixture());
+    generate_aes_token_key(fixture, &[]);
     let directory = tempfile::tempdir().expect("temporary directory");
-    let place = |name: &str| directory.path().join(name).display().to_string();
-    run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
+    let path_of = |name: &str| directory.path().join(name).display().to_string();
+    run_audit_successfully(fixture, &["export", "--output", &path_of("log.jsonl")]);
     assert!(
-        !audit(fixture, &["export", "--output", &place("log.jsonl")]).status.success(),
+        !run_audit_command(fixture, &["export", "--output", &path_of("log.jsonl")]).status.success(),
         "an export must not overwrite a file"
     );
-    std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
-    let export = std::fs::read_to_string(place("log.jsonl")).expect("export");
+    std::fs::write(path_of("key.pem"), run_audit_successfully(fixture, &["key"])).expect("key");
+    let export = std::fs::read_to_string(path_of("log.jsonl")).expect("export");
     let lines: Vec<&str> = export.lines().collect();
     let mut previous = "0".repeat(64);
     for line in &lines {
@@ -281,11 +300,11 @@ fn export_is_verifiable_with_openssl() {
     let detail = |name: &str| last["details"][name].as_str().expect("detail").to_owned();
     let (sequence, hash) = (lines.len() - 1, last["previous"].as_str().expect("hash"));
     let statement = format!("strongroom audit checkpoint 1\n{}\n{sequence}\n{hash}\n", detail("token"));
-    std::fs::write(place("statement"), statement).expect("statement");
+    std::fs::write(path_of("statement"), statement).expect("statement");
     let signature: Vec<u8> = (0..64)
         .map(|at| u8::from_str_radix(&detail("signature")[2 * at..2 * at + 2], 16).expect("hex"))
         .collect();
-    std::fs::write(place("signature"), signature).expect("signature");
+    std::fs::write(path_of("signature"), signature).expect("signature");
     let check = [
         "pkeyutl",
         "-verify",
@@ -298,23 +317,25 @@ fn export_is_verifiable_with_openssl() {
         "-sigfile",
         "signature",
     ];
-    let ran = openssl(&check, directory.path());
-    assert!(ran.status.success(), "{}{}", text(&ran.stdout), text(&ran.stderr));
+    let ran = run_openssl(&check, directory.path());
+    assert!(ran.status.success(), "{}{}", to_lossy_string(&ran.stdout), to_lossy_string(&ran.stderr));
 }
 
 #[test]
 fn verify_reports_tampered_export() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let directory = tempfile::tempdir().expect("temporary directory");
-    let place = |name: &str| directory.path().join(name).display().to_string();
-    run_ok(fixture, &["export", "--output", &place("log.jsonl")]);
-    std::fs::write(place("key.pem"), run_ok(fixture, &["key"])).expect("key");
-    let whole = std::fs::read_to_string(place("log.jsonl")).expect("export");
-    let fine = run_ok(fixture, &["verify", &place("log.jsonl"), "--key", &place("key.pem")]);
+    let path_of = |name: &str| directory.path().join(name).display().to_string();
+    run_audit_successfully(fixture, &["export", "--output", &path_of("log.jsonl")]);
+    std::fs::write(path_of("key.pem"), run_audit_successfully(fixture, &["key"])).expect("key");
+    let whole = std::fs::read_to_string(path_of("log.jsonl")).expect("export");
+    let fine =
+        run_audit_successfully(fixture, &["verify", &path_of("log.jsonl"), "--key", &path_of("key.pem")]);
     assert!(fine.contains("; 0 faults"), "{fine}");
-    let answer: Value =
-        serde_json::from_str(&run_ok(fixture, &["verify", "--json", &place("log.jsonl")])).expect("JSON");
-    let found = &answer["data"];
+    let output: Value =
+        serde_json::from_str(&run_audit_successfully(fixture, &["verify", "--json", &path_of("log.jsonl")]))
+            .expect("JSON");
+    let found = &output["data"];
     assert_eq!((&found["first"], &found["faults"]), (&1.into(), &serde_json::json!([])));
     assert_eq!(found["signed"].as_u64().expect("signed") + 1, found["last"].as_u64().expect("last"));
     let without = |gone: usize| {
@@ -329,21 +350,21 @@ fn verify_reports_tampered_export() {
         ("not one", "what is this\n".to_owned(), "not an audit log entry"),
         ("empty", String::new(), "no entries"),
     ] {
-        std::fs::write(place("changed"), &changed).expect("write");
-        let ran = audit(fixture, &["verify", &place("changed"), "--key", &place("key.pem")]);
-        let words = text(&ran.stdout) + &text(&ran.stderr);
+        std::fs::write(path_of("changed"), &changed).expect("write");
+        let ran = run_audit_command(fixture, &["verify", &path_of("changed"), "--key", &path_of("key.pem")]);
+        let words = to_lossy_string(&ran.stdout) + &to_lossy_string(&ran.stderr);
         assert!(!ran.status.success() && words.contains(word), "{what}: {words}");
     }
 }
 
 #[test]
 fn token_log_must_extend_earlier_export() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let directory = tempfile::tempdir().expect("temporary directory");
     let export = directory.path().join("log.jsonl").display().to_string();
-    run_ok(fixture, &["export", "--output", &export]);
-    aes(fixture, &[]);
-    run_ok(fixture, &["verify", "--against", &export]);
+    run_audit_successfully(fixture, &["export", "--output", &export]);
+    generate_aes_token_key(fixture, &[]);
+    run_audit_successfully(fixture, &["verify", "--against", &export]);
     // A copy of the token that then receives different entries. Its log is complete and signed, but diverges from the
     // exported one.
     for name in ["config.toml", "token.db", "token.db-wal", "token.seal"] {
@@ -354,30 +375,37 @@ fn token_log_must_extend_earlier_export() {
         command.arg("--config").arg(directory.path().join("config.toml")).arg("audit").args(words);
         command.officer_password(pkcs11_tests::SO_PIN).run()
     };
-    assert!(copy(&["verify", "--against", &export]).status.success(), "a current copy should contain the whole export");
+    assert!(
+        copy(&["verify", "--against", &export]).status.success(),
+        "a current copy should contain the whole export"
+    );
     let others = directory.path().join("other.jsonl").display().to_string();
     let ran = copy(&["export", "--output", &others]);
-    assert!(ran.status.success(), "{}", text(&ran.stderr));
-    run_ok(fixture, &["verify", &others]);
-    aes(fixture, &[]);
-    let ran = audit(fixture, &["verify", "--against", &others]);
-    let words = text(&ran.stderr);
+    assert!(ran.status.success(), "{}", to_lossy_string(&ran.stderr));
+    run_audit_successfully(fixture, &["verify", &others]);
+    generate_aes_token_key(fixture, &[]);
+    let ran = run_audit_command(fixture, &["verify", "--against", &others]);
+    let words = to_lossy_string(&ran.stderr);
     assert!(!ran.status.success() && words.contains("truncated, forked or"), "{words}");
 }
 
 #[test]
-fn reading_needs_an_officer() {
-    let (_alone, fixture) = (serial_guard(), fixture());
+fn reading_the_audit_log_requires_an_officer() {
+    let (_guard, fixture) = (serial_guard(), fixture());
     for words in [&["list"][..], &["export"], &["follow"]] {
         let mut command = cli::program();
         command.arg("--config").arg(&fixture.config).arg("audit").args(words);
         let ran = command.env("STRONGROOM_OFFICER_PASSWORD", "no-officer").run();
-        assert!(!ran.status.success() && ran.stdout.is_empty(), "{words:?}: {}", text(&ran.stdout));
+        assert!(
+            !ran.status.success() && ran.stdout.is_empty(),
+            "{words:?}: {}",
+            to_lossy_string(&ran.stdout)
+        );
         let user = [words, &["--officer", "user"]].concat();
-        let ran = audit(fixture, &user);
-        assert!(!ran.status.success() && ran.stdout.is_empty(), "{user:?}: {}", text(&ran.stdout));
+        let ran = run_audit_command(fixture, &user);
+        assert!(!ran.status.success() && ran.stdout.is_empty(), "{user:?}: {}", to_lossy_string(&ran.stdout));
         // A successful login resets the officer's failure count, which would otherwise soon lock the account.
-        run_ok(fixture, &["list", "--last", "1"]);
+        run_audit_successfully(fixture, &["list", "--last", "1"]);
     }
     let session = fixture.module.session(RW).expect("session");
     check(call!(fixture.module, C_CloseSession, session)).expect("close");
@@ -386,19 +414,19 @@ fn reading_needs_an_officer() {
 #[test]
 fn follow_prints_new_entries() {
     use std::io::{BufRead, BufReader};
-    let (_alone, fixture) = (serial_guard(), fixture());
+    let (_guard, fixture) = (serial_guard(), fixture());
     let mut command = cli::command(&fixture.config, &["audit", "follow", "--json", "--event", "generate"]);
     command.officer_password(pkcs11_tests::SO_PIN).stdout(std::process::Stdio::piped());
     let mut follower = command.spawn().expect("strongroom");
     let report = BufReader::new(follower.stdout.take().expect("output"));
-    let before = entries(fixture, &["--event", "generate"]).len();
+    let before = list_audit_entries(fixture, &["--event", "generate"]).len();
     // `follow` may skip entries written before it logs in, so wait until its login appears in the log.
-    let by = |pid: u32| entries(fixture, &[]).iter().any(|entry| entry["process"]["pid"] == pid);
+    let by = |pid: u32| list_audit_entries(fixture, &[]).iter().any(|entry| entry["process"]["pid"] == pid);
     while !by(follower.id()) {}
     let maker = std::thread::spawn(move || report.lines().next().expect("a line").expect("text"));
     let mut made = before;
     while !maker.is_finished() {
-        aes(fixture, &[]);
+        generate_aes_token_key(fixture, &[]);
         made += 1;
         std::thread::sleep(std::time::Duration::from_millis(50));
     }

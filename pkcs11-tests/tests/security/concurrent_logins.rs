@@ -14,13 +14,13 @@ use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 use std::time::Duration;
 
-const PROCESSES: usize = 12;
+const WORKER_PROCESS_COUNT: usize = 12;
 const PIN_FAILURE_FLAGS: CK_FLAGS = CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY | CKF_USER_PIN_LOCKED;
 
 #[test]
-fn many_right_pins_at_once_lock_nobody_out() {
+fn concurrent_correct_logins_cause_no_lockout() {
     let at = ExclusiveFixture::with_token();
-    let workers: Vec<_> = (0..PROCESSES)
+    let workers: Vec<_> = (0..WORKER_PROCESS_COUNT)
         .map(|_| {
             role::command("role_worker")
                 .env("STRONGROOM_CONFIG", &at.config)
@@ -86,7 +86,7 @@ impl Drop for StoppedProcess {
 }
 
 /// Creates a token whose password KDF is slow enough to interrupt a process during a login.
-fn slow_token() -> ExclusiveFixture {
+fn create_token_with_slow_kdf() -> ExclusiveFixture {
     let at = ExclusiveFixture::new();
     let config = std::fs::read_to_string(&at.config).expect("configuration");
     std::fs::write(&at.config, config.replace("passes = 1", "passes = 12")).expect("configuration");
@@ -96,8 +96,8 @@ fn slow_token() -> ExclusiveFixture {
 }
 
 #[test]
-fn processes_killed_or_stopped_while_they_log_in_lock_nobody_out() {
-    let at = slow_token();
+fn interrupted_logins_cause_no_lockout() {
+    let at = create_token_with_slow_kdf();
     let right = format!("login {}", std::str::from_utf8(PIN).expect("text"));
     let mut stopped = Vec::new();
     for moment in 0..16 {
@@ -135,14 +135,14 @@ fn login_concurrently(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usiz
         start.wait();
         module.login(session, CKU_USER, pin).err().unwrap_or(CKR_OK)
     };
-    let mut answers = BTreeMap::new();
+    let mut code_counts = BTreeMap::new();
     std::thread::scope(|scope| {
         let threads: Vec<_> = pins.iter().map(|pin| scope.spawn(move || log_in(pin))).collect();
         for thread in threads {
-            *answers.entry(thread.join().expect("thread")).or_default() += 1;
+            *code_counts.entry(thread.join().expect("thread")).or_default() += 1;
         }
     });
-    answers
+    code_counts
 }
 
 /// Uses the default KDF parameters, which take 64 MiB for each login.
@@ -171,9 +171,9 @@ fn role_threads() {
             "wrong" => (pins(&|n| format!("guess {n}").into_bytes()), [CKR_PIN_INCORRECT, CKR_PIN_LOCKED]),
             _ => return peak_memory_mib().to_string(),
         };
-        let answers = login_concurrently(&module, &pins);
+        let code_counts = login_concurrently(&module, &pins);
         assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
-        let count = wanted.map(|code| answers.get(&code).copied().unwrap_or_default());
+        let count = wanted.map(|code| code_counts.get(&code).copied().unwrap_or_default());
         format!("{}+{}", count[0], count[1])
     });
 }
@@ -181,8 +181,8 @@ fn role_threads() {
 /// Web servers fork workers while other threads are logging in. Those threads do not exist in the child, so the child
 /// must not wait for them.
 #[test]
-fn children_forked_during_a_login_log_in_themselves() {
-    let at = slow_token();
+fn child_forked_during_a_login_can_log_in() {
+    let at = create_token_with_slow_kdf();
     at.reinitialize();
     let session = at.module.session(RW).expect("session");
     std::thread::scope(|scope| {
@@ -215,7 +215,7 @@ fn role_holder() {
     role::serve_requests(|_, _| "held".into());
 }
 
-fn strongroom(config: &Path, password: &str, arguments: &[&str]) -> Command {
+fn build_cli_command(config: &Path, password: &str, arguments: &[&str]) -> Command {
     let mut command = cli::command(config, arguments);
     command.env("STRONGROOM_PASSWORD", password);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -228,8 +228,9 @@ fn stopped_writer_is_reported_and_does_not_block_valid_logins() {
     at.reinitialize();
     let holder = StoppedProcess::stop(Role::start(&at.config, "role_holder"));
     let number = format!("pid {}", holder.0.pid());
-    let guess =
-        strongroom(&at.config, "not-the-pin", &["key", "list", "--user", "user"]).spawn().expect("run");
+    let guess = build_cli_command(&at.config, "not-the-pin", &["key", "list", "--user", "user"])
+        .spawn()
+        .expect("run");
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("a valid login should not need the write lock");
     let guess = guess.wait_with_output().expect("guess");
@@ -248,8 +249,10 @@ fn commands_work_with_a_clock_before_1970_or_after_9999() {
     let pin = std::str::from_utf8(PIN).expect("text");
     for shift in ["-60y", "+9000y"] {
         let run = |arguments: &[&str]| {
-            let output =
-                strongroom(&at.config, pin, arguments).envs(shifted_clock_env(shift)).output().expect("run");
+            let output = build_cli_command(&at.config, pin, arguments)
+                .envs(shifted_clock_env(shift))
+                .output()
+                .expect("run");
             assert!(output.status.success(), "{shift} {arguments:?}: {}", combined_output(&output));
             combined_output(&output)
         };

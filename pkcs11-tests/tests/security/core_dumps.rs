@@ -42,7 +42,7 @@ impl MaskedSecret {
     }
 
     /// Whether `memory` starts with the first 16 bytes of the secret, in either byte order.
-    fn is_at(&self, memory: &[u8]) -> bool {
+    fn matches_start_of(&self, memory: &[u8]) -> bool {
         let part = &self.bytes[..self.bytes.len().min(16)];
         let Some(memory) = memory.get(..part.len()) else { return false };
         let same = |(have, want): (&u8, &u8)| have ^ MASK == *want;
@@ -70,7 +70,7 @@ fn dumpable_mappings() -> Vec<(usize, usize, String)> {
 
 /// Allocates a scan buffer that is excluded from dumps. Otherwise each scan would find the copies made by the previous
 /// one.
-fn undumpable_buffer(length: usize) -> &'static mut [u8] {
+fn allocate_undumpable_buffer(length: usize) -> &'static mut [u8] {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: the slice covers a new anonymous mapping, which is never unmapped.
     unsafe {
@@ -91,10 +91,10 @@ fn find_leaks(secrets: &[MaskedSecret]) -> Vec<String> {
         }
     }
     let mut memory = std::fs::File::open("/proc/self/mem").expect("mem");
-    let (mut found, capacity) = (BTreeMap::new(), undumpable_buffer(CHUNK_SIZE + 16));
+    let (mut found, buffer) = (BTreeMap::new(), allocate_undumpable_buffer(CHUNK_SIZE + 16));
     for (start, end, name) in dumpable_mappings() {
         for at in (start..end).step_by(CHUNK_SIZE) {
-            let content = &mut capacity[..(CHUNK_SIZE + 16).min(end - at)];
+            let content = &mut buffer[..(CHUNK_SIZE + 16).min(end - at)];
             memory.seek(SeekFrom::Start(at as u64)).expect("seek");
             if memory.read_exact(content).is_err() {
                 continue;
@@ -102,7 +102,7 @@ fn find_leaks(secrets: &[MaskedSecret]) -> Vec<String> {
             let likely =
                 content.iter().take(CHUNK_SIZE).enumerate().filter(|(_, byte)| first[usize::from(**byte)]);
             for (at, _) in likely {
-                for secret in secrets.iter().filter(|secret| secret.is_at(&content[at..])) {
+                for secret in secrets.iter().filter(|secret| secret.matches_start_of(&content[at..])) {
                     *found.entry(format!("{} in {name}", secret.name)).or_insert(0) += 1;
                 }
             }

@@ -39,19 +39,19 @@ impl Deployment {
         run_for_json(&self.config, words)
     }
 
-    fn file(&self, name: &str, content: &[u8]) -> String {
+    fn write_file(&self, name: &str, content: &[u8]) -> String {
         let path = self.folder.path().join(name);
         std::fs::write(&path, content).expect("a file");
         path.display().to_string()
     }
 
-    fn user(&self, name: &str) -> Value {
+    fn read_user_info(&self, name: &str) -> Value {
         let users = self.run(&["user", "list"])["users"].take();
         users
             .as_array()
             .expect("users")
             .iter()
-            .find(|user| user["username"] == name)
+            .find(|read_user_info| read_user_info["username"] == name)
             .expect("the user")
             .clone()
     }
@@ -84,7 +84,7 @@ impl Signer {
     }
 }
 
-fn stderr(config: &Path, words: &[&str]) -> String {
+fn run_and_capture_stderr(config: &Path, words: &[&str]) -> String {
     let output = strongroom(config, words).run();
     assert!(output.status.success(), "{words:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -95,7 +95,7 @@ fn idle_application_is_logged_out_permanently() {
     let mut site = Deployment::new();
     let configs = [site.config.clone(), site.socket_client(), site.enroll("web1", &["--users", "user"])];
     let (passphrase, backup) =
-        (site.file("passphrase", b"a-long-passphrase"), site.folder.path().join("backup"));
+        (site.write_file("passphrase", b"a-long-passphrase"), site.folder.path().join("backup"));
     let backup = backup.to_str().expect("text");
     site.run(&["backup", "create", "--out", backup, "--passphrase-file", &passphrase]);
     let restore = ["backup", "restore", backup, "--force", "--passphrase-file", &passphrase];
@@ -111,7 +111,7 @@ fn idle_application_is_logged_out_permanently() {
         for restarts in [false, true] {
             let signers = configs.each_ref().map(|config| Signer::new(config));
             if commands.is_empty() {
-                assert_eq!(site.host.serve(&["logout", "user"])["logins"], 2);
+                assert_eq!(site.host.run_serve_command(&["logout", "user"])["logins"], 2);
             }
             if restarts {
                 site.host.kill();
@@ -136,7 +136,7 @@ fn idle_application_is_logged_out_permanently() {
 #[test]
 fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
     let site = Deployment::new();
-    let passphrase = site.file("passphrase", b"a-long-passphrase");
+    let passphrase = site.write_file("passphrase", b"a-long-passphrase");
     let backup = site.folder.path().join("backup").display().to_string();
     site.run(&["backup", "create", "--out", &backup, "--passphrase-file", &passphrase]);
     let restore = ["backup", "restore", &backup, "--force", "--passphrase-file", &passphrase];
@@ -161,7 +161,7 @@ fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
 fn a_restore_succeeds_while_a_program_fills_the_audit_log() {
     let site = Deployment::new();
     site.run(&["key", "set-attribute", "site", "--name", "strongroom-audit-use", "--value", "true"]);
-    let passphrase = site.file("passphrase", b"a-long-passphrase");
+    let passphrase = site.write_file("passphrase", b"a-long-passphrase");
     let backup = site.folder.path().join("backup").display().to_string();
     site.run(&["backup", "create", "--out", &backup, "--passphrase-file", &passphrase]);
     let signer = Signer::new(&site.socket_client());
@@ -203,11 +203,11 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
             }
             assert!(module.login(session, CKU_SO, b"user:x").is_err());
         }
-        assert_eq!(site.user("user")["failures"], 1);
+        assert_eq!(site.read_user_info("user")["failures"], 1);
         let entries = site.audit_entries("login-failed").len() - before;
         assert!((1..=15).contains(&entries), "{entries} entries for {}", config.display());
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
-        assert_eq!(site.user("user")["failures"], 0);
+        assert_eq!(site.read_user_info("user")["failures"], 0);
     }
     // A correctly configured application keeps resetting the failure count.
     let (module, before) = (
@@ -222,7 +222,8 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
     }
     assert!(site.audit_entries("login-failed").len() + site.audit_entries("login").len() < before + 12);
     // Each command runs in a new process, like the workers of a forking server.
-    let (stale, before) = (site.file("stale", b"last-year \n"), site.audit_entries("login-failed").len());
+    let (stale, before) =
+        (site.write_file("stale", b"last-year \n"), site.audit_entries("login-failed").len());
     for _ in 0..8 {
         assert_contains(
             &run_expecting_failure(&site.config, &["key", "list", "--password-file", &stale]),
@@ -231,13 +232,13 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
     }
     assert_eq!(site.audit_entries("login-failed").len(), before + 2);
     for content in [&b""[..], b"\n", b"\xef\xbb\xbf\r\n"] {
-        let empty = site.file("empty", content);
+        let empty = site.write_file("empty", content);
         assert_contains(
             &run_expecting_failure(&site.config, &["key", "list", "--password-file", &empty]),
             "empty is empty",
         );
     }
-    assert_eq!(site.user("user")["failures"], 1);
+    assert_eq!(site.read_user_info("user")["failures"], 1);
 }
 
 fn officer_flags(module: &Module) -> CK_FLAGS {
@@ -269,8 +270,12 @@ fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
         let module = load_client_module(&config);
         let session = guess_officer_pin(&module);
         site.host.restart(&[]);
-        assert_eq!(module.login(session, CKU_SO, SO_PIN), Err(CKR_PIN_LOCKED), "the lock should survive a restart");
-        assert_eq!((&site.user("so")["failures"], officer_flags(&other)), (&0.into(), 0));
+        assert_eq!(
+            module.login(session, CKU_SO, SO_PIN),
+            Err(CKR_PIN_LOCKED),
+            "the lock should survive a restart"
+        );
+        assert_eq!((&site.read_user_info("so")["failures"], officer_flags(&other)), (&0.into(), 0));
         site.run(&["user", "unlock", "so"]);
         assert_eq!(module.login(session, CKU_SO, SO_PIN), Ok(()));
     }
@@ -279,27 +284,27 @@ fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
 }
 
 #[test]
-fn the_advice_for_a_locked_only_officer_works() {
+fn suggested_recovery_unlocks_the_only_officer() {
     let site = Deployment::new();
     guess_officer_pin(&load_client_module(&site.enroll("admin", &["--users", "so"])));
     let advice = run_expecting_failure(&site.config, &["serve", "revoke", "admin"]);
     assert_contains(&advice, "max_failures = 6");
     assert_contains(&advice, "user unlock so");
-    let usual = std::fs::read_to_string(&site.config).expect("configuration");
-    let raised =
-        site.file("raised.toml", usual.replace("[slot.kdf]", "max_failures = 6\n[slot.kdf]").as_bytes());
+    let original = std::fs::read_to_string(&site.config).expect("configuration");
+    let raised = site
+        .write_file("raised.toml", original.replace("[slot.kdf]", "max_failures = 6\n[slot.kdf]").as_bytes());
     run_for_json(Path::new(&raised), &["user", "unlock", "so"]);
     site.run(&["serve", "revoke", "admin"]);
 }
 
 #[test]
-fn a_client_without_users_gets_a_warning() {
+fn enrolling_a_client_without_a_user_list_warns() {
     let site = Deployment::new();
     let invite = ["serve", "enroll", "any", "--hosts", "a:1"];
-    assert_eq!(stderr(&site.config, &[&invite[..], &["--users", "user"]].concat()), "");
+    assert_eq!(run_and_capture_stderr(&site.config, &[&invite[..], &["--users", "user"]].concat()), "");
     let doctor = || site.run(&["doctor", "--quick"]).to_string();
     assert!(!doctor().contains("any user"));
-    assert_contains(&stderr(&site.config, &invite), "--users");
+    assert_contains(&run_and_capture_stderr(&site.config, &invite), "--users");
     assert_contains(&doctor(), "lock any crypto user: any");
 }
 
@@ -313,7 +318,7 @@ fn each_client_login_is_audited_immediately() {
     let session = load_client_module(&clients[0]);
     let refused = session.login_user(session.session(RW).expect("a session"), CKU_SO, b"so", SO_PIN);
     assert_eq!(refused, Err(CKR_ACTION_PROHIBITED));
-    site.host.serve(&["logout", "user"]);
+    site.host.run_serve_command(&["logout", "user"]);
     let socket = site.config.with_file_name(&site.host.address).display().to_string();
     let typo = strongroom(&site.config, &["serve", "logout", "usre", "--socket", &socket]).output();
     assert_contains(&String::from_utf8_lossy(&typo.expect("strongroom").stdout), "There is no user usre");
@@ -333,7 +338,7 @@ fn each_client_login_is_audited_immediately() {
 }
 
 #[test]
-fn a_seal_passphrase_is_the_same_in_each_encoding() {
+fn seal_passphrase_file_may_be_utf8_or_utf16() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let (config, file) = (directory.path().join("config.toml"), directory.path().join("passphrase"));
     let text = "[[slot]]\npath = \"token.db\"\n[slot.seal]\npassphrase_file = \"passphrase\"\n\

@@ -11,9 +11,9 @@ use std::process::{Command, Output, Stdio};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 
-fn find(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
+fn find_private_keys(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
     let wanted = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)];
     module.find(session, &wanted).expect("find")
 }
@@ -27,11 +27,11 @@ fn role_bob() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
-    module.login(session, CKU_USER, BOB).expect("bob");
+    module.login(session, CKU_USER, BOB_PIN).expect("bob");
     let mut key = 0;
     role::serve_requests(|word, rest| match word {
         "find" => {
-            let found = find(&module, session, rest);
+            let found = find_private_keys(&module, session, rest);
             key = found.first().copied().unwrap_or(key);
             found.len().to_string()
         }
@@ -41,11 +41,11 @@ fn role_bob() {
         }
         "sign" => {
             let (begun, timeout_ms) = (Instant::now(), rest.parse().expect("number"));
-            let mut answer = sign(&module, session, key);
-            while answer == CKR_OK && begun.elapsed() < Duration::from_millis(timeout_ms) {
-                answer = sign(&module, session, key);
+            let mut result = sign(&module, session, key);
+            while result == CKR_OK && begun.elapsed() < Duration::from_millis(timeout_ms) {
+                result = sign(&module, session, key);
             }
-            answer.to_string()
+            result.to_string()
         }
         other => panic!("{other:?}"),
     });
@@ -75,43 +75,43 @@ fn check_sharing_through_module(module: &Module, session: CK_SESSION_HANDLE, bob
     assert_eq!(set(module, session, key, OWNER, b"bob"), CKR_OK);
     assert_eq!(bob.request_number("find signing"), 1);
     assert_eq!(bob.request_number("sign 0"), CKR_OK);
-    assert!(find(module, session, "signing").is_empty());
+    assert!(find_private_keys(module, session, "signing").is_empty());
     assert_eq!(sign(module, session, key), CKR_KEY_HANDLE_INVALID);
     assert_eq!(set(module, session, key, SHARED_WITH, b""), CKR_OBJECT_HANDLE_INVALID);
 }
 
-fn strongroom(config: &Path, arguments: &[&str]) -> Output {
+fn run_cli(config: &Path, arguments: &[&str]) -> Output {
     cli::command(config, arguments).user_password(PIN).run()
 }
 
 fn check_sharing_through_cli(module: &Module, session: CK_SESSION_HANDLE, bob: &mut Role, config: &Path) {
     let key = generate_private_key(module, session, "by-command");
-    let done = |arguments: &[&str]| {
-        let output = strongroom(config, arguments);
+    let run_successfully = |arguments: &[&str]| {
+        let output = run_cli(config, arguments);
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    done(&["key", "share", "by-command", "--with", "bob"]);
+    run_successfully(&["key", "share", "by-command", "--with", "bob"]);
     assert_eq!(bob.request_number("find by-command"), 1);
     assert_eq!(bob.request_number("sign 0"), CKR_OK);
     assert_eq!(module.attribute(session, key, SHARED_WITH), Ok(b"bob".to_vec()));
     let shown = r#""label":"by-command","owner":"user","shared_with":["bob"]"#;
     for arguments in [&["key", "list", "--json"][..], &["key", "info", "by-command", "--json"]] {
-        let answer = done(arguments);
-        assert!(answer.replace(r#""class":"private","#, "").contains(shown), "{arguments:?}: {answer}");
+        let result = run_successfully(arguments);
+        assert!(result.replace(r#""class":"private","#, "").contains(shown), "{arguments:?}: {result}");
     }
-    let refused = strongroom(config, &["key", "share", "by-command", "--with", "eve"]);
+    let refused = run_cli(config, &["key", "share", "by-command", "--with", "eve"]);
     assert!(
         !refused.status.success()
             && String::from_utf8_lossy(&refused.stderr).contains("no crypto user (CU) named eve")
     );
-    let refused = strongroom(config, &["key", "share", "signing", "--with", "bob"]);
+    let refused = run_cli(config, &["key", "share", "signing", "--with", "bob"]);
     assert!(!refused.status.success(), "the previous owner must not share a transferred key");
-    done(&["key", "unshare", "by-command", "--with", "bob"]);
+    run_successfully(&["key", "unshare", "by-command", "--with", "bob"]);
     assert_eq!(bob.request_number("find by-command"), 0);
-    done(&["key", "transfer", "by-command", "--to", "bob"]);
+    run_successfully(&["key", "transfer", "by-command", "--to", "bob"]);
     assert_eq!(bob.request_number("find by-command"), 1);
-    assert!(find(module, session, "by-command").is_empty());
+    assert!(find_private_keys(module, session, "by-command").is_empty());
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
     check_sharing_through_cli(&module, session, &mut bob, &config);
     bob.finish();
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    let verified = strongroom(&config, &["verify"]);
+    let verified = run_cli(&config, &["verify"]);
     assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
 }
 
@@ -148,10 +148,10 @@ fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     let named = format!("(process {})", bob.pid());
     // On a terminal the command asks for confirmation. Without one it proceeds.
     let change = "strongroom user change-password --user bob";
-    for (answer, asks, ended) in [("no", true, false), ("", false, true)] {
+    for (result, asks, ended) in [("no", true, false), ("", false, true)] {
         let mut command = Command::new("sh");
         let line =
-            if asks { format!("echo {answer} | script -qec '{change}' /dev/null") } else { change.into() };
+            if asks { format!("echo {result} | script -qec '{change}' /dev/null") } else { change.into() };
         let directory = tool_path().canonicalize().expect("the command").with_file_name("");
         let path = format!("{}:{}", directory.display(), std::env::var("PATH").expect("PATH"));
         command.args(["-c", &line]).env("PATH", path).env("STRONGROOM_CONFIG", &config).stdin(Stdio::null());

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 const NOT_PERMITTED: CK_RV = CKR_KEY_FUNCTION_NOT_PERMITTED;
 
 /// The keys under test, and a helper key for testing them both as wrapping keys and as wrapped keys.
@@ -102,14 +102,14 @@ impl TestKeys {
     }
 
     /// Calls a `C_…Init` function and returns its code. Cancels the operation if it started.
-    fn begin(&self, begin: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
-        let begin = begin.expect("function");
+    fn try_init(&self, try_init: Option<InitFn>, kind: CK_MECHANISM_TYPE, key: CK_OBJECT_HANDLE) -> CK_RV {
+        let try_init = try_init.expect("function");
         // SAFETY: the function pointer comes from the loaded module, and the mechanism outlives the call.
-        let code = unsafe { begin(self.session, &mut mechanism(kind), key) };
+        let code = unsafe { try_init(self.session, &mut mechanism(kind), key) };
         if code == CKR_OK {
             // SAFETY: the function pointer comes from the loaded module, and a NULL mechanism is allowed: it cancels
             // the operation.
-            assert_eq!(unsafe { begin(self.session, null_mut(), 0) }, CKR_OK);
+            assert_eq!(unsafe { try_init(self.session, null_mut(), 0) }, CKR_OK);
         }
         code
     }
@@ -129,22 +129,22 @@ impl TestKeys {
         let list = unsafe { &*self.at.module.list };
         let code = |wrapped: Result<Vec<u8>, CK_RV>| wrapped.err().unwrap_or(CKR_OK);
         vec![
-            ("sign", false, self.begin(list.C_SignInit, CKM_ECDSA, self.private)),
-            ("sign by secret", false, self.begin(list.C_SignInit, CKM_AES_CMAC, self.secret)),
-            ("encrypt", false, self.begin(list.C_EncryptInit, CKM_AES_ECB, self.secret)),
+            ("sign", false, self.try_init(list.C_SignInit, CKM_ECDSA, self.private)),
+            ("sign by secret", false, self.try_init(list.C_SignInit, CKM_AES_CMAC, self.secret)),
+            ("encrypt", false, self.try_init(list.C_EncryptInit, CKM_AES_ECB, self.secret)),
             ("wrap", false, code(self.wrap(self.secret, self.other))),
             ("derive", false, self.derive()),
             ("digest", false, self.digest_key()),
-            ("verify", true, self.begin(list.C_VerifyInit, CKM_ECDSA, self.public)),
-            ("verify by secret", true, self.begin(list.C_VerifyInit, CKM_AES_CMAC, self.secret)),
-            ("decrypt", true, self.begin(list.C_DecryptInit, CKM_AES_ECB, self.secret)),
+            ("verify", true, self.try_init(list.C_VerifyInit, CKM_ECDSA, self.public)),
+            ("verify by secret", true, self.try_init(list.C_VerifyInit, CKM_AES_CMAC, self.secret)),
+            ("decrypt", true, self.try_init(list.C_DecryptInit, CKM_AES_ECB, self.secret)),
             ("unwrap", true, self.unwrap()),
         ]
     }
 
     /// Checks the return codes of operations that protect new data, and of those that process existing data. Runs
     /// twice, to cover the module's cached key as well.
-    fn assert_uses(&self, when: &str, protect_code: CK_RV, process_code: CK_RV) {
+    fn assert_operation_codes(&self, when: &str, protect_code: CK_RV, process_code: CK_RV) {
         for _ in 0..2 {
             for (name, reads, code) in self.try_all_operations() {
                 assert_eq!(code, if reads { process_code } else { protect_code }, "{when}: {name}");
@@ -170,19 +170,19 @@ fn start_and_end_dates_are_enforced() {
         }
         let dates =
             |start: &[u8], end: &[u8]| keys.set(&[bytes(CKA_START_DATE, start), bytes(CKA_END_DATE, end)]);
-        keys.assert_uses("no dates", CKR_OK, CKR_OK);
+        keys.assert_operation_codes("no dates", CKR_OK, CKR_OK);
         dates(&date_from_today(-2), &date_from_today(2));
-        keys.assert_uses("between", CKR_OK, CKR_OK);
+        keys.assert_operation_codes("between", CKR_OK, CKR_OK);
         dates(&date_from_today(2), &date_from_today(3));
-        keys.assert_uses("before", NOT_PERMITTED, NOT_PERMITTED);
+        keys.assert_operation_codes("before", NOT_PERMITTED, NOT_PERMITTED);
         dates(&date_from_today(-3), &date_from_today(-2));
-        keys.assert_uses("after", NOT_PERMITTED, CKR_OK);
+        keys.assert_operation_codes("after", NOT_PERMITTED, CKR_OK);
         // The expired key can still be exported, because being wrapped does not count as using the key.
         assert!(keys.wrap(keys.other, keys.secret).is_ok());
         dates(b"", &date_from_today(-2));
-        keys.assert_uses("after, without a start", NOT_PERMITTED, CKR_OK);
+        keys.assert_operation_codes("after, without a start", NOT_PERMITTED, CKR_OK);
         dates(b"", b"");
-        keys.assert_uses("no dates again", CKR_OK, CKR_OK);
+        keys.assert_operation_codes("no dates again", CKR_OK, CKR_OK);
     }
 }
 
@@ -209,14 +209,14 @@ fn invalid_dates_are_rejected() {
 fn suspended_key_cannot_be_used() {
     let keys = TestKeys::new();
     let module = &keys.at.module;
-    keys.assert_uses("at first", CKR_OK, CKR_OK);
+    keys.assert_operation_codes("at first", CKR_OK, CKR_OK);
     keys.set(&[yes(SUSPENDED)]);
-    keys.assert_uses("suspended", NOT_PERMITTED, NOT_PERMITTED);
+    keys.assert_operation_codes("suspended", NOT_PERMITTED, NOT_PERMITTED);
     assert_eq!(keys.wrap(keys.other, keys.secret), Err(NOT_PERMITTED), "a suspended key must not be wrapped");
     assert_eq!(module.attribute(keys.session, keys.secret, SUSPENDED), Ok(vec![1]));
     assert!(module.find(keys.session, &[yes(SUSPENDED)]).expect("find").contains(&keys.secret));
     keys.set(&[no(SUSPENDED)]);
-    keys.assert_uses("resumed", CKR_OK, CKR_OK);
+    keys.assert_operation_codes("resumed", CKR_OK, CKR_OK);
 }
 
 /// Child process: bob signs with the key of a given label until that fails or the time is up, and replies with the
@@ -227,11 +227,11 @@ fn role_bob() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
-    module.login(session, CKU_USER, BOB).expect("bob");
+    module.login(session, CKU_USER, BOB_PIN).expect("bob");
     role::serve_requests(|label, milliseconds| {
         let wanted = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)];
         let key = module.find(session, &wanted).expect("find")[0];
-        let (begun, most) = (Instant::now(), Duration::from_millis(milliseconds.parse().expect("number")));
+        let (begun, timeout) = (Instant::now(), Duration::from_millis(milliseconds.parse().expect("number")));
         loop {
             let code = call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA), key);
             if code != CKR_OK {
@@ -244,7 +244,7 @@ fn role_bob() {
             if code != CKR_OK {
                 return code.to_string();
             }
-            if begun.elapsed() > most {
+            if begun.elapsed() > timeout {
                 return CKR_OK.to_string();
             }
         }
@@ -270,7 +270,10 @@ fn suspension_by_cli_takes_effect_in_other_processes() {
     assert_eq!(bob.request_number("shared 0"), CKR_OK);
     bob.send("shared 60000");
     std::thread::sleep(Duration::from_millis(200));
-    assert!(!strongroom(&["key", "suspend", "shared"], BOB).status.success(), "only the owner may suspend a shared key");
+    assert!(
+        !strongroom(&["key", "suspend", "shared"], BOB_PIN).status.success(),
+        "only the owner may suspend a shared key"
+    );
     let suspended = strongroom(&["key", "suspend", "shared"], PIN);
     assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
     // The key is suspended while bob's process is signing. Otherwise the process would sign until its time is up, and

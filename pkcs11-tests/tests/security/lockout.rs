@@ -17,7 +17,7 @@ use std::ptr::null_mut;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-const ALICE: &[u8] = b"alice-9876";
+const ALICE_PIN: &[u8] = b"alice-9876";
 
 /// A wrong PIN that was not tried before: a repeated one would count only once.
 fn unique_wrong_pin() -> Vec<u8> {
@@ -53,7 +53,7 @@ fn login_user(module: &Module, session: CK_SESSION_HANDLE, name: &[u8], pin: &[u
 }
 
 /// Unlocks the user by having the officer set the user's PIN again.
-fn unlock(module: &Module, session: CK_SESSION_HANDLE) {
+fn unlock_user(module: &Module, session: CK_SESSION_HANDLE) {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     module.init_pin(session, PIN).expect("C_InitPIN");
     logout(module, session);
@@ -108,20 +108,27 @@ fn run_guessers(config: &Path, killed: usize) -> (usize, usize) {
     (guessed, locked)
 }
 
-fn many_processes_get_five_guesses(module: &Module, config: &Path) {
+fn check_processes_share_five_attempts(module: &Module, config: &Path) {
     assert_eq!(run_guessers(config, 0), (5, 20));
     let session = module.session(RW).expect("session");
     assert_ne!(token_flags(module) & CKF_USER_PIN_LOCKED, 0);
-    assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED), "the lock should also reject the correct PIN in this process");
+    assert_eq!(
+        module.login(session, CKU_USER, PIN),
+        Err(CKR_PIN_LOCKED),
+        "the lock should also reject the correct PIN in this process"
+    );
     assert_eq!(set_pin(module, session, PIN, PIN), Err(CKR_PIN_LOCKED));
     assert_eq!(login_user(module, session, b"user", PIN), Err(CKR_PIN_LOCKED));
-    unlock(module, session);
+    unlock_user(module, session);
     module.login(session, CKU_USER, PIN).expect("unlocked");
     check(call!(module, C_CloseSession, session)).expect("close");
     let (guessed, locked) = run_guessers(config, 12);
-    assert!(guessed <= 5 && locked >= 8, "killing processes allowed extra guesses: {guessed} guessed, {locked} locked");
+    assert!(
+        guessed <= 5 && locked >= 8,
+        "killing processes allowed extra guesses: {guessed} guessed, {locked} locked"
+    );
     let session = module.session(RW).expect("session");
-    unlock(module, session);
+    unlock_user(module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
@@ -135,7 +142,11 @@ fn check_all_calls_share_the_limit(module: &Module) {
     assert_eq!(set_pin(module, session, &unique_wrong_pin(), PIN), Err(CKR_PIN_INCORRECT));
     assert_ne!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
-    assert_eq!(token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY), 0, "a successful login should reset the failure count");
+    assert_eq!(
+        token_flags(module) & (CKF_USER_PIN_COUNT_LOW | CKF_USER_PIN_FINAL_TRY),
+        0,
+        "a successful login should reset the failure count"
+    );
     // A context-specific login, while the user is logged in.
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let pair = module
@@ -156,20 +167,20 @@ fn check_all_calls_share_the_limit(module: &Module) {
     assert_eq!(code, CKR_OPERATION_NOT_INITIALIZED);
     assert_eq!(module.login(session, CKU_CONTEXT_SPECIFIC, PIN), Err(CKR_OPERATION_NOT_INITIALIZED));
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_PIN_LOCKED));
-    unlock(module, session);
+    unlock_user(module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
 /// Checks how the `name:` prefix of a PIN selects the user, including unknown names and PINs that contain colons.
 fn check_user_name_prefixes(module: &Module, config: &Path) {
-    create_crypto_user(config, "alice", ALICE);
+    create_crypto_user(config, "alice", ALICE_PIN);
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, b"alice:alice-9876").expect("alice");
     // While logged in, alice cannot change her PIN by giving another user's PIN as the old one.
     assert_eq!(set_pin(module, session, PIN, b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     assert_eq!(set_pin(module, session, b"user:user-1234", b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     // A PIN with colons, set and used with and without the name.
-    set_pin(module, session, ALICE, b"a:b:c-long").expect("C_SetPIN");
+    set_pin(module, session, ALICE_PIN, b"a:b:c-long").expect("C_SetPIN");
     logout(module, session);
     module.login(session, CKU_USER, b"alice:a:b:c-long").expect("colons in a PIN");
     logout(module, session);
@@ -181,7 +192,11 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
         "with an unknown prefix, the PIN should be checked as the default user's"
     );
     assert_eq!(module.login(session, CKU_USER, b"bob:user-1234"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(login_user(module, session, b"bob", PIN), Err(CKR_PIN_INCORRECT), "an unknown user must not log in");
+    assert_eq!(
+        login_user(module, session, b"bob", PIN),
+        Err(CKR_PIN_INCORRECT),
+        "an unknown user must not log in"
+    );
     assert_eq!(
         module.login(session, CKU_USER, b"so:officer-1"),
         Err(CKR_PIN_INCORRECT),
@@ -192,12 +207,16 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
         Err(CKR_PIN_INCORRECT),
         "a crypto user must not log in as CKU_SO"
     );
-    unlock(module, session);
+    unlock_user(module, session);
     // The default user's PIN may start with `alice:`, provided that it is entered with the prefix `user:`.
     module.login(session, CKU_USER, PIN).expect("user");
     set_pin(module, session, PIN, b"user:alice:odd").expect("C_SetPIN");
     logout(module, session);
-    assert_eq!(module.login(session, CKU_USER, b"alice:odd"), Err(CKR_PIN_INCORRECT), "the prefix should select alice");
+    assert_eq!(
+        module.login(session, CKU_USER, b"alice:odd"),
+        Err(CKR_PIN_INCORRECT),
+        "the prefix should select alice"
+    );
     module.login(session, CKU_USER, b"user:alice:odd").expect("the prefix should select the default user");
     set_pin(module, session, b"user:alice:odd", PIN).expect("back");
     logout(module, session);
@@ -216,7 +235,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
 }
 
 /// Checks that C_Login, C_SetPIN and C_InitToken share the officer's limit of five attempts.
-fn officers_are_locked_too(module: &Module) {
+fn check_officer_lockout(module: &Module) {
     let session = module.session(RW).expect("session");
     let count = CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED;
     assert_eq!(token_flags(module) & count, 0);
@@ -245,12 +264,12 @@ fn account_locks_after_five_wrong_pins() {
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
     let session = module.session(RW).expect("session");
-    unlock(&module, session);
+    unlock_user(&module, session);
     check(call!(module, C_CloseSession, session)).expect("close");
-    many_processes_get_five_guesses(&module, &config);
+    check_processes_share_five_attempts(&module, &config);
     check_all_calls_share_the_limit(&module);
     check_user_name_prefixes(&module, &config);
-    officers_are_locked_too(&module);
+    check_officer_lockout(&module);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     module.initialize(&config).expect("again");
     assert_ne!(token_flags(&module) & CKF_SO_PIN_LOCKED, 0, "the lock should survive a restart");
@@ -260,7 +279,7 @@ fn account_locks_after_five_wrong_pins() {
 #[test]
 fn read_only_token_reports_that_failures_are_not_counted() {
     let (directory, config) = cheap_config();
-    make_token(&config);
+    create_token_with_cli(&config);
     let tool = directory.path().join("strongroom");
     copy_tool(&tool);
     // SAFETY: `geteuid` takes no arguments and has no preconditions.
@@ -296,7 +315,7 @@ fn read_only_token_reports_that_failures_are_not_counted() {
 }
 
 /// Creates a token with an officer and a user through the CLI.
-fn make_token(config: &Path) {
+fn create_token_with_cli(config: &Path) {
     for arguments in [&["cluster", "activate"][..], &["user", "create", "user"]] {
         let mut command = cli::command(config, arguments);
         command.officer_password(pkcs11_tests::SO_PIN).env("STRONGROOM_NEW_PASSWORD", "user-1234");

@@ -140,16 +140,16 @@ impl<'a> NonceGenerator<'a> {
 struct SeenNonces(BTreeSet<Nonce>);
 
 impl SeenNonces {
-    fn add(&mut self, made: Vec<Nonce>, who: &str) {
+    fn add(&mut self, made: Vec<Nonce>, source: &str) {
         assert!(!made.is_empty());
         for nonce in made {
-            assert!(self.0.insert(nonce), "{who}: nonce {nonce:02x?} was repeated");
+            assert!(self.0.insert(nonce), "{source}: nonce {nonce:02x?} was repeated");
         }
     }
 
-    fn add_file(&mut self, file: &Path, who: &str) {
+    fn add_file(&mut self, file: &Path, source: &str) {
         let bytes = std::fs::read(file).expect("nonces");
-        self.add(bytes.chunks(12).map(|nonce| nonce.try_into().expect("12 bytes")).collect(), who);
+        self.add(bytes.chunks(12).map(|nonce| nonce.try_into().expect("12 bytes")).collect(), source);
     }
 }
 
@@ -194,12 +194,12 @@ fn generated_nonces_never_repeat() {
     seen.add(maker.generate_batch(), "after a restart");
 
     // One child uses its parent's sessions, another calls C_Initialize.
-    let heir = ForkedChild::start(|| {
+    let inheriting_child = ForkedChild::start(|| {
         maker.write_batch(&file("heir"));
         true
     });
     seen.add(maker.generate_batch(), "the parent");
-    assert!(heir.wait_for_success());
+    assert!(inheriting_child.wait_for_success());
     seen.add_file(&file("heir"), "the child that inherits");
     let own = ForkedChild::start(|| {
         module.initialize(&at.config).expect("C_Initialize");

@@ -58,7 +58,7 @@ const PADDING_CLASSES: [(&str, CorruptFn); 9] = [
         block[MODULUS_BYTES - 1] = 0;
     }),
     ("noise", |block| {
-        block.iter_mut().enumerate().for_each(|(place, byte)| *byte ^= (place * 89) as u8 & 0x7f)
+        block.iter_mut().enumerate().for_each(|(index, byte)| *byte ^= (index * 89) as u8 & 0x7f)
     }),
 ];
 
@@ -130,7 +130,12 @@ fn pkcs1_decryption_time_does_not_reveal_padding() {
         let ended = thread_cpu_nanos();
         while class == DELAYED_CLASS && thread_cpu_nanos() < ended + DELAY_NANOS {}
         times[class].push(thread_cpu_nanos() - begun);
-        assert_eq!((init, done), (CKR_OK, CKR_OK), "{}: the return code reveals the padding", PADDING_CLASSES[class].0);
+        assert_eq!(
+            (init, done),
+            (CKR_OK, CKR_OK),
+            "{}: the return code reveals the padding",
+            PADDING_CLASSES[class].0
+        );
     }
     let measured: Vec<(f64, f64)> = times.iter_mut().map(|times| trimmed_mean_and_variance(times)).collect();
     let (mean, variance) = measured[0];
@@ -141,11 +146,14 @@ fn pkcs1_decryption_time_does_not_reveal_padding() {
         println!("{name:24} t = {t:6.2}");
     }
     assert!(t[0].abs() < T_THRESHOLD, "the control classes differ: this machine is too noisy");
-    assert!(t[DELAYED_CLASS - 1] >= T_THRESHOLD, "this machine is too noisy to detect a delay of {DELAY_NANOS} ns");
-    let telling = PADDING_CLASSES[DELAYED_CLASS + 1..]
+    assert!(
+        t[DELAYED_CLASS - 1] >= T_THRESHOLD,
+        "this machine is too noisy to detect a delay of {DELAY_NANOS} ns"
+    );
+    let leaking = PADDING_CLASSES[DELAYED_CLASS + 1..]
         .iter()
         .zip(&t[DELAYED_CLASS..])
         .filter(|(_, t)| t.abs() >= T_THRESHOLD);
-    let telling: Vec<_> = telling.map(|((name, _), t)| format!("{name}: {t:.2}")).collect();
-    assert!(telling.is_empty(), "timing reveals the padding: {}", telling.join(", "));
+    let leaking: Vec<_> = leaking.map(|((name, _), t)| format!("{name}: {t:.2}")).collect();
+    assert!(leaking.is_empty(), "timing reveals the padding: {}", leaking.join(", "));
 }

@@ -13,7 +13,7 @@ use std::sync::Mutex;
 /// Serialises the tests, because a process can load the module only once.
 static MODULE_LOCK: Mutex<()> = Mutex::new(());
 
-fn config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
+fn write_config_with_policy(policy: &str) -> (tempfile::TempDir, PathBuf) {
     let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");
     let text =
@@ -58,7 +58,7 @@ fn create_officer(config: &Path, name: &str) {
     replace_temporary_password(config, name);
 }
 
-fn status(config: &Path) -> String {
+fn read_status_json(config: &Path) -> String {
     let mut command = cli::program();
     stdout_of_success(&command.args(["status", "--json", "--config"]).arg(config).run())
 }
@@ -74,12 +74,16 @@ fn count_user_keys(module: &Module, session: CK_SESSION_HANDLE) -> usize {
 
 #[test]
 fn reset_under_destroys_policy_discards_the_users_keys() {
-    let _one = MODULE_LOCK.lock();
-    let (_directory, config) = config_with_policy("reset_policy = \"destroys\"");
+    let _guard = MODULE_LOCK.lock();
+    let (_directory, config) = write_config_with_policy("reset_policy = \"destroys\"");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
-    assert!(status(&config).contains("\"reset_policy\":\"destroys\""), "{}", status(&config));
+    assert!(
+        read_status_json(&config).contains("\"reset_policy\":\"destroys\""),
+        "{}",
+        read_status_json(&config)
+    );
     let session = module.user();
     generate_user_key(&module, session);
     check(call!(module, C_Logout, session)).expect("logout");
@@ -93,20 +97,24 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
     module.login(session, CKU_USER, b"another-pin").expect("login");
     assert_eq!(count_user_keys(&module, session), 0);
     generate_user_key(&module, session);
-    assert_eq!(count_user_keys(&module, session), 1, "the user should be able to create keys after the reset");
+    assert_eq!(
+        count_user_keys(&module, session),
+        1,
+        "the user should be able to create keys after the reset"
+    );
     // A later change of the configuration does not change the policy.
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let text = std::fs::read_to_string(&config).expect("configuration");
     std::fs::write(&config, text.replace("destroys", "keeps")).expect("configuration");
-    assert!(status(&config).contains("\"reset_policy\":\"destroys\""));
+    assert!(read_status_json(&config).contains("\"reset_policy\":\"destroys\""));
 }
 
 /// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. The calling process stays logged in, and its handles
 /// stay valid. Other processes are logged out, which `src/token/token/tests/key_renewal.rs` tests.
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
-    let _one = MODULE_LOCK.lock();
-    let (_directory, config) = config_with_policy("");
+    let _guard = MODULE_LOCK.lock();
+    let (_directory, config) = write_config_with_policy("");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.create_token();
@@ -141,8 +149,8 @@ fn replacing_a_temporary_pin_rekeys_the_user() {
 
 #[test]
 fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
-    let _one = MODULE_LOCK.lock();
-    let (_directory, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 2");
+    let _guard = MODULE_LOCK.lock();
+    let (_directory, config) = write_config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 2");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");
@@ -157,10 +165,14 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
         "so",
         &["user", "create", "eve", "--role", "co", "--password-file", file],
     ));
-    assert_eq!(module.init_pin(session, PIN), Err(CKR_ACTION_PROHIBITED), "an officer with a temporary password must not count for the quorum");
+    assert_eq!(
+        module.init_pin(session, PIN),
+        Err(CKR_ACTION_PROHIBITED),
+        "an officer with a temporary password must not count for the quorum"
+    );
     replace_temporary_password(&config, "eve");
     module.init_pin(session, PIN).expect("C_InitPIN");
-    assert!(status(&config).contains("\"reset_policy\":\"quorum of 2\""));
+    assert!(read_status_json(&config).contains("\"reset_policy\":\"quorum of 2\""));
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("login");
     generate_user_key(&module, session);
@@ -169,16 +181,25 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
     let set = ["user", "set-password", "user"];
-    let alone = run_as_officer(&config, "so", &set);
-    assert!(!alone.status.success());
-    assert!(String::from_utf8_lossy(&alone.stderr).contains("nobody has requested this reset"), "{alone:?}");
+    let unapproved = run_as_officer(&config, "so", &set);
+    assert!(!unapproved.status.success());
+    assert!(
+        String::from_utf8_lossy(&unapproved.stderr).contains("nobody has requested this reset"),
+        "{unapproved:?}"
+    );
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
-    assert!(!run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(), "an officer must not approve their own request");
+    assert!(
+        !run_as_officer(&config, "so", &["reset", "approve", "user"]).status.success(),
+        "an officer must not approve their own request"
+    );
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
     stdout_of_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
     let list = stdout_of_success(&run_as_officer(&config, "eve", &["reset", "list"]));
     assert!(list.contains("so, eve"), "{list}");
-    assert!(!run_as_officer(&config, "eve", &set).status.success(), "only the requester may finish the reset");
+    assert!(
+        !run_as_officer(&config, "eve", &set).status.success(),
+        "only the requester may finish the reset"
+    );
     module.init_pin(session, b"another-pin").expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, b"another-pin").expect("login");
@@ -199,8 +220,8 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
 /// quorum is three officers; `second` and `third` are honest.
 #[test]
 fn officers_below_the_quorum_cannot_access_user_keys() {
-    let _one = MODULE_LOCK.lock();
-    let (_directory, config) = config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 3");
+    let _guard = MODULE_LOCK.lock();
+    let (_directory, config) = write_config_with_policy("reset_policy = \"quorum\"\nreset_threshold = 3");
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
     module.init_token(SO_PIN).expect("C_InitToken");

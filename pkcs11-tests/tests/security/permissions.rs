@@ -58,7 +58,7 @@ fn find_object(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HA
     }
 }
 
-fn verify(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn try_verify(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
     let begun = call!(module, C_VerifyInit, session, &mut mechanism(CKM_ECDSA), key);
     if begun != CKR_OK {
         return begun;
@@ -70,7 +70,12 @@ fn verify(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) ->
     }
 }
 
-fn cipher(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, decrypt: bool) -> CK_RV {
+fn try_encrypt_or_decrypt(
+    module: &Module,
+    session: CK_SESSION_HANDLE,
+    key: CK_OBJECT_HANDLE,
+    decrypt: bool,
+) -> CK_RV {
     let mut ecb = mechanism(CKM_AES_ECB);
     let (mut data, mut out, mut length) = ([1; 16], [0; 16], 16);
     let begun = if decrypt {
@@ -102,7 +107,7 @@ fn wrap(
 }
 
 /// Wraps a key of the role under test with the owner's key, and unwraps it again.
-fn wrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE) -> CK_RV {
+fn try_wrap_and_unwrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE) -> CK_RV {
     let own = module.generate(
         session,
         CKM_AES_KEY_GEN,
@@ -129,8 +134,8 @@ fn wrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE
     )
 }
 
-fn derive(module: &Module, session: CK_SESSION_HANDLE, things: &OwnedObjects) -> CK_RV {
-    let Ok(mut point) = module.attribute(session, things.public, CKA_EC_POINT) else {
+fn try_ecdh_derive(module: &Module, session: CK_SESSION_HANDLE, objects: &OwnedObjects) -> CK_RV {
+    let Ok(mut point) = module.attribute(session, objects.public, CKA_EC_POINT) else {
         return CKR_GENERAL_ERROR;
     };
     let mut params = CK_ECDH1_DERIVE_PARAMS {
@@ -147,7 +152,7 @@ fn derive(module: &Module, session: CK_SESSION_HANDLE, things: &OwnedObjects) ->
     };
     let made = [no(CKA_PRIVATE), number(CKA_VALUE_LEN, 32)];
     let (mut list, mut key) = (template(&made), 0);
-    call!(module, C_DeriveKey, session, &mut ecdh, things.private, list.as_mut_ptr(), 2, &mut key)
+    call!(module, C_DeriveKey, session, &mut ecdh, objects.private, list.as_mut_ptr(), 2, &mut key)
 }
 
 fn digest_key(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -157,20 +162,20 @@ fn digest_key(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE
     code
 }
 
-fn copy(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> CK_RV {
+fn try_copy_object(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE) -> CK_RV {
     let session_object = [no(CKA_TOKEN)];
     let (mut list, mut made) = (template(&session_object), 0);
     call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut made)
 }
 
-fn create(module: &Module, session: CK_SESSION_HANDLE, token: bool, private: bool) -> CK_RV {
+fn try_create_data_object(module: &Module, session: CK_SESSION_HANDLE, token: bool, private: bool) -> CK_RV {
     let flag = |kind, set| if set { yes(kind) } else { no(kind) };
     let note = [number(CKA_CLASS, CKO_DATA), flag(CKA_TOKEN, token), flag(CKA_PRIVATE, private)];
     return_code(module.create(session, &note))
 }
 
 /// Creates a public, non-sensitive AES session key.
-fn session_key(module: &Module, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
+fn create_readable_session_key(module: &Module, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
     let open = [no(CKA_PRIVATE), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), bytes(CKA_VALUE, &[9; 32])];
     let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
     module.create(session, &[&kind[..], &open[..]].concat()).expect("a session key")
@@ -200,10 +205,10 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
     ("read the owner", [BAD_OBJECT, OK, OK, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.private, OWNER))),
     ("read the sharers", [BAD_OBJECT, OK, SENSITIVE, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.attribute(s, t.private, SHARED_WITH))),
     ("sign", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| sign(m, s, t.private)),
-    ("verify", [OK; 5], |m, s, t| verify(m, s, t.public)),
-    ("encrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| cipher(m, s, t.secret, false)),
-    ("decrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| cipher(m, s, t.secret, true)),
-    ("derive", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], derive),
+    ("verify", [OK; 5], |m, s, t| try_verify(m, s, t.public)),
+    ("encrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| try_encrypt_or_decrypt(m, s, t.secret, false)),
+    ("decrypt", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], |m, s, t| try_encrypt_or_decrypt(m, s, t.secret, true)),
+    ("derive", [BAD_KEY, OK, OK, BAD_KEY, BAD_KEY], try_ecdh_derive),
     ("derive what begins as the key does", [BAD_KEY, OK, CKR_KEY_FUNCTION_NOT_PERMITTED, BAD_KEY, BAD_KEY], |m, s, t| {
         return_code(m.derive(s, ike1_extended(CKM_SHA256_HMAC, None, b""), t.secret, &[number(CKA_VALUE_LEN, 16)]))
     }),
@@ -211,7 +216,7 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
         return_code(m.derive(s, ike_prf(CKM_AES_CMAC, true, None, [&[1; 8], &[2; 8]]), t.secret, &[]))
     }),
     ("wrap and unwrap with it", [CKR_WRAPPING_KEY_HANDLE_INVALID, OK, OK, CKR_WRAPPING_KEY_HANDLE_INVALID, CKR_WRAPPING_KEY_HANDLE_INVALID],
-        |m, s, t| wrap_with(m, s, t.secret)),
+        |m, s, t| try_wrap_and_unwrap_with(m, s, t.secret)),
     ("wrap it", [BAD_KEY, OK, CKR_KEY_NOT_WRAPPABLE, BAD_KEY, BAD_KEY], |m, s, t| {
         let with = m.create(s, &[number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), no(CKA_PRIVATE),
             yes(CKA_WRAP), bytes(CKA_VALUE, &[9; 32])]);
@@ -221,19 +226,19 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
             other => return_code(other),
         }
     }),
-    ("copy a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| copy(m, s, t.private)),
-    ("copy a secret key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| copy(m, s, t.secret)),
-    ("copy a public object", [OK; 5], |m, s, t| copy(m, s, t.note)),
+    ("copy a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| try_copy_object(m, s, t.private)),
+    ("copy a secret key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| try_copy_object(m, s, t.secret)),
+    ("copy a public object", [OK; 5], |m, s, t| try_copy_object(m, s, t.note)),
     ("change a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, CKA_LABEL, b"new")),
     ("change a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| set(m, s, t.public, CKA_LABEL, b"new")),
     ("change a public object", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| set(m, s, t.note, CKA_LABEL, b"new")),
     ("suspend a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| set(m, s, t.private, SUSPENDED, &[1])),
     ("suspend a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, PROHIBITED], |m, s, t| set(m, s, t.public, SUSPENDED, &[1])),
     ("read a public session key that is not hidden", [OK, OK, OK, OK, SENSITIVE], |m, s, _| {
-        return_code(m.attribute(s, session_key(m, s), CKA_VALUE))
+        return_code(m.attribute(s, create_readable_session_key(m, s), CKA_VALUE))
     }),
     ("search for its value", [OK, OK, OK, OK, BAD_OBJECT], |m, s, _| {
-        let key = session_key(m, s);
+        let key = create_readable_session_key(m, s);
         match m.find(s, &[bytes(CKA_VALUE, &[9; 32])]) {
             Ok(list) if list.contains(&key) => CKR_OK,
             Ok(_) => CKR_OBJECT_HANDLE_INVALID,
@@ -247,10 +252,10 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
     ("destroy a private key", [BAD_OBJECT, OK, PROHIBITED, BAD_OBJECT, BAD_OBJECT], |m, s, t| return_code(m.destroy(s, t.private))),
     ("destroy a public key", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| return_code(m.destroy(s, t.public))),
     ("destroy a public object", [NEEDS_LOGIN, OK, PROHIBITED, PROHIBITED, OK], |m, s, t| return_code(m.destroy(s, t.note))),
-    ("make a private token object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| create(m, s, true, true)),
-    ("make a public token object", [NEEDS_LOGIN, OK, OK, OK, OK], |m, s, _| create(m, s, true, false)),
-    ("make a private session object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| create(m, s, false, true)),
-    ("make a public session object", [OK; 5], |m, s, _| create(m, s, false, false)),
+    ("make a private token object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| try_create_data_object(m, s, true, true)),
+    ("make a public token object", [NEEDS_LOGIN, OK, OK, OK, OK], |m, s, _| try_create_data_object(m, s, true, false)),
+    ("make a private session object", [NEEDS_LOGIN, OK, OK, OK, NEEDS_LOGIN], |m, s, _| try_create_data_object(m, s, false, true)),
+    ("make a public session object", [OK; 5], |m, s, _| try_create_data_object(m, s, false, false)),
     ("set a user's PIN", [NEEDS_LOGIN, NEEDS_LOGIN, NEEDS_LOGIN, NEEDS_LOGIN, OK], |m, s, _| return_code(m.init_pin(s, PIN))),
     ("set one's own PIN, of the owner", [OK, OK, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT, CKR_PIN_INCORRECT], |m, s, _| return_code(m.set_pin(s, PIN, PIN))),
     ("random", [OK; 5], |m, s, _| call!(m, C_GenerateRandom, s, [0; 8].as_mut_ptr(), 8)),
@@ -275,17 +280,17 @@ fn each_role_has_exactly_the_expected_permissions() {
     create_crypto_user(&config, "carol", b"carol-9876");
     let session = module.session(RW).expect("session");
     let mut wrong = Vec::new();
-    for (question, expected, ask) in PERMISSION_MATRIX {
+    for (operation_name, expected, run_operation) in PERMISSION_MATRIX {
         for ((role, login), expected) in ROLES.iter().zip(expected) {
             module.login(session, CKU_USER, PIN).expect("owner");
-            let things = create_objects(&module, session);
+            let objects = create_objects(&module, session);
             assert_eq!(call!(module, C_Logout, session), CKR_OK);
             if let Some((kind, pin)) = login {
                 module.login(session, *kind, pin).unwrap_or_else(|code| panic!("{role}: {code:x}"));
             }
-            let answer = ask(&module, session, &things);
-            if answer != *expected {
-                wrong.push(format!("{role}: {question}: {answer:#x}, not {expected:#x}"));
+            let actual = run_operation(&module, session, &objects);
+            if actual != *expected {
+                wrong.push(format!("{role}: {operation_name}: {actual:#x}, not {expected:#x}"));
             }
             if login.is_some() {
                 assert_eq!(call!(module, C_Logout, session), CKR_OK);
@@ -296,7 +301,7 @@ fn each_role_has_exactly_the_expected_permissions() {
     check_appliance_user(&module, session, &config);
 }
 
-fn command(config: &Path, arguments: &[&str]) -> Output {
+fn run_cli(config: &Path, arguments: &[&str]) -> Output {
     cli::command(config, arguments)
         .officer_password(SO_PIN)
         .user_password(PIN)
@@ -328,15 +333,15 @@ fn check_unactivated_token(module: &Module, config: &Path) {
     }
     for arguments in LOGIN_COMMANDS.iter().chain(&[&["user", "list"][..], &["verify"], &["audit", "verify"]])
     {
-        let report = command(config, arguments);
+        let report = run_cli(config, arguments);
         assert_eq!(report.status.code(), Some(1), "{arguments:?}");
         assert!(
             String::from_utf8_lossy(&report.stderr).contains("cluster activate"),
             "{arguments:?}: {report:?}"
         );
     }
-    assert!(command(config, &["cluster", "info"]).status.success(), "basic information");
-    assert!(command(config, &["mechanism", "list"]).status.success());
+    assert!(run_cli(config, &["cluster", "info"]).status.success(), "basic information");
+    assert!(run_cli(config, &["mechanism", "list"]).status.success());
 }
 
 /// Checks the appliance user (AU), which is the host's own identity: no one can log in as it, and no user can take its
@@ -352,18 +357,18 @@ fn check_appliance_user(module: &Module, session: CK_SESSION_HANDLE, config: &Pa
         }
     }
     for arguments in LOGIN_COMMANDS {
-        let report = command(config, &[arguments, &["--user", "appliance"][..]].concat());
+        let report = run_cli(config, &[arguments, &["--user", "appliance"][..]].concat());
         assert_eq!(report.status.code(), Some(1), "{arguments:?}");
         assert!(String::from_utf8_lossy(&report.stderr).contains("nobody can log in as it"), "{report:?}");
     }
     for arguments in [&["user", "create", "appliance"][..], &["user", "delete", "appliance"]] {
-        let report = command(config, arguments);
+        let report = run_cli(config, arguments);
         assert!(String::from_utf8_lossy(&report.stderr).contains("this host's own identity"), "{report:?}");
     }
-    let list = command(config, &["user", "list", "--json"]);
+    let list = run_cli(config, &["user", "list", "--json"]);
     assert!(String::from_utf8_lossy(&list.stdout).contains(r#""username":"appliance","role":"AU""#));
-    let info = command(config, &["cluster", "info", "--json"]);
+    let info = run_cli(config, &["cluster", "info", "--json"]);
     assert!(String::from_utf8_lossy(&info.stdout).contains(r#""appliance":"SHA256:"#));
-    let verified = command(config, &["verify"]);
+    let verified = run_cli(config, &["verify"]);
     assert!(verified.status.success(), "{verified:?}");
 }

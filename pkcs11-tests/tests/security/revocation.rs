@@ -14,16 +14,16 @@ use std::ptr::{from_mut, null_mut};
 use std::time::{Duration, Instant};
 
 const AUDIT_USE: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0001;
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 
 /// A PKCS#11 call on a session and a key. Returns the module's return code.
-type Call = fn(&Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> CK_RV;
+type SessionKeyCall = fn(&Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> CK_RV;
 
 /// A kind of operation. `begin` initialises it, and `step` can be called repeatedly.
 struct OperationCase {
     name: &'static str,
-    begin: Call,
-    step: Call,
+    begin: SessionKeyCall,
+    step: SessionKeyCall,
     /// Whether it protects new data (encrypts or signs). Decryption and verification may continue with a retired or
     /// expired key.
     protects_new_data: bool,
@@ -62,8 +62,8 @@ macro_rules! absorbed {
 }
 
 /// Returns the first code that is not `CKR_OK`, or `CKR_OK`.
-fn first_error<const N: usize>(answers: [CK_RV; N]) -> CK_RV {
-    answers.into_iter().find(|answer| *answer != CKR_OK).unwrap_or(CKR_OK)
+fn first_error<const N: usize>(codes: [CK_RV; N]) -> CK_RV {
+    codes.into_iter().find(|code| *code != CKR_OK).unwrap_or(CKR_OK)
 }
 
 /// Calls `call` with the AES-GCM parameter for one message.
@@ -96,7 +96,7 @@ macro_rules! both {
     };
 }
 
-fn begin_restored(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
+fn begin_sign_from_saved_state(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
     let (mut state, mut length) = ([0; 4096], 4096);
     let begun = call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key);
     let saved = call!(module, C_GetOperationState, session, state.as_mut_ptr(), &mut length);
@@ -137,8 +137,8 @@ macro_rules! message_part {
 const fn operation_case(
     name: &'static str,
     protects_new_data: bool,
-    begin: Call,
-    step: Call,
+    begin: SessionKeyCall,
+    step: SessionKeyCall,
 ) -> OperationCase {
     OperationCase { name, begin, step, protects_new_data }
 }
@@ -226,7 +226,7 @@ const OPERATION_CASES: &[OperationCase] = &[
             call!(module, C_VerifyMessageNext, session, null_mut(), 0, data, 16, null_mut(), 0)
         },
     ),
-    operation_case("C_SetOperationState", true, begin_restored, absorbed!(C_SignUpdate)),
+    operation_case("C_SetOperationState", true, begin_sign_from_saved_state, absorbed!(C_SignUpdate)),
 ];
 
 /// The ways to revoke access to a key: the key's label, the command's arguments, and whether all operations end.
@@ -241,8 +241,8 @@ const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
     ("of-nobody", &["user", "delete", "bob"], true),
 ];
 
-fn strongroom(alone: &ExclusiveFixture, words: &[&str]) -> Vec<u8> {
-    let mut command = cli::command(&alone.config, words);
+fn run_cli(fixture: &ExclusiveFixture, words: &[&str]) -> Vec<u8> {
+    let mut command = cli::command(&fixture.config, words);
     command.user_password(PIN).officer_password(SO_PIN);
     let output = command.run();
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -253,55 +253,64 @@ fn strongroom(alone: &ExclusiveFixture, words: &[&str]) -> Vec<u8> {
 fn step_until_error(
     module: &Module,
     (kind, session): &(&OperationCase, CK_SESSION_HANDLE),
-    way: &str,
+    method: &str,
 ) -> CK_RV {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
-        let answer = (kind.step)(module, *session, 0);
-        if answer != CKR_OK {
-            return answer;
+        let code = (kind.step)(module, *session, 0);
+        if code != CKR_OK {
+            return code;
         }
-        assert!(Instant::now() < until, "{way}: {} still succeeds after the revocation", kind.name);
+        assert!(Instant::now() < until, "{method}: {} still succeeds after the revocation", kind.name);
     }
 }
 
 #[test]
 fn operation_ends_when_key_access_is_revoked() {
-    let alone = ExclusiveFixture::with_token();
-    let module = &alone.module;
-    create_crypto_user(&alone.config, "bob", b"bob-9876");
+    let fixture = ExclusiveFixture::with_token();
+    let module = &fixture.module;
+    create_crypto_user(&fixture.config, "bob", b"bob-9876");
     let owner = module.user();
-    for (way, ..) in REVOCATION_METHODS {
-        let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, way.as_bytes()), bytes(SHARED_WITH, b"bob")];
+    for (method, ..) in REVOCATION_METHODS {
+        let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, method.as_bytes()), bytes(SHARED_WITH, b"bob")];
         let key = [&own[..], &[number(CKA_VALUE_LEN, 32)]].concat();
         module.generate(owner, CKM_AES_KEY_GEN, &key).expect("a shared key");
     }
     check(call!(module, C_Logout, owner)).expect("C_Logout");
-    module.login(owner, CKU_USER, BOB).expect("bob");
-    for (way, words, ends_all) in REVOCATION_METHODS {
-        let key = module.find(owner, &[bytes(CKA_LABEL, way.as_bytes())]).expect("find")[0];
+    module.login(owner, CKU_USER, BOB_PIN).expect("bob");
+    for (method, words, ends_all) in REVOCATION_METHODS {
+        let key = module.find(owner, &[bytes(CKA_LABEL, method.as_bytes())]).expect("find")[0];
         let begun = OPERATION_CASES.iter().map(|kind| {
             let session = module.session(RW).expect("session");
-            assert_eq!((kind.begin)(module, session, key), CKR_OK, "{way}: {}", kind.name);
+            assert_eq!((kind.begin)(module, session, key), CKR_OK, "{method}: {}", kind.name);
             for _ in 0..2 {
-                assert_eq!((kind.step)(module, session, key), CKR_OK, "{way}: {} before", kind.name);
+                assert_eq!((kind.step)(module, session, key), CKR_OK, "{method}: {} before", kind.name);
             }
             (kind, session)
         });
         let begun: Vec<_> = begun.collect();
-        strongroom(&alone, words);
-        let (ends, goes_on): (Vec<_>, Vec<_>) =
+        run_cli(&fixture, words);
+        let (ends, continuing): (Vec<_>, Vec<_>) =
             begun.into_iter().partition(|(kind, _)| *ends_all || kind.protects_new_data);
         for one in &ends {
-            let (answer, name) = (step_until_error(module, one, way), one.0.name);
+            let (code, name) = (step_until_error(module, one, method), one.0.name);
             let expected = [CKR_KEY_HANDLE_INVALID, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_USER_NOT_LOGGED_IN];
-            assert!(expected.contains(&answer), "{way}: {name}: {answer:#x}");
-            assert_ne!((one.0.step)(module, one.1, key), CKR_OK, "{way}: {name} succeeded again after failing");
+            assert!(expected.contains(&code), "{method}: {name}: {code:#x}");
+            assert_ne!(
+                (one.0.step)(module, one.1, key),
+                CKR_OK,
+                "{method}: {name} succeeded again after failing"
+            );
         }
-        for (kind, session) in &goes_on {
-            assert_eq!((kind.step)(module, *session, key), CKR_OK, "{way}: {} should still be allowed", kind.name);
+        for (kind, session) in &continuing {
+            assert_eq!(
+                (kind.step)(module, *session, key),
+                CKR_OK,
+                "{method}: {} should still be allowed",
+                kind.name
+            );
         }
-        for (_, session) in ends.into_iter().chain(goes_on) {
+        for (_, session) in ends.into_iter().chain(continuing) {
             check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
         }
     }
@@ -310,17 +319,17 @@ fn operation_ends_when_key_access_is_revoked() {
 /// Destroying a session key also ends its operations. In the process that destroys the key, they end immediately.
 #[test]
 fn operation_ends_when_its_session_key_is_destroyed() {
-    let alone = ExclusiveFixture::with_token();
-    let (module, owner) = (&alone.module, alone.module.user());
+    let fixture = ExclusiveFixture::with_token();
+    let (module, owner) = (&fixture.module, fixture.module.user());
     for kind in OPERATION_CASES {
-        let (session, key) = (module.session(RW).expect("session"), module.aes(owner));
+        let (session, key) = (module.session(RW).expect("session"), module.generate_aes_key(owner));
         assert_eq!((kind.begin)(module, session, key), CKR_OK, "{}", kind.name);
         assert_eq!((kind.step)(module, session, key), CKR_OK, "{}", kind.name);
         module.destroy(owner, key).expect("destroy");
         assert_eq!((kind.step)(module, session, key), CKR_KEY_HANDLE_INVALID, "{}", kind.name);
         check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
     }
-    let (rsa, session) = (module.rsa(owner), module.session(RW).expect("session"));
+    let (rsa, session) = (module.generate_rsa_pair(owner), module.session(RW).expect("session"));
     let recovers = operation_case("", true, begun!(C_SignRecoverInit CKM_RSA_PKCS), query!(C_SignRecover));
     let returns = operation_case("", true, begun!(C_VerifyRecoverInit CKM_RSA_PKCS), query!(C_VerifyRecover));
     for (kind, key) in [(recovers, rsa.private), (returns, rsa.public)] {
@@ -332,29 +341,32 @@ fn operation_ends_when_its_session_key_is_destroyed() {
 }
 
 /// Counts the key-use entries in the audit log.
-fn count_use_entries(alone: &ExclusiveFixture) -> usize {
-    let log = strongroom(alone, &["audit", "list", "--json", "--event", "use"]);
+fn count_use_entries(fixture: &ExclusiveFixture) -> usize {
+    let log = run_cli(fixture, &["audit", "list", "--json", "--event", "use"]);
     String::from_utf8(log).expect("text").lines().count()
 }
 
 /// A long operation with an audited key writes at most one audit entry per second, not one per part.
 #[test]
 fn long_operation_is_audited_once_per_second() {
-    let alone = ExclusiveFixture::with_token();
-    let (module, session) = (&alone.module, alone.module.user());
+    let fixture = ExclusiveFixture::with_token();
+    let (module, session) = (&fixture.module, fixture.module.user());
     let key = [yes(CKA_TOKEN), yes(AUDIT_USE), number(CKA_VALUE_LEN, 32)];
     let key = module.generate(session, CKM_AES_KEY_GEN, &key).expect("a key");
     let decrypts = &OPERATION_CASES[1];
     assert_eq!((decrypts.begin)(module, session, key), CKR_OK);
-    assert_eq!(count_use_entries(&alone), 1);
+    assert_eq!(count_use_entries(&fixture), 1);
     let (start, mut parts) = (Instant::now(), 0);
-    while count_use_entries(&alone) == 1 {
+    while count_use_entries(&fixture) == 1 {
         assert!(start.elapsed() < Duration::from_secs(20), "no second entry after {parts} parts");
         for _ in 0..100 {
             assert_eq!((decrypts.step)(module, session, key), CKR_OK);
         }
         parts += 100;
     }
-    let most = start.elapsed().as_secs() as usize + 1;
-    assert!(count_use_entries(&alone) <= 1 + most, "too many audit entries for {parts} parts in {most} s");
+    let max_seconds = start.elapsed().as_secs() as usize + 1;
+    assert!(
+        count_use_entries(&fixture) <= 1 + max_seconds,
+        "too many audit entries for {parts} parts in {max_seconds} s"
+    );
 }

@@ -16,7 +16,7 @@ use std::process::Output;
 use std::ptr::null_mut;
 use std::time::Duration;
 
-const ALICE: &str = "alice:alice-9876";
+const ALICE_PIN: &str = "alice:alice-9876";
 
 /// Child process, logged in as alice: creates keys with known values, reads them and destroys them.
 #[test]
@@ -25,7 +25,7 @@ fn role_user() {
     let module = Module::load();
     assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let session = module.session(RW).expect("session");
-    module.login(session, CKU_USER, ALICE.as_bytes()).expect("alice");
+    module.login(session, CKU_USER, ALICE_PIN.as_bytes()).expect("alice");
     let named = |label: &str| module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("find");
     role::serve_requests(|word, label| match word {
         "make" => {
@@ -66,8 +66,8 @@ fn create_token(config: &Path) -> PathBuf {
     config.with_file_name("token.db")
 }
 
-fn strongroom(config: &Path, arguments: &[&str]) -> Output {
-    cli::command(config, arguments).env("STRONGROOM_PIN", ALICE).run()
+fn run_cli(config: &Path, arguments: &[&str]) -> Output {
+    cli::command(config, arguments).env("STRONGROOM_PIN", ALICE_PIN).run()
 }
 
 fn read_database_files(file: &Path) -> Vec<u8> {
@@ -81,14 +81,14 @@ fn read_database_files(file: &Path) -> Vec<u8> {
 }
 
 /// The traces that objects leave in the files: their encrypted bodies, data keys, index terms and plaintext key values.
-struct Traces(Vec<(&'static str, Vec<u8>)>);
+struct OnDiskTraces(Vec<(&'static str, Vec<u8>)>);
 
-const MATCH_LENGTH: usize = 16;
+const MIN_TRACE_MATCH_LENGTH: usize = 16;
 
-impl Traces {
+impl OnDiskTraces {
     /// Collects the traces of the objects that are not in `before`. Index terms that earlier objects share (such as the
     /// class, or the key type for the same owner) are excluded.
-    fn of_new_objects(file: &Path, before: &ObjectIds, labels: &[&str]) -> Traces {
+    fn of_new_objects(file: &Path, before: &ObjectIds, labels: &[&str]) -> OnDiskTraces {
         let connection = Connection::open(file).expect("the file");
         let mut traces = Vec::new();
         for object in object_ids(file).iter().filter(|object| !before.contains(object)) {
@@ -110,18 +110,18 @@ impl Traces {
         for label in labels {
             traces.extend([("value", key_value(label)), ("id", key_id(label))]);
         }
-        Traces(traces)
+        OnDiskTraces(traces)
     }
 
     /// Returns the kinds of traces that are still in the files.
     fn remaining(&self, file: &Path) -> Vec<&str> {
         let mut wanted = HashMap::new();
         for (name, piece) in &self.0 {
-            wanted.extend(piece.windows(MATCH_LENGTH).map(|window| (window, *name)));
+            wanted.extend(piece.windows(MIN_TRACE_MATCH_LENGTH).map(|window| (window, *name)));
         }
         let heap = read_database_files(file);
         let mut found: Vec<_> =
-            heap.windows(MATCH_LENGTH).filter_map(|window| wanted.get(window).copied()).collect();
+            heap.windows(MIN_TRACE_MATCH_LENGTH).filter_map(|window| wanted.get(window).copied()).collect();
         found.sort_unstable();
         found.dedup();
         found
@@ -164,17 +164,17 @@ fn deleted_key_leaves_no_trace_on_disk() {
         assert_eq!(other.request(&format!("read {label}")), "true", "another process has it open");
     }
     // Rotation re-encrypts the key, so its earlier ciphertext must be erased too.
-    let all = Traces::of_new_objects(&file, &before, &labels);
+    let all = OnDiskTraces::of_new_objects(&file, &before, &labels);
     assert_eq!(all.remaining(&file), ENCRYPTED_TRACES);
-    let rotated = strongroom(&config, &["key", "rotate", "renewed"]);
+    let rotated = run_cli(&config, &["key", "rotate", "renewed"]);
     assert!(rotated.status.success(), "{}", String::from_utf8_lossy(&rotated.stderr));
-    let again = Traces::of_new_objects(&file, &before, &labels);
+    let again = OnDiskTraces::of_new_objects(&file, &before, &labels);
     assert_eq!(owner.request_number("destroy by-module"), CKR_OK);
     assert_eq!(other.request_number("destroy by-other"), CKR_OK);
-    let refused = strongroom(&config, &["key", "delete", "by-command"]);
+    let refused = run_cli(&config, &["key", "delete", "by-command"]);
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--yes"));
     for label in ["by-command", "renewed"] {
-        let deleted = strongroom(&config, &["key", "delete", label, "--yes"]);
+        let deleted = run_cli(&config, &["key", "delete", label, "--yes"]);
         assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
     }
     assert_eq!((all.remaining(&file), again.remaining(&file)), (vec![], vec![]));
@@ -188,7 +188,7 @@ fn deleted_key_leaves_no_trace_on_disk() {
     owner.finish();
     other.finish();
     assert_eq!((all.remaining(&file), again.remaining(&file)), (vec![], vec![]));
-    assert!(strongroom(&config, &["verify"]).status.success());
+    assert!(run_cli(&config, &["verify"]).status.success());
 }
 
 /// An open read transaction keeps a deleted key's pages in the files. After it ends, the traces are erased as soon as
@@ -200,7 +200,7 @@ fn open_reader_only_delays_erasure() {
     let mut owner = Role::start(&config, "role_user");
     let before = object_ids(&file);
     owner.request("make by-module");
-    let traces = Traces::of_new_objects(&file, &before, &["by-module"]);
+    let traces = OnDiskTraces::of_new_objects(&file, &before, &["by-module"]);
     let reader = Connection::open(&file).expect("the file");
     let begin = || {
         reader.execute_batch("BEGIN; SELECT count(*) FROM records;").expect("a reader");
@@ -214,12 +214,12 @@ fn open_reader_only_delays_erasure() {
     assert_eq!(owner.request("read by-module"), "gone");
     assert_eq!(traces.remaining(&file), [""; 0]);
     owner.request("make by-command");
-    let traces = Traces::of_new_objects(&file, &before, &["by-command"]);
+    let traces = OnDiskTraces::of_new_objects(&file, &before, &["by-command"]);
     // Before it exits, a command waits up to a second for readers. This reader takes a third of that.
     begin();
     let deleting = std::thread::spawn({
         let config = config.clone();
-        move || strongroom(&config, &["key", "delete", "by-command", "--yes"])
+        move || run_cli(&config, &["key", "delete", "by-command", "--yes"])
     });
     while !deleting.is_finished() && object_ids(&file).len() > before.len() {
         std::thread::sleep(Duration::from_millis(5));

@@ -15,21 +15,21 @@ struct KeySession {
 }
 
 impl KeySession {
-    fn aes(&self, attributes: &[Attribute]) -> CK_OBJECT_HANDLE {
+    fn generate_aes_key(&self, attributes: &[Attribute]) -> CK_OBJECT_HANDLE {
         let all = [&[number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN)], attributes].concat();
         self.at.module.generate(self.session, CKM_AES_KEY_GEN, &all).expect("a key")
     }
 
-    fn read(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
+    fn read_attribute(&self, key: CK_OBJECT_HANDLE, kind: CK_ATTRIBUTE_TYPE) -> Vec<u8> {
         self.at.module.attribute(self.session, key, kind).expect("an attribute")
     }
 
-    fn id(&self, key: CK_OBJECT_HANDLE) -> String {
-        String::from_utf8(self.read(key, CKA_UNIQUE_ID)).expect("text")
+    fn read_unique_id(&self, key: CK_OBJECT_HANDLE) -> String {
+        String::from_utf8(self.read_attribute(key, CKA_UNIQUE_ID)).expect("text")
     }
 
     fn is_trusted(&self, key: CK_OBJECT_HANDLE) -> bool {
-        self.read(key, CKA_TRUSTED) == [CK_TRUE]
+        self.read_attribute(key, CKA_TRUSTED) == [CK_TRUE]
     }
 
     fn wrap(&self, wrapping: CK_OBJECT_HANDLE, key: CK_OBJECT_HANDLE) -> CK_RV {
@@ -54,12 +54,12 @@ impl KeySession {
 fn officer_can_trust_a_users_key_by_its_id() {
     let at = KeySession { at: fixture(), session: fixture().open() };
     let (module, session) = (&at.at.module, at.session);
-    let wrapping = at.aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP), bytes(CKA_LABEL, b"outwards")]);
-    let kept = at.aes(&[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)]);
+    let wrapping = at.generate_aes_key(&[yes(CKA_WRAP), yes(CKA_UNWRAP), bytes(CKA_LABEL, b"outwards")]);
+    let kept = at.generate_aes_key(&[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(at.wrap(wrapping, kept), CKR_KEY_NOT_WRAPPABLE);
     // The owner cannot mark the key as trusted, not even by posing as the officer. The officer must give the ID of an
     // existing key.
-    let own = at.set_trusted(&at.id(wrapping), "true", ("STRONGROOM_OFFICER_PASSWORD", PIN));
+    let own = at.set_trusted(&at.read_unique_id(wrapping), "true", ("STRONGROOM_OFFICER_PASSWORD", PIN));
     assert!(!own.status.success(), "{}", combined_output(&own));
     let none = at.set_trusted_as_officer("00000000-0000-4000-8000-000000000000", "true");
     assert!(
@@ -71,8 +71,8 @@ fn officer_can_trust_a_users_key_by_its_id() {
     assert!(!by_label.status.success(), "{}", combined_output(&by_label));
     assert!(!at.is_trusted(wrapping));
 
-    let done = at.set_trusted_as_officer(&at.id(wrapping), "true");
-    assert!(done.status.success(), "{}", combined_output(&done));
+    let output = at.set_trusted_as_officer(&at.read_unique_id(wrapping), "true");
+    assert!(output.status.success(), "{}", combined_output(&output));
     assert!(at.is_trusted(wrapping), "the running program should see CKA_TRUSTED");
     assert_eq!(at.wrap(wrapping, kept), CKR_OK);
     // A trusted key cannot gain usage flags, and stays trusted when its owner changes other attributes.
@@ -81,8 +81,8 @@ fn officer_can_trust_a_users_key_by_its_id() {
     assert_eq!(set(module, session, wrapping, CKA_LABEL, b"renamed"), CKR_OK);
     assert!(at.is_trusted(wrapping));
 
-    let done = at.set_trusted_as_officer(&at.id(wrapping), "false");
-    assert!(done.status.success(), "{}", combined_output(&done));
+    let output = at.set_trusted_as_officer(&at.read_unique_id(wrapping), "false");
+    assert!(output.status.success(), "{}", combined_output(&output));
     // A running program notices within 50 ms that the key is no longer trusted.
     let until = Instant::now() + Duration::from_secs(60);
     while at.wrap(wrapping, kept) == CKR_OK {
@@ -106,15 +106,19 @@ fn imported_or_extractable_key_does_not_become_trusted() {
         yes(CKA_WRAP),
     ];
     let known = at.at.module.create(at.session, &known).expect("an imported key");
-    let leaves = at.aes(&[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]);
-    for key in [known, leaves] {
-        let done = at.set_trusted_as_officer(&at.id(key), "true");
-        assert!(done.status.success(), "{}", combined_output(&done));
+    let extractable = at.generate_aes_key(&[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]);
+    for key in [known, extractable] {
+        let output = at.set_trusted_as_officer(&at.read_unique_id(key), "true");
+        assert!(output.status.success(), "{}", combined_output(&output));
         assert!(!at.is_trusted(key));
     }
-    let pair = at.at.module.ec(at.session, pkcs11_tests::keys::P256);
-    let private = at.set_trusted_as_officer(&at.id(pair.private), "true");
-    assert!(!private.status.success(), "a session key must not be found by its ID: {}", combined_output(&private));
+    let pair = at.at.module.generate_ec_pair(at.session, pkcs11_tests::keys::P256);
+    let private = at.set_trusted_as_officer(&at.read_unique_id(pair.private), "true");
+    assert!(
+        !private.status.success(),
+        "a session key must not be found by its ID: {}",
+        combined_output(&private)
+    );
     let verified = cli::command(&at.at.config, &["verify"]).run();
     assert!(verified.status.success(), "{}", combined_output(&verified));
 }

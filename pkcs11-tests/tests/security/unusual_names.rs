@@ -36,7 +36,7 @@ const INVALID_NAMES: &[&str] = &[
     "stra\u{df}e",
 ];
 
-fn strongroom(at: &ExclusiveFixture, arguments: &[&OsStr]) -> Output {
+fn run_cli_with_os_args(at: &ExclusiveFixture, arguments: &[&OsStr]) -> Output {
     cli::command(&at.config, arguments).officer_password(SO_PIN).user_password(PIN).run()
 }
 
@@ -44,13 +44,13 @@ fn os_strings(text: &[&str]) -> Vec<OsString> {
     text.iter().map(OsString::from).collect()
 }
 
-fn run(at: &ExclusiveFixture, arguments: &[&str]) -> Output {
+fn run_cli(at: &ExclusiveFixture, arguments: &[&str]) -> Output {
     let arguments = os_strings(arguments);
-    strongroom(at, &arguments.iter().map(OsString::as_os_str).collect::<Vec<_>>())
+    run_cli_with_os_args(at, &arguments.iter().map(OsString::as_os_str).collect::<Vec<_>>())
 }
 
 fn user_names(at: &ExclusiveFixture) -> Vec<String> {
-    let list = run(at, &["user", "list", "--json"]);
+    let list = run_cli(at, &["user", "list", "--json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).expect("JSON");
     let rows = list["data"]["users"].as_array().expect("users");
     rows.iter().map(|row| row["username"].as_str().expect("name").to_owned()).collect()
@@ -64,11 +64,14 @@ fn invalid_user_names_are_rejected_everywhere() {
     let (longest, longer) = ("n".repeat(64), "n".repeat(65));
     let bytes_256 = "n".repeat(256);
     for name in INVALID_NAMES.iter().copied().chain([&*longer, &*bytes_256]) {
-        let made = run(&at, &["user", "create", name]);
+        let made = run_cli(&at, &["user", "create", name]);
         let output = String::from_utf8_lossy(&made.stderr).into_owned();
         assert_eq!(made.status.code(), Some(1), "{name:?}: {output}");
         assert!(output.contains("a user name must be 1 to 64 characters long"), "{name:?}: {output}");
-        assert!(!output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']), "{name:?} is printed with unescaped control characters");
+        assert!(
+            !output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']),
+            "{name:?} is printed with unescaped control characters"
+        );
         // The name is refused for the acting user, for a user to change, and for one to share with.
         for arguments in [
             &["user", "delete", name][..],
@@ -77,7 +80,7 @@ fn invalid_user_names_are_rejected_everywhere() {
             &["key", "list", "--user", name],
             &["key", "share", "thing", "--with", name],
         ] {
-            let report = run(&at, arguments);
+            let report = run_cli(&at, arguments);
             assert_eq!(report.status.code(), Some(1), "{arguments:?}: {report:?}");
         }
         let session = module.session(RW).expect("session");
@@ -104,22 +107,22 @@ fn invalid_user_names_are_rejected_everywhere() {
     let session = module.session(RW).expect("session");
     assert_eq!(module.login_user(session, CKU_USER, b"user\xff", PIN), Err(CKR_PIN_INCORRECT));
     let bytes = [OsStr::new("user"), OsStr::new("create"), OsStr::from_bytes(b"user\xff")];
-    assert_eq!(strongroom(&at, &bytes).status.code(), Some(2));
+    assert_eq!(run_cli_with_os_args(&at, &bytes).status.code(), Some(2));
     assert_eq!(user_names(&at), before);
     // Allowed names: the longest one, and two that differ only in case.
     for name in [&*longest, "A", "a", "_-.@", "0"] {
-        let made = run(&at, &["user", "create", name]);
+        let made = run_cli(&at, &["user", "create", name]);
         assert!(made.status.success(), "{name}: {made:?}");
         module.login_user(session, CKU_USER, name.as_bytes(), PIN).expect(name);
         check(call!(module, C_Logout, session)).expect("logout");
     }
     assert_eq!(user_names(&at).len(), before.len() + 5);
-    assert!(run(&at, &["verify"]).status.success());
+    assert!(run_cli(&at, &["verify"]).status.success());
 }
 
 /// Applications may give keys labels that cannot be typed, and labels of any length.
 #[test]
-fn odd_labels_of_keys_can_be_named_and_shown() {
+fn keys_with_unusual_labels_can_be_selected_and_listed() {
     let at = ExclusiveFixture::with_token();
     let session = at.module.session(RW).expect("session");
     at.module.login(session, CKU_USER, PIN).expect("login");
@@ -131,11 +134,11 @@ fn odd_labels_of_keys_can_be_named_and_shown() {
         &["key", "info", "seal"][..],
         &["crypto", "sign", "seal", "--mechanism", "sha256-hmac", "--data", "text"],
     ] {
-        let done = run(&at, arguments);
+        let done = run_cli(&at, arguments);
         assert!(done.status.success(), "{arguments:?}: {done:?}");
     }
-    assert!(!run(&at, &["key", "info", "sea"]).status.success());
-    let list = String::from_utf8(run(&at, &["key", "list"]).stdout).expect("text");
+    assert!(!run_cli(&at, &["key", "info", "sea"]).status.success());
+    let list = String::from_utf8(run_cli(&at, &["key", "list"]).stdout).expect("text");
     assert!(list.contains(&"l".repeat(3000)), "a label is shown whole");
     let lines: Vec<_> = list.lines().filter(|line| line.contains("secret")).map(str::len).collect();
     assert!(lines.len() == 3 && lines.iter().filter(|length| **length < 200).count() == 2, "{lines:?}");
@@ -203,19 +206,19 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
         done
     };
     let mut present = PIN.to_vec();
-    for (password, fine) in sample_passwords() {
+    for (password, is_valid) in sample_passwords() {
         let shown = String::from_utf8_lossy(&password[..password.len().min(20)]).into_owned();
         let named = [b"user:", &password[..]].concat();
-        let expected = if fine { Ok(()) } else { Err(CKR_PIN_LEN_RANGE) };
+        let expected = if is_valid { Ok(()) } else { Err(CKR_PIN_LEN_RANGE) };
         // The officer sets the password.
         module.login(session, CKU_SO, SO_PIN).expect("SO login");
         assert_eq!(module.init_pin(session, &named), expected, "{shown:?}");
-        if !fine {
+        if !is_valid {
             assert_eq!(module.init_pin(session, &password), Err(CKR_PIN_LEN_RANGE), "{shown:?}");
         }
         check(call!(module, C_Logout, session)).expect("logout");
         // The user changes the password, and then changes it back.
-        if fine {
+        if is_valid {
             present = password.clone();
         }
         login(&present).unwrap_or_else(|code| panic!("{shown:?}: {code:x}"));
@@ -225,11 +228,11 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
         );
         assert_eq!(login(PIN), Ok(()));
         assert_eq!(module.set_pin(session, &[b"user:", PIN].concat(), &named), expected, "{shown:?}");
-        present = if fine { password.clone() } else { PIN.to_vec() };
+        present = if is_valid { password.clone() } else { PIN.to_vec() };
         assert_eq!(login(&present), Ok(()), "{shown:?}");
         assert_eq!(module.login_user(session, CKU_USER, b"user", &present), Ok(()), "{shown:?}");
         check(call!(module, C_Logout, session)).expect("logout");
-        if !fine {
+        if !is_valid {
             // Such a password counts as a failed login unless it is empty. The next successful login resets the count.
             assert_eq!(login(&password), Err(CKR_PIN_INCORRECT), "{shown:?}");
             assert_eq!(module.login_user(session, CKU_USER, b"user", &password), Err(CKR_PIN_INCORRECT));
@@ -240,8 +243,8 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
     }
     // The same length limits apply to the officer's password.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    for (password, fine) in sample_passwords().iter().filter(|(_, fine)| !fine) {
-        assert_eq!(module.set_pin(session, SO_PIN, password), Err(CKR_PIN_LEN_RANGE), "{fine}");
+    for (password, is_valid) in sample_passwords().iter().filter(|(_, is_valid)| !is_valid) {
+        assert_eq!(module.set_pin(session, SO_PIN, password), Err(CKR_PIN_LEN_RANGE), "{is_valid}");
     }
     check(call!(module, C_CloseSession, session)).expect("close");
     assert_eq!(module.init_token(b"not the officer's"), Err(CKR_PIN_INCORRECT));
@@ -255,21 +258,21 @@ fn unusual_passwords_work_through_the_cli() {
     let with = |arguments: &[&str], option: &str, file: &Path| {
         let mut all = os_strings(arguments);
         all.extend([OsString::from(option), file.as_os_str().to_owned()]);
-        strongroom(&at, &all.iter().map(OsString::as_os_str).collect::<Vec<_>>())
+        run_cli_with_os_args(&at, &all.iter().map(OsString::as_os_str).collect::<Vec<_>>())
     };
-    for (number, (password, fine)) in sample_passwords().into_iter().enumerate() {
+    for (number, (password, is_valid)) in sample_passwords().into_iter().enumerate() {
         std::fs::write(&file, &password).expect("password");
         let name = format!("user-{number}");
         let made = with(&["user", "create", &name], "--new-password-file", &file);
-        assert_eq!(made.status.success(), fine, "{password:?}: {made:?}");
-        if !fine {
+        assert_eq!(made.status.success(), is_valid, "{password:?}: {made:?}");
+        if !is_valid {
             let output = String::from_utf8_lossy(&made.stderr).into_owned();
-            let why = if password.is_empty() {
+            let expected_message = if password.is_empty() {
                 "is empty"
             } else {
                 "A password must have 4 to 255 bytes; nothing was changed."
             };
-            assert!(output.contains(why), "{output}");
+            assert!(output.contains(expected_message), "{output}");
             assert!(!user_names(&at).contains(&name));
             continue;
         }
@@ -297,7 +300,7 @@ fn unusual_passwords_work_through_the_cli() {
     }
     // A password that starts with `name:` is treated as a login of the user `name`. To use such a password, its owner
     // must prefix it with their own name.
-    assert!(run(&at, &["user", "create", "alice"]).status.success());
+    assert!(run_cli(&at, &["user", "create", "alice"]).status.success());
     let session = at.module.session(RW).expect("session");
     at.module.set_pin(session, PIN, b"user:alice:secret").expect("C_SetPIN");
     assert_eq!(at.module.login(session, CKU_USER, b"alice:secret"), Err(CKR_PIN_INCORRECT));

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Returns the UID and name of a non-root account: the current one, or 65534 when running as root, since only root can
 /// switch accounts.
-fn account() -> (u32, String) {
+fn choose_non_root_account() -> (u32, String) {
     // SAFETY: `geteuid` has no preconditions.
     let own = unsafe { libc::geteuid() };
     let number = if own == 0 { 65534 } else { own };
@@ -58,7 +58,7 @@ fn only_the_configured_service_account_is_trusted() {
     std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("a mode");
     let [socket, config, log] = ["socket", "config.toml", "log"].map(|name| directory.path().join(name));
-    let ((number, name), module) = (account(), Module::load());
+    let ((number, name), module) = (choose_non_root_account(), Module::load());
     let message_count = start_service_as(&socket, number);
     let configure = |account: &str| {
         let text = format!(
@@ -70,12 +70,12 @@ fn only_the_configured_service_account_is_trusted() {
     for other in ["root", "1", "no-such-account"] {
         configure(other);
         assert_eq!(probe_slot(&module, &config), (false, CKR_TOKEN_NOT_PRESENT), "{other}");
-        let why = format!("the socket's listener runs as UID {number}, but service_account is {other:?}");
-        assert!(std::fs::read_to_string(&log).expect("a log").contains(&why), "{other}");
-        for words in [&["doctor"][..], &["key", "list"]] {
-            let output = cli::program().arg("--config").arg(&config).args(words).output().expect("command");
+        let reason = format!("the socket's listener runs as UID {number}, but service_account is {other:?}");
+        assert!(std::fs::read_to_string(&log).expect("a log").contains(&reason), "{other}");
+        for args in [&["doctor"][..], &["key", "list"]] {
+            let output = cli::program().arg("--config").arg(&config).args(args).output().expect("command");
             let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).replace('\n', " ");
-            assert!(output.contains("is not trusted") && output.contains(&why), "{words:?}: {output}");
+            assert!(output.contains("is not trusted") && output.contains(&reason), "{args:?}: {output}");
         }
     }
     assert_eq!(message_count.load(Ordering::Relaxed), 0, "the client sent data to an untrusted service");

@@ -17,7 +17,7 @@ use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, call, cheap_config};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use victim::Victim;
+use victim::VictimClient;
 
 /// Functions that the client library handles itself: those that involve no token, and those for sessions and searches.
 const LOCAL_FUNCTIONS: [&str; 15] = [
@@ -39,7 +39,7 @@ const LOCAL_FUNCTIONS: [&str; 15] = [
 ];
 
 /// Returns the capability flags of each mechanism.
-fn mechanism_flags(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
+fn query_mechanism_flags(module: &Module) -> BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS> {
     let (mut kinds, mut count) = ([0; 1000], 1000);
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
     let flags = |kind: &CK_MECHANISM_TYPE| {
@@ -56,12 +56,12 @@ fn compromised_service_can_write_only_to_output_buffers() {
     let (directory, config) = cheap_config();
     let _service = Service::start(&config);
     let mut pass = forward_to(socket(&config));
-    let (victim, mut seen) = (Arc::new(Victim::new()), BTreeSet::new());
+    let (victim, mut seen) = (Arc::new(VictimClient::new()), BTreeSet::new());
     let repeating = Arc::clone(&victim);
     let found = Arc::new(Mutex::new((BTreeSet::new(), Vec::new())));
-    let noted = Arc::clone(&found);
-    let place = directory.path().join("stand-in");
-    start_mock_service(&place, move |message| {
+    let shared_findings = Arc::clone(&found);
+    let proxy_socket = directory.path().join("stand-in");
+    start_mock_service(&proxy_socket, move |message| {
         if message.len() == GREETING_LENGTH && message[0] == 0x81 {
             return pass(message);
         }
@@ -73,19 +73,20 @@ fn compromised_service_can_write_only_to_output_buffers() {
         let is_programs = call.name.starts_with("C_") && !LOCAL_FUNCTIONS.contains(&&*call.name);
         if is_programs && seen.insert((call.name.clone(), first)) {
             let reached = repeating.replay_with_forged_responses(&call.name, &call.words);
-            let mut noted = noted.lock().expect("findings");
-            noted.0.insert(call.name);
-            noted.1.extend(reached);
+            let mut shared_findings = shared_findings.lock().expect("findings");
+            shared_findings.0.insert(call.name);
+            shared_findings.1.extend(reached);
         }
         pass(message)
     });
-    std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a slot");
+    std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", proxy_socket.display()))
+        .expect("a slot");
 
-    let life = CallRecorder::new((directory, config));
-    life.begin();
-    life.call_token_functions();
-    let calls = parameters::calls(&mechanism_flags(&life.module));
-    life.end();
+    let recorder = CallRecorder::new((directory, config));
+    recorder.initialize_and_log_in();
+    recorder.call_token_functions();
+    let calls = parameters::calls(&query_mechanism_flags(&recorder.module));
+    recorder.close_and_finalize();
     let mut found = found.lock().expect("findings");
     // Replay the calls on another thread. That thread allocates from a separate heap, so the heap that holds these
     // parameters does not change during the replay.
@@ -97,12 +98,12 @@ fn compromised_service_can_write_only_to_output_buffers() {
     };
     found.1.extend(std::thread::scope(|scope| scope.spawn(repeated).join().expect("findings")));
     assert!(found.1.is_empty(), "{} findings:\n{}", found.1.len(), found.1.join("\n"));
-    let answers = life.return_codes();
-    let missing: Vec<_> = answers.into_keys().filter(|name| !found.0.contains(*name)).collect();
+    let return_codes = recorder.return_codes();
+    let missing: Vec<_> = return_codes.into_keys().filter(|name| !found.0.contains(*name)).collect();
     assert_eq!(missing, LOCAL_FUNCTIONS);
 }
 
 #[test]
 fn response_to_deferred_init_cannot_write_the_next_calls_output() {
-    assert_eq!(Victim::new().sign_twice(), (CKR_DEVICE_REMOVED, [7; 4]));
+    assert_eq!(VictimClient::new().sign_twice(), (CKR_DEVICE_REMOVED, [7; 4]));
 }

@@ -8,23 +8,26 @@ use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::{PIN, RW, SO_PIN, call, cheap_config, create_crypto_user};
 use std::path::Path;
 
-fn prepend(config: &Path, options: &str) {
+fn prepend_config_options(config: &Path, options: &str) {
     let text = std::fs::read_to_string(config).expect("a configuration");
     std::fs::write(config, format!("{options}{text}")).expect("a configuration");
 }
 
 #[test]
-fn client_logs_denial_reasons_that_it_may_know() {
+fn client_logs_only_non_sensitive_denial_reasons() {
     let (directory, config) = cheap_config();
     run_for_json(&config, &["cluster", "activate"]);
     create_crypto_user(&config, "user", PIN);
     create_crypto_user(&config, "other", b"of-the-other");
     let file = |name: &str| directory.path().join(name);
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("a file");
-    prepend(&config, &format!("log = {:?}\n", file("host.log")));
+    prepend_config_options(&config, &format!("log = {:?}\n", file("host.log")));
     let host = Host::start(&config);
     let client = enroll(&[&host], "web1", &[]);
-    prepend(&client, &format!("log = {:?}\ntrace = {:?}\n", file("client.log"), file("client.trace")));
+    prepend_config_options(
+        &client,
+        &format!("log = {:?}\ntrace = {:?}\n", file("client.log"), file("client.trace")),
+    );
     let module = load_client_module(&client);
 
     assert_eq!(module.init_token(SO_PIN), Err(CKR_ACTION_PROHIBITED));
@@ -33,7 +36,10 @@ fn client_logs_denial_reasons_that_it_may_know() {
     let session = module.session(RW).expect("a session");
     assert_eq!(module.login(session, CKU_USER, b"nobody:guess"), Err(CKR_PIN_INCORRECT));
     assert!(read("host.log").contains("NAME:PASSWORD"));
-    assert!(!read("client.log").contains("NAME:PASSWORD"), "the client's log reveals that the user does not exist");
+    assert!(
+        !read("client.log").contains("NAME:PASSWORD"),
+        "the client's log reveals that the user does not exist"
+    );
 
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     let pair =
@@ -42,7 +48,10 @@ fn client_logs_denial_reasons_that_it_may_know() {
     assert!(read("client.trace").contains("= CKR_KEY_FUNCTION_NOT_PERMITTED (attribute CKA_SIGN of key "));
     assert_eq!(read("client.log").matches("CKA_SIGN of key ").count(), 1);
     let host_log = read("host.log");
-    let line = host_log.lines().find(|line| line.contains("CKA_SIGN of key ")).expect("the denial in the host's log");
+    let line = host_log
+        .lines()
+        .find(|line| line.contains("CKA_SIGN of key "))
+        .expect("the denial in the host's log");
     assert!(line.contains("client web1 at 127."), "{line}");
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
 }

@@ -29,7 +29,7 @@ mod step;
 mod target;
 mod workloads;
 
-use comparison::{Comparison, ComparisonResult, Coverage, replay};
+use comparison::{Comparison, ComparisonResult, Coverage, replay_sequence};
 use generator::Generator;
 use pkcs11_tests::seeded_rng::env_setting;
 use shrink::shrink;
@@ -40,9 +40,9 @@ use target::Target;
 
 /// The default number of seeds to run against the services. Each seed costs one to two seconds of CPU time in a debug
 /// build.
-const FIXED_SEEDS: u64 = 3;
+const DEFAULT_SEED_COUNT: u64 = 3;
 /// The number of seeds that together must cover all required functions and situations.
-const COVERAGE_SEEDS: u64 = 8;
+const COVERAGE_SEED_COUNT: u64 = 8;
 const STEPS_PER_SEQUENCE: usize = 300;
 
 /// The coverage seeds must call each of these successfully.
@@ -63,16 +63,16 @@ const REQUIRED_SITUATIONS: &str = "CKR_ARGUMENTS_BAD, CKR_BUFFER_TOO_SMALL, CKR_
 
 #[test]
 fn random_calls_have_the_same_outcomes_through_a_service() {
-    let mut targets = chosen_targets();
+    let mut targets = create_selected_targets();
     if std::env::var_os("EQUIVALENCE_SEED").is_some() {
-        print_coverage(&explore(&mut targets, [env_setting("EQUIVALENCE_SEED", 0)].into_iter()));
+        print_coverage(&run_seeds(&mut targets, [env_setting("EQUIVALENCE_SEED", 0)].into_iter()));
         return;
     }
     let deadline = Instant::now() + Duration::from_secs(env_setting("EQUIVALENCE_SECONDS", 0));
     let (first, count) =
-        (env_setting("EQUIVALENCE_FIRST_SEED", 0), env_setting("EQUIVALENCE_SEEDS", FIXED_SEEDS));
+        (env_setting("EQUIVALENCE_FIRST_SEED", 0), env_setting("EQUIVALENCE_SEEDS", DEFAULT_SEED_COUNT));
     let seeds = (first..).take_while(|seed| *seed < first + count || Instant::now() < deadline);
-    let coverage = explore(&mut targets, seeds);
+    let coverage = run_seeds(&mut targets, seeds);
     print_coverage(&coverage);
     assert!(coverage["CKR_OK"] * 10 >= coverage["steps"] * 6, "fewer than 60% of the calls succeed");
 }
@@ -83,7 +83,7 @@ fn fixed_scenarios_have_the_same_outcomes_through_a_service() {
         |_| include_str!("equivalence/scenarios.txt").to_owned(),
         |path| std::fs::read_to_string(path).expect("the scenarios"),
     );
-    let (mut targets, mut failures) = (chosen_targets(), String::new());
+    let (mut targets, mut failures) = (create_selected_targets(), String::new());
     let is_remote = targets.iter().any(Target::is_remote);
     for scenario in text.split("\n\n") {
         let title = scenario.lines().next().unwrap_or_default();
@@ -93,7 +93,7 @@ fn fixed_scenarios_have_the_same_outcomes_through_a_service() {
             continue;
         }
         let required = title.split_once(": ").map(|(_, end)| end).filter(|end| end.starts_with("tolerated "));
-        match replay(&mut targets, &steps) {
+        match replay_sequence(&mut targets, &steps) {
             Err(difference) => failures += &format!("\n{title}\n{difference}"),
             Ok(coverage) if is_remote && required.is_some_and(|row| !coverage.contains_key(row)) => {
                 failures += &format!("\n{title}\nThe difference did not occur. Is its row still needed?\n");
@@ -118,14 +118,17 @@ fn background_threads_spread_calls_over_both_hosts() {
 
 #[test]
 fn tolerated_differences_match_the_manual() {
-    assert_eq!(allowed::documented_identifiers(), allowed::ROWS.map(|(identifier, _)| identifier));
+    assert_eq!(
+        allowed::parse_documented_difference_ids(),
+        allowed::DOCUMENTED_DIFFERENCES.map(|(identifier, _)| identifier)
+    );
 }
 
 /// Coverage is checked with two local slots, because that run is deterministic. With a service, a tolerated difference
 /// changes the steps that are generated after it.
 #[test]
 fn two_local_slots_agree_and_the_generator_covers_all_actions() {
-    let coverage = explore(&mut ["local", "local"].map(Target::new), 0..COVERAGE_SEEDS);
+    let coverage = run_seeds(&mut ["local", "local"].map(Target::new), 0..COVERAGE_SEED_COUNT);
     let functions = REQUIRED_FUNCTIONS.split(' ').map(|function| format!("{function} CKR_OK"));
     let required = functions.chain(REQUIRED_SITUATIONS.split(", ").map(str::to_owned));
     let missing: Vec<_> = required.filter(|what| !coverage.contains_key(what)).collect();
@@ -133,7 +136,7 @@ fn two_local_slots_agree_and_the_generator_covers_all_actions() {
 }
 
 #[test]
-fn a_slot_with_other_defaults_is_noticed_and_the_sequence_is_shrunk() {
+fn differing_slot_is_detected_and_the_failing_sequence_is_shrunk() {
     let mut targets = ["local", "other-defaults"].map(Target::new);
     let script = [
         "C_OpenSession as=s1",
@@ -142,7 +145,8 @@ fn a_slot_with_other_defaults_is_noticed_and_the_sequence_is_shrunk() {
         "C_DigestInit session=s1 mechanism=sha256",
         "C_GetAttributeValue session=s1 key=k1 set=all thread=1",
     ];
-    let difference = replay(&mut targets, &script.map(|line| step!("{line}"))).expect_err("a difference");
+    let difference =
+        replay_sequence(&mut targets, &script.map(|line| step!("{line}"))).expect_err("a difference");
     let shortest = shrink(&mut targets, *difference, Duration::from_secs(120));
     let steps: Vec<_> = shortest.history.iter().map(|(step, _)| &step.0).collect();
     assert_eq!(steps, [script[0], script[2], "C_GetAttributeValue session=s1 key=k1 set=all"]);
@@ -153,36 +157,37 @@ fn a_slot_with_other_defaults_is_noticed_and_the_sequence_is_shrunk() {
 fn program_under_test() {
     let path = |name| std::env::var_os(name).map(std::path::PathBuf::from);
     if let Some((token, own)) = path("EQUIVALENCE_TOKEN_CONFIG").zip(path("EQUIVALENCE_PROGRAM_CONFIG")) {
-        program::run(&token, &own);
+        program::run_program(&token, &own);
     }
 }
 
 /// Returns the comma-separated values of an environment variable.
-fn env_list(variable: &str, default: &str) -> Vec<String> {
+fn read_env_list(variable: &str, default: &str) -> Vec<String> {
     let text = std::env::var(variable).unwrap_or_else(|_| default.to_owned());
     text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
 /// Creates the local target, followed by the targets that `EQUIVALENCE_TARGETS` selects for comparison with it.
-fn chosen_targets() -> Vec<Target> {
-    let others = env_list("EQUIVALENCE_TARGETS", "socket,hosts");
+fn create_selected_targets() -> Vec<Target> {
+    let others = read_env_list("EQUIVALENCE_TARGETS", "socket,hosts");
     ["local"].into_iter().chain(others.iter().map(String::as_str)).map(Target::new).collect()
 }
 
 /// Runs a sequence for each seed. Panics with the shrunk sequences that fail.
-fn explore(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage {
+fn run_seeds(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage {
     let (mut coverage, mut failures) = (Coverage::new(), BTreeMap::new());
     for seed in seeds {
         match run_seed(targets, seed) {
             Ok(counts) => {
                 counts.into_iter().for_each(|(what, count)| *coverage.entry(what).or_default() += count)
             }
-            Err(difference) if failures.contains_key(&difference.signature()) => {}
+            Err(difference) if failures.contains_key(&difference.deduplication_key()) => {}
             Err(difference) => {
                 let limit = Duration::from_secs(env_setting("EQUIVALENCE_SHRINK_SECONDS", 60));
                 let shortest = shrink(targets, *difference, limit);
-                let report = format!("Seed {seed}: {shortest}\nTo repeat it: {}\n", repeat_command(seed));
-                failures.insert(shortest.signature(), report);
+                let report =
+                    format!("Seed {seed}: {shortest}\nTo repeat it: {}\n", format_reproduction_command(seed));
+                failures.insert(shortest.deduplication_key(), report);
             }
         }
         if failures.len() as u64 >= env_setting("EQUIVALENCE_FAILURES", 1) {
@@ -194,18 +199,18 @@ fn explore(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage
 }
 
 fn run_seed(targets: &mut [Target], seed: u64) -> ComparisonResult<Coverage> {
-    let mut generator = Generator::new(seed, env_list("EQUIVALENCE_WITHOUT", ""));
+    let mut generator = Generator::new(seed, read_env_list("EQUIVALENCE_WITHOUT", ""));
     let mut comparison = Comparison::start(targets);
     for _ in 0..STEPS_PER_SEQUENCE {
-        let step = generator.next(&comparison.model);
+        let step = generator.next_step(&comparison.model);
         if let Some(outcome) = comparison.run(&step)? {
-            generator.observe(&comparison.model, &step, &outcome);
+            generator.react_to_outcome(&comparison.model, &step, &outcome);
         }
     }
     Ok(comparison.coverage)
 }
 
-fn repeat_command(seed: u64) -> String {
+fn format_reproduction_command(seed: u64) -> String {
     let variables = ["STRONGROOM_MODULE", "EQUIVALENCE_TARGETS", "EQUIVALENCE_WITHOUT"];
     let set = variables.iter().filter_map(|name| Some(format!("{name}={} ", std::env::var(name).ok()?)));
     let set: String = set.collect();

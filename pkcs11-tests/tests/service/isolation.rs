@@ -23,8 +23,8 @@ const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 /// Creates a token that holds a secret key with a known value. A child process imports the key directly into the token
 /// file, without a service.
 fn create_token_with_known_key(config: &Path) {
-    let words = Role::start(config, "role_owner").request("make it");
-    assert_eq!(words, "made");
+    let reply = Role::start(config, "role_owner").request("make it");
+    assert_eq!(reply, "made");
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn role_owner() {
 }
 
 /// Opens a session, logs in unless already logged in, and finds the key.
-fn found(module: &Module) -> Result<(CK_SESSION_HANDLE, CK_OBJECT_HANDLE), CK_RV> {
+fn login_and_find_key(module: &Module) -> Result<(CK_SESSION_HANDLE, CK_OBJECT_HANDLE), CK_RV> {
     let session = module.session(RW)?;
     match module.login(session, CKU_USER, PIN) {
         Ok(()) | Err(CKR_USER_ALREADY_LOGGED_IN) => {}
@@ -75,11 +75,11 @@ fn digest(module: &Module, length: usize) -> Result<(), CK_RV> {
     let (session, mut data, mut digest, mut written) = (module.session(RW)?, vec![7; length], [0; 32], 32);
     check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)))?;
     let (data, length) = (data.as_mut_ptr(), length as CK_ULONG);
-    let done = check(call!(module, C_Digest, session, data, length, digest.as_mut_ptr(), &mut written));
+    let result = check(call!(module, C_Digest, session, data, length, digest.as_mut_ptr(), &mut written));
     // Whether it succeeded or failed, the operation has ended, so another can begin.
     check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)))?;
     check(call!(module, C_CloseSession, session))?;
-    done
+    result
 }
 
 /// Child process: a client of the service. It replies to each command with the PKCS#11 return code.
@@ -96,11 +96,14 @@ fn role_client() {
             let length = random.len() as CK_ULONG;
             code(check(call!(module, C_GenerateRandom, session, random.as_mut_ptr(), length)))
         }
-        "open" => code(found(&module).map(|found| (session, key) = found)),
+        "open" => code(login_and_find_key(&module).map(|found| (session, key) = found)),
         "mac" => code(mac(&module, session, key)),
-        "old_key" => code(found(&module).and_then(|(new, _)| mac(&module, new, key))),
+        "old_key" => code(login_and_find_key(&module).and_then(|(new, _)| mac(&module, new, key))),
         "threads" => {
-            let one = || (0..50).try_for_each(|_| found(&module).and_then(|(own, _)| mac(&module, own, key)));
+            let one = || {
+                (0..50)
+                    .try_for_each(|_| login_and_find_key(&module).and_then(|(own, _)| mac(&module, own, key)))
+            };
             let all = std::thread::scope(|scope| {
                 let threads: Vec<_> = (0..8).map(|_| scope.spawn(one)).collect();
                 threads.into_iter().try_for_each(|thread| thread.join().expect("a thread"))
@@ -111,7 +114,7 @@ fn role_client() {
         "storm" => {
             let until = Instant::now() + Duration::from_millis(rest.parse().expect("a number"));
             let turn = || -> Result<(), CK_RV> {
-                let (own, key) = found(&module)?;
+                let (own, key) = login_and_find_key(&module)?;
                 mac(&module, own, key)?;
                 check(call!(module, C_CloseSession, own))
             };
@@ -124,10 +127,10 @@ fn role_client() {
         "fork" => {
             let child = ForkedChild::start(|| {
                 let old = mac(&module, session, key) == Ok(());
-                old && found(&module).and_then(|(own, key)| mac(&module, own, key)) == Ok(())
+                old && login_and_find_key(&module).and_then(|(own, key)| mac(&module, own, key)) == Ok(())
             });
-            let well = child.wait_for_success();
-            code(if well { mac(&module, session, key) } else { Err(1) })
+            let child_succeeded = child.wait_for_success();
+            code(if child_succeeded { mac(&module, session, key) } else { Err(1) })
         }
         _ => "unknown".into(),
     });
@@ -142,10 +145,10 @@ fn start_service() -> (TempDir, PathBuf, Service) {
 }
 
 /// Starts a client process and logs it in to the service.
-fn client(service: &Service) -> Role {
-    let mut client = Role::start(&service.client, "role_client");
-    assert_eq!(client.request("open it"), "0");
-    client
+fn logged_in_client(service: &Service) -> Role {
+    let mut logged_in_client = Role::start(&service.client, "role_client");
+    assert_eq!(logged_in_client.request("open it"), "0");
+    logged_in_client
 }
 
 /// Counts the occurrences of these bytes in a process's writable memory.
@@ -156,9 +159,9 @@ fn count_in_process_memory(process: u32, wanted: &[u8]) -> usize {
     for line in maps.lines().filter(|line| line.contains(" rw")) {
         let (start, end) =
             line.split_once(' ').and_then(|(range, _)| range.split_once('-')).expect("a range");
-        let place = |text| u64::from_str_radix(text, 16).expect("an address");
-        let mut content = vec![0; (place(end) - place(start)) as usize];
-        memory.seek(SeekFrom::Start(place(start))).expect("seek");
+        let parse_address = |text| u64::from_str_radix(text, 16).expect("an address");
+        let mut content = vec![0; (parse_address(end) - parse_address(start)) as usize];
+        memory.seek(SeekFrom::Start(parse_address(start))).expect("seek");
         if memory.read_exact(&mut content).is_ok() {
             times += memchr::memmem::find_iter(&content, wanted).count();
         }
@@ -170,10 +173,13 @@ fn count_in_process_memory(process: u32, wanted: &[u8]) -> usize {
 #[test]
 fn key_value_never_enters_the_clients_memory() {
     let (_directory, _config, service) = start_service();
-    let mut client = client(&service);
+    let mut client = logged_in_client(&service);
     assert_eq!(client.request("mac it"), "0");
     let known = service.client.as_os_str().as_encoded_bytes();
-    assert!(count_in_process_memory(client.pid(), known) > 0, "the memory scan did not find a string that is known to be present");
+    assert!(
+        count_in_process_memory(client.pid(), known) > 0,
+        "the memory scan did not find a string that is known to be present"
+    );
     assert_eq!(count_in_process_memory(client.pid(), &KEY_VALUE[..16]), 0);
     let open = std::fs::read_dir(format!("/proc/{}/fd", client.pid())).expect("descriptors");
     let names = open.filter_map(|one| std::fs::read_link(one.ok()?.path()).ok());
@@ -186,7 +192,7 @@ fn key_value_never_enters_the_clients_memory() {
 #[test]
 fn calls_fail_after_a_timeout_when_the_service_stays_down() {
     let (_directory, config, service) = start_service();
-    let (client_config, mut client) = (service.client.clone(), client(&service));
+    let (client_config, mut client) = (service.client.clone(), logged_in_client(&service));
     // After this call the client answers the next `C_SignInit` from its cache. So `C_Sign` is the call that fails
     // during the outage, and that failure must end the operation.
     assert_eq!(client.request("mac it"), "0");
@@ -214,31 +220,31 @@ fn calls_fail_after_a_timeout_when_the_service_stays_down() {
 #[test]
 fn cli_reports_the_address_of_the_service() {
     let (_directory, config, service) = start_service();
-    let ask = |words: &[&str]| {
-        let output = cli::program().arg("--config").arg(&service.client).args(words).output();
+    let run_cli = |args: &[&str]| {
+        let output = cli::program().arg("--config").arg(&service.client).args(args).output();
         let output = output.expect("the command");
         cli::combined_output(&output)
     };
-    let place = socket(&config).display().to_string();
-    for (words, expected) in [
+    let socket_path = socket(&config).display().to_string();
+    for (args, expected) in [
         (&["slot", "list"][..], "at a service"),
         (&["doctor"], "answers at"),
         (&["status"], "The token of slot 0 is managed by the service"),
     ] {
-        let text = ask(words);
-        assert!(text.contains(expected) && text.contains(&place), "{words:?}: {text}");
+        let text = run_cli(args);
+        assert!(text.contains(expected) && text.contains(&socket_path), "{args:?}: {text}");
     }
     let client = std::fs::read_to_string(&service.client).expect("a file");
     std::fs::write(&service.client, client + "service_slot = 7\n").expect("a file");
-    assert!(ask(&["doctor"]).contains("has no slot 7"));
-    std::fs::remove_file(&place).expect("remove the socket");
-    assert!(ask(&["doctor"]).contains("There is no service at"));
+    assert!(run_cli(&["doctor"]).contains("has no slot 7"));
+    std::fs::remove_file(&socket_path).expect("remove the socket");
+    assert!(run_cli(&["doctor"]).contains("There is no service at"));
 }
 
 #[test]
 fn oversized_request_is_rejected_without_affecting_other_calls() {
     let (_directory, _config, service) = start_service();
-    let (mut client, mut other) = (client(&service), client(&service));
+    let (mut client, mut other) = (logged_in_client(&service), logged_in_client(&service));
     let small = ["digest 1", "random 1", "mac it"];
     let all_work = |client: &mut Role| small.iter().all(|words| client.request(words) == "0");
     assert!(
@@ -266,7 +272,7 @@ fn oversized_request_is_rejected_without_affecting_other_calls() {
 #[test]
 fn calls_to_a_hung_service_time_out() {
     let (_directory, _config, service) = start_service();
-    let mut client = client(&service);
+    let mut client = logged_in_client(&service);
     service.freeze();
     assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
     service.signal(libc::SIGCONT);
@@ -277,7 +283,7 @@ fn calls_to_a_hung_service_time_out() {
 #[test]
 fn killing_a_client_mid_call_does_not_affect_other_clients() {
     let (_directory, _config, service) = start_service();
-    let mut client = client(&service);
+    let mut client = logged_in_client(&service);
     for round in 0..10 {
         let mut victim = Role::start(&service.client, "role_client");
         victim.send("storm 60000");
@@ -291,7 +297,7 @@ fn killing_a_client_mid_call_does_not_affect_other_clients() {
 #[test]
 fn killing_and_restarting_the_service_is_transparent_to_clients() {
     let (_directory, config, mut service) = start_service();
-    let mut client = client(&service);
+    let mut client = logged_in_client(&service);
     client.send("storm 3000");
     for round in 0..10 {
         std::thread::sleep(Duration::from_millis(50 + 23 * round));
@@ -305,7 +311,7 @@ fn killing_and_restarting_the_service_is_transparent_to_clients() {
 #[test]
 fn malformed_request_closes_only_its_own_connection() {
     let (_directory, config, service) = start_service();
-    let mut client = client(&service);
+    let mut client = logged_in_client(&service);
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let huge = [&greeting[..], &u32::MAX.to_le_bytes()].concat();
     // Three malformed requests: one has no function name, one declares lists longer than the message, and one is
@@ -320,8 +326,8 @@ fn malformed_request_closes_only_its_own_connection() {
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a limit");
         stream.write_all(&bytes).expect("write");
         stream.shutdown(std::net::Shutdown::Write).expect("shutdown");
-        let mut answer = Vec::new();
-        let end = stream.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let end = stream.read_to_end(&mut response);
         let is_over =
             end.as_ref().map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
         assert!(is_over, "{bytes:x?}: {end:?}");

@@ -14,18 +14,18 @@ use std::ptr::null_mut;
 use std::time::Instant;
 
 /// Sends an HTTP request, and returns the headers and the body of the response.
-fn http_request(address: &str, request: &str) -> (String, String) {
+fn send_http_request(address: &str, request: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).expect("connect to the metrics port");
     write!(stream, "{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("a response");
-    let (head, text) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    let (head, text) = response.split_once("\r\n\r\n").expect("a head");
     (head.to_owned(), text.to_owned())
 }
 
 /// Scrapes the service's metrics. The keys are the metric names with their labels.
-fn metrics(address: &str) -> BTreeMap<String, f64> {
-    let (head, text) = http_request(address, "GET /metrics");
+fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
+    let (head, text) = send_http_request(address, "GET /metrics");
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");
     assert!(text.ends_with("# EOF\n"), "{text}");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -36,14 +36,14 @@ fn metrics(address: &str) -> BTreeMap<String, f64> {
     lines.map(number).collect()
 }
 
-fn serve_command(config: &Path, words: &[&str]) -> Command {
+fn build_serve_command(config: &Path, args: &[&str]) -> Command {
     let mut serve = cli::program();
     serve
         .arg("--config")
         .arg(config)
         .args(["serve", "--socket"])
         .arg(config.with_file_name("other"))
-        .args(words);
+        .args(args);
     serve
 }
 
@@ -62,7 +62,7 @@ fn metrics_count_calls_and_connections_per_client() {
     module.create_token();
     let session = module.user();
     let calls = |name: &str| {
-        let all = metrics(&address);
+        let all = scrape_metrics(&address);
         let own = format!("service_{name}{{account=");
         let found = all.iter().find(|(key, _)| key.starts_with(&own) && key.contains("program=\"service-"));
         *found.unwrap_or_else(|| panic!("{name}: {all:?}")).1
@@ -89,17 +89,22 @@ fn metrics_count_calls_and_connections_per_client() {
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     are_connected(0.0);
     // `C_Finalize` sent one more call, which closed the sessions.
-    assert_eq!(calls("calls_total"), answered + 1002.0, "the calls of a closed connection must remain counted");
+    assert_eq!(
+        calls("calls_total"),
+        answered + 1002.0,
+        "the calls of a closed connection must remain counted"
+    );
     assert!(calls("accepted_connections_total") >= 1.0 && calls("refused_connections_total") == 0.0);
     assert!(
-        metrics(&address).contains_key(&format!("build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION")))
+        scrape_metrics(&address)
+            .contains_key(&format!("build_info{{version=\"{}\"}}", env!("CARGO_PKG_VERSION")))
     );
 
     for (request, code) in [("GET /", "404"), ("POST /metrics", "405")] {
-        assert!(http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
+        assert!(send_http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
     }
-    let public = serve_command(&config, &["--metrics", "0.0.0.0:9465"]).run();
+    let public = build_serve_command(&config, &["--metrics", "0.0.0.0:9465"]).run();
     assert_eq!(public.status.code(), Some(2), "a public metrics address must require an explicit opt-in");
-    let taken = serve_command(&config, &["--metrics", &address]).run();
+    let taken = build_serve_command(&config, &["--metrics", &address]).run();
     assert!(String::from_utf8_lossy(&taken.stderr).contains("Metrics cannot be served"), "{taken:?}");
 }

@@ -8,7 +8,7 @@
 mod conversation;
 mod program;
 
-use conversation::{Exchange, HandleMap, parse, text};
+use conversation::{Exchange, HandleMap, format_conversation, parse_conversation};
 use cryptoki_sys::{CKR_FUNCTION_NOT_SUPPORTED, CKR_TOKEN_NOT_PRESENT};
 use pkcs11_tests::native::{self, Call, greeting, receive, send};
 use pkcs11_tests::role::{Role, serve_requests};
@@ -33,28 +33,34 @@ fn role_program() {
     });
 }
 
-fn folder() -> PathBuf {
+fn conversations_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("conversations")
 }
 
 /// Loads the recorded conversations of all versions.
-fn conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
-    let files = std::fs::read_dir(folder()).expect("conversations").map(|file| file.expect("a file").path());
-    let all: Vec<_> =
-        files.map(|file| (file.clone(), parse(&std::fs::read_to_string(file).expect("text")))).collect();
+fn load_recorded_conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
+    let files = std::fs::read_dir(conversations_directory())
+        .expect("conversations")
+        .map(|file| file.expect("a file").path());
+    let all: Vec<_> = files
+        .map(|file| (file.clone(), parse_conversation(&std::fs::read_to_string(file).expect("text"))))
+        .collect();
     assert!(!all.is_empty());
     all
 }
 
 /// Starts a mock service. Returns the path of a client configuration for it; the client's log is in the same directory.
-fn stand_in(directory: &Path, answer: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static) -> PathBuf {
-    let place = directory.join("stand-in");
-    native::start_mock_service(&place, answer);
+fn start_mock_and_write_config(
+    directory: &Path,
+    respond: impl FnMut(&[u8]) -> Vec<u8> + Send + 'static,
+) -> PathBuf {
+    let mock_socket = directory.join("stand-in");
+    native::start_mock_service(&mock_socket, respond);
     let config = directory.join("program.toml");
     let text = format!(
         "log = \"{}\"\n[[slot]]\nservice = \"unix:{}\"\n",
         directory.join("log").display(),
-        place.display()
+        mock_socket.display()
     );
     std::fs::write(&config, text).expect("configuration");
     config
@@ -68,22 +74,22 @@ fn record_conversation() {
     let (directory, config) = cheap_config();
     let _service = Service::start(&config);
     let (mut pass, pairs) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(Vec::new())));
-    let noted = Arc::clone(&pairs);
-    let config = stand_in(directory.path(), move |message| {
-        let answer = pass(message);
-        noted.lock().expect("pairs").push((message.to_vec(), answer.clone()));
-        answer
+    let recorded = Arc::clone(&pairs);
+    let config = start_mock_and_write_config(directory.path(), move |message| {
+        let response = pass(message);
+        recorded.lock().expect("pairs").push((message.to_vec(), response.clone()));
+        response
     });
     assert_eq!(Role::start(&config, "role_program").request("all it"), "done");
-    let file = self::folder().join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
-    std::fs::create_dir_all(self::folder()).expect("a directory");
-    std::fs::write(file, text(&pairs.lock().expect("pairs"))).expect("a file");
+    let file = self::conversations_directory().join(concat!(env!("CARGO_PKG_VERSION"), ".txt"));
+    std::fs::create_dir_all(self::conversations_directory()).expect("a directory");
+    std::fs::write(file, format_conversation(&pairs.lock().expect("pairs"))).expect("a file");
 }
 
 #[test]
 fn service_is_compatible_with_older_libraries() {
     record_conversation();
-    for (file, pairs) in conversations() {
+    for (file, pairs) in load_recorded_conversations() {
         println!("{}", file.display());
         replay_conversation(&pairs);
     }
@@ -99,9 +105,9 @@ fn replay_conversation(pairs: &[Exchange]) {
     stream.write_all(hello).expect("a greeting");
     assert_eq!(greeting(&stream).expect("a greeting")[0], answered[0]);
     let mut handles = HandleMap::default();
-    for (message, answer) in calls {
-        send(&stream, &handles.translate(message)).expect("a call");
-        handles.compare(message, answer, &receive(&stream).expect("a response"));
+    for (message, recorded_response) in calls {
+        send(&stream, &handles.translate_request_handles(message)).expect("a call");
+        handles.assert_responses_match(message, recorded_response, &receive(&stream).expect("a response"));
     }
 }
 
@@ -113,7 +119,7 @@ fn library_works_with_a_service_that_lacks_newer_requests() {
     let _service = Service::start(&config);
     let (mut pass, unknown) = (native::forward_to(socket(&config)), Arc::new(Mutex::new(0)));
     let counted = Arc::clone(&unknown);
-    let config = stand_in(directory.path(), move |message| {
+    let config = start_mock_and_write_config(directory.path(), move |message| {
         if message.len() != native::GREETING_LENGTH && !Call::read(message).name.starts_with("C_") {
             *counted.lock().expect("a number") += 1;
             return native::encode_response(CKR_FUNCTION_NOT_SUPPORTED, &[]);
@@ -126,7 +132,7 @@ fn library_works_with_a_service_that_lacks_newer_requests() {
 
 #[test]
 fn library_logs_why_a_service_is_incompatible() {
-    for (version, why) in [
+    for (version, reason) in [
         (0x83, "the service is newer than this library; update the library"),
         (0x80, "the peer is not a Strongroom service"),
         (2, "the peer is not a Strongroom service"),
@@ -134,12 +140,12 @@ fn library_logs_why_a_service_is_incompatible() {
     ] {
         let directory = tempfile::tempdir().expect("a directory");
         // The mock sends only its version, and keeps the connection open.
-        let config = stand_in(directory.path(), move |_| vec![version]);
+        let config = start_mock_and_write_config(directory.path(), move |_| vec![version]);
         let mut program = Role::start(&config, "role_program");
         assert_eq!(program.request_number("open it"), CKR_TOKEN_NOT_PRESENT, "{version:#x}");
         program.finish();
         let log = std::fs::read_to_string(directory.path().join("log")).expect("a log");
-        assert!(log.contains(why), "{version:#x}: {log}");
+        assert!(log.contains(reason), "{version:#x}: {log}");
     }
 }
 
@@ -162,7 +168,7 @@ fn service_negotiates_the_older_protocol_version() {
     }
     // If the client requests an unknown protocol, the service replies with the version byte of p11-kit's protocol and
     // closes the connection.
-    let mut answer = Vec::new();
-    let end = connect(0x80).read_to_end(&mut answer);
-    assert!(answer == [2] && end.is_ok_and(|length| length == 1));
+    let mut response = Vec::new();
+    let end = connect(0x80).read_to_end(&mut response);
+    assert!(response == [2] && end.is_ok_and(|length| length == 1));
 }

@@ -17,8 +17,8 @@ use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const GREEDY_UID: u32 = 65534;
-const MODEST_UID: u32 = 65533;
+const HEAVY_CLIENT_UID: u32 = 65534;
+const LIGHT_CLIENT_UID: u32 = 65533;
 const MIB: usize = 1 << 20;
 
 /// Creates a token with one user key, and a service configuration with these options that admits root and both test
@@ -31,7 +31,7 @@ fn prepare_token(options: &str) -> (TempDir, PathBuf) {
     owner.finish();
     let mut file = OpenOptions::new().append(true).open(&config).expect("configuration");
     writeln!(file, "[service]\n{options}").expect("options");
-    for account in [0, GREEDY_UID, MODEST_UID] {
+    for account in [0, HEAVY_CLIENT_UID, LIGHT_CLIENT_UID] {
         writeln!(file, "[[service.client]]\naccount = \"{account}\"").expect("options");
     }
     (directory, config)
@@ -43,7 +43,7 @@ fn start_service(options: &str) -> (TempDir, PathBuf, Service) {
     (directory, config, service)
 }
 
-fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
+fn data_object_template(length: usize, content: &[u8]) -> [Attribute; 3] {
     [number(CKA_CLASS, CKO_DATA), no(CKA_TOKEN), bytes(CKA_VALUE, &content[..length])]
 }
 
@@ -52,7 +52,7 @@ fn data(length: usize, content: &[u8]) -> [Attribute; 3] {
 fn fill_memory_quota(module: &Module, length: usize) -> Result<usize, CK_RV> {
     let (session, content, mut made) = (module.session(RW)?, vec![7; length], Vec::new());
     let refused = loop {
-        match module.create(session, &data(length, &content)) {
+        match module.create(session, &data_object_template(length, &content)) {
             Ok(object) => made.push(object),
             Err(code) => break code,
         }
@@ -75,7 +75,7 @@ fn mac(module: &Module) -> Result<(), CK_RV> {
 }
 
 /// Derives a key with PBKDF2 and the given iteration count.
-fn derive(module: &Module, iterations: CK_ULONG) -> Result<(), CK_RV> {
+fn derive_pbkdf2_key(module: &Module, iterations: CK_ULONG) -> Result<(), CK_RV> {
     let session = module.session(RW)?;
     let (mut salt, mut password, mut length) = ([3; 16], *b"a password", 10);
     let parameter = CK_PKCS5_PBKD2_PARAMS {
@@ -93,7 +93,7 @@ fn derive(module: &Module, iterations: CK_ULONG) -> Result<(), CK_RV> {
     module.generate_with(session, with(CKM_PKCS5_PBKD2, parameter), &template).map(drop)
 }
 
-fn code_as_text(result: Result<(), CK_RV>) -> String {
+fn format_return_code(result: Result<(), CK_RV>) -> String {
     result.map_or_else(|code| code.to_string(), |()| "0".into())
 }
 
@@ -114,7 +114,7 @@ fn role_client() {
                 yes(CKA_TOKEN),
                 yes(CKA_SIGN),
             ];
-            code_as_text(module.create(module.user(), &key).map(drop))
+            format_return_code(module.create(module.user(), &key).map(drop))
         }
         // Switches account. This must precede the first connection, which is when the service identifies the client.
         "become" => {
@@ -126,7 +126,7 @@ fn role_client() {
             Ok(made) => made.to_string(),
             Err(code) => code.to_string(),
         },
-        "empty" => code_as_text(check(call!(module, C_CloseAllSessions, 0))),
+        "empty" => format_return_code(check(call!(module, C_CloseAllSessions, 0))),
         // Sends the first part of large requests, and never the rest.
         "begin" => {
             let (socket, count) = rest.split_once('*').expect("a socket and a number");
@@ -147,9 +147,9 @@ fn role_client() {
             );
             "0".into()
         }
-        "mac" => code_as_text(mac(&module)),
-        "reset" => code_as_text(module.init_token(SO_PIN)),
-        "derive" => code_as_text(derive(&module, rest.parse().expect("a number"))),
+        "mac" => format_return_code(mac(&module)),
+        "reset" => format_return_code(module.init_token(SO_PIN)),
+        "derive" => format_return_code(derive_pbkdf2_key(&module, rest.parse().expect("a number"))),
         "rsa" => {
             let session = module.session(RW).expect("a session");
             let public = [number(CKA_MODULUS_BITS, 8192), no(CKA_TOKEN)];
@@ -159,16 +159,16 @@ fn role_client() {
                 &public,
                 &[no(CKA_TOKEN), no(CKA_PRIVATE)],
             );
-            code_as_text(made.map(drop))
+            format_return_code(made.map(drop))
         }
         _ => "unknown".into(),
     });
 }
 
-fn client(service: &Service, account: u32) -> Role {
-    let mut client = Role::start(&service.client, "role_client");
-    assert_eq!(client.request(&format!("become {account}")), "0");
-    client
+fn client_under_account(service: &Service, account: u32) -> Role {
+    let mut client_under_account = Role::start(&service.client, "role_client");
+    assert_eq!(client_under_account.request(&format!("become {account}")), "0");
+    client_under_account
 }
 
 /// Threat model, "The service": the program's account, without a PIN
@@ -176,7 +176,8 @@ fn client(service: &Service, account: u32) -> Role {
 #[ignore = "needs root"]
 fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
     let (_directory, config, service) = start_service("memory_mib = 256");
-    let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
+    let (mut greedy, mut modest) =
+        (client_under_account(&service, HEAVY_CLIENT_UID), client_under_account(&service, LIGHT_CLIENT_UID));
     for length in [4 * MIB, 20_000] {
         let made = greedy.request_number(&format!("fill {length}")) as usize;
         assert!((100 * MIB..200 * MIB).contains(&(made * length)), "{made}");
@@ -194,12 +195,13 @@ fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
 #[ignore = "needs root"]
 fn as_root_connections_are_reserved_for_root() {
     let (_directory, config, service) = start_service("connections = 8");
-    let (mut greedy, mut modest) = (client(&service, GREEDY_UID), client(&service, MODEST_UID));
-    let place = socket(&config).display().to_string();
-    assert_eq!(greedy.request(&format!("connect {place}*10")), "0");
+    let (mut greedy, mut modest) =
+        (client_under_account(&service, HEAVY_CLIENT_UID), client_under_account(&service, LIGHT_CLIENT_UID));
+    let socket_path = socket(&config).display().to_string();
+    assert_eq!(greedy.request(&format!("connect {socket_path}*10")), "0");
     assert_eq!(modest.request("mac it"), "0", "a quarter of the connections must remain for other accounts");
-    assert_eq!(modest.request(&format!("connect {place}*10")), "0");
-    let mut root = client(&service, 0);
+    assert_eq!(modest.request(&format!("connect {socket_path}*10")), "0");
+    let mut root = client_under_account(&service, 0);
     assert_eq!(root.request("mac it"), "0");
 }
 
@@ -208,29 +210,33 @@ fn as_root_connections_are_reserved_for_root() {
 #[ignore = "needs root"]
 fn as_root_other_accounts_cannot_create_or_reset_a_token() {
     let (directory, config, service) = start_service("");
-    let mut stranger = client(&service, MODEST_UID);
-    assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
-    assert_eq!(stranger.request("mac it"), "0");
+    let mut other_account = client_under_account(&service, LIGHT_CLIENT_UID);
+    assert_eq!(other_account.request_number("reset it"), CKR_ACTION_PROHIBITED);
+    assert_eq!(other_account.request("mac it"), "0");
     drop(service);
     std::fs::remove_file(directory.path().join("token.db")).expect("remove the token file");
     let service = Service::start(&config);
-    let mut stranger = client(&service, MODEST_UID);
-    assert_eq!(stranger.request_number("reset it"), CKR_ACTION_PROHIBITED);
+    let mut other_account = client_under_account(&service, LIGHT_CLIENT_UID);
+    assert_eq!(other_account.request_number("reset it"), CKR_ACTION_PROHIBITED);
     assert!(!directory.path().join("token.db").exists());
-    assert_eq!(client(&service, 0).request("reset it"), "0", "root must be allowed to initialise the token");
+    assert_eq!(
+        client_under_account(&service, 0).request("reset it"),
+        "0",
+        "root must be allowed to initialise the token"
+    );
 }
 
 /// Returns the output of `serve status`, which has a line for each client.
-fn status(config: &Path) -> String {
-    let mut ask = cli::program();
-    let status = ask.args(["serve", "status", "--socket"]).arg(socket(config)).output();
-    String::from_utf8(status.expect("the command").stdout).expect("text")
+fn serve_status_output(config: &Path) -> String {
+    let mut command = cli::program();
+    let serve_status_output = command.args(["serve", "status", "--socket"]).arg(socket(config)).output();
+    String::from_utf8(serve_status_output.expect("the command").stdout).expect("text")
 }
 
 /// Counts the service's clients that belong to this test.
 fn count_clients(config: &Path) -> usize {
     let program = std::fs::read_to_string("/proc/self/comm").expect("this program's name");
-    status(config).lines().filter(|line| line.contains(program.trim_end())).count()
+    serve_status_output(config).lines().filter(|line| line.contains(program.trim_end())).count()
 }
 
 #[test]
@@ -238,12 +244,15 @@ fn count_clients(config: &Path) -> usize {
 fn as_root_containerized_service_identifies_outside_accounts() {
     let (_directory, config) = prepare_token("");
     let service = Service::start_in_pid_namespace(&config);
-    let mut modest = client(&service, MODEST_UID);
+    let mut modest = client_under_account(&service, LIGHT_CLIENT_UID);
     assert_eq!(modest.request("mac it"), "0");
-    let status = status(&config);
-    assert!(status.contains("a program elsewhere") && status.contains(&MODEST_UID.to_string()), "{status}");
+    let status = serve_status_output(&config);
+    assert!(
+        status.contains("a program elsewhere") && status.contains(&LIGHT_CLIENT_UID.to_string()),
+        "{status}"
+    );
     assert_eq!(
-        client(&service, MODEST_UID - 1).request_number("mac it"),
+        client_under_account(&service, LIGHT_CLIENT_UID - 1).request_number("mac it"),
         CKR_TOKEN_NOT_PRESENT,
         "an account that is not configured must be rejected"
     );

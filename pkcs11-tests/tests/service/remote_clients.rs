@@ -8,7 +8,9 @@ use pkcs11_tests::cli::{assert_contains, run_expecting_failure, run_for_json, st
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{SUSPENDED, bytes, number, set, sign, yes};
-use pkcs11_tests::network::{Host, RecordingProxy, address, enroll, invite, load_client_module};
+use pkcs11_tests::network::{
+    Host, RecordingProxy, address, create_enrolment_string, enroll, load_client_module,
+};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::wait::wait_until;
@@ -24,7 +26,7 @@ use std::ptr::null_mut;
 struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl Deployment {
@@ -33,7 +35,7 @@ impl Deployment {
         run_for_json(&config, &["cluster", "activate"]);
         create_crypto_user(&config, "user", PIN);
         run_for_json(&config, &["key", "create", "site"]);
-        Deployment { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, folder: directory }
+        Deployment { hosts: (0..hosts).map(|_| Host::start(&config)).collect(), config, temp_dir: directory }
     }
 
     fn enroll(&self, name: &str, more: &[&str]) -> PathBuf {
@@ -41,12 +43,12 @@ impl Deployment {
     }
 
     fn invite(&self, name: &str) -> String {
-        invite(&self.config, name, &[&self.hosts[0].address], &[])
+        create_enrolment_string(&self.config, name, &[&self.hosts[0].address], &[])
     }
 
     /// Returns the configuration path for a machine that has not been configured yet.
     fn machine_config(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name).join("config.toml")
+        self.temp_dir.path().join(name).join("config.toml")
     }
 
     /// Returns the index of the only host that has served calls.
@@ -59,7 +61,7 @@ impl Deployment {
 }
 
 /// Loads the module as a client and logs in. Returns the module, the session and the signing key.
-fn login_signer(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
+fn login_and_find_signing_key(client: &Path) -> (Module, CK_SESSION_HANDLE, CK_OBJECT_HANDLE) {
     let module = load_client_module(client);
     let session = module.user();
     let found = module.find(session, &[bytes(CKA_LABEL, b"site"), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
@@ -74,10 +76,11 @@ fn identity_path(client: &Path) -> PathBuf {
 fn enrolled_client_can_use_module_and_cli() {
     let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let mode =
-        std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(identity_path(&client)).expect("the client's key file"));
+    let mode = std::os::unix::fs::MetadataExt::mode(
+        &std::fs::metadata(identity_path(&client)).expect("the client's key file"),
+    );
     assert_eq!(mode & 0o777, 0o600);
-    let (module, session, key) = login_signer(&client);
+    let (module, session, key) = login_and_find_signing_key(&client);
     assert_eq!(sign(&module, session, key), CKR_OK);
     assert_eq!(site.hosts[0].connections()[0]["account"], "client web1");
     run_for_json(&client, &["key", "create", "second"]);
@@ -97,7 +100,7 @@ fn enrolled_client_can_use_module_and_cli() {
 fn enrolment_keeps_the_existing_local_token() {
     let site = Deployment::new(1);
     let machine = site.machine_config("laptop");
-    std::fs::create_dir(site.folder.path().join("laptop")).expect("a directory");
+    std::fs::create_dir(site.temp_dir.path().join("laptop")).expect("a directory");
     std::fs::write(&machine, "# Nothing yet.").expect("a configuration");
     let own = run_for_json(&machine, &["cluster", "activate"])["serial"].take();
     assert_eq!(
@@ -186,32 +189,51 @@ fn send_with_openssl(host: &Host, identity: &Path, sent: &[u8], limit: u64) -> V
         .arg(identity);
     let mut openssl =
         openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("openssl");
-    let (mut answer, _) = (Vec::new(), openssl.stdin.as_mut().expect("openssl's stdin").write_all(sent));
-    openssl.stdout.take().expect("openssl's stdout").take(limit).read_to_end(&mut answer).expect("a response");
+    let (mut response, _) = (Vec::new(), openssl.stdin.as_mut().expect("openssl's stdin").write_all(sent));
+    openssl
+        .stdout
+        .take()
+        .expect("openssl's stdout")
+        .take(limit)
+        .read_to_end(&mut response)
+        .expect("a response");
     openssl.kill().and_then(|()| openssl.wait()).expect("stop openssl");
-    answer
+    response
 }
 
 #[test]
 fn only_the_pinned_client_certificate_is_accepted() {
     let (site, other) = (Deployment::new(1), Deployment::new(1));
-    let (web1, web2, stranger) =
+    let (web1, web2, other_token) =
         (site.enroll("web1", &[]), site.enroll("web2", &[]), other.enroll("web1", &[]));
     let greets = |identity: &Path, version: u8| {
         send_with_openssl(&site.hosts[0], identity, &[&[version][..], &[0; 24]].concat(), 1)
     };
     assert_eq!(greets(&identity_path(&web1), 0x81), [0x81]);
-    assert_eq!(greets(&identity_path(&web1), 0x83), [0x81], "a newer client must be offered the current protocol version");
+    assert_eq!(
+        greets(&identity_path(&web1), 0x83),
+        [0x81],
+        "a newer client must be offered the current protocol version"
+    );
     assert_eq!(greets(&identity_path(&web1), 0), [0; 0], "p11-kit's protocol must be rejected over TLS");
-    assert_eq!(greets(&identity_path(&stranger), 0x81), [0; 0], "a client of another token must be rejected");
-    let forged = site.folder.path().join("forged.pem");
+    assert_eq!(
+        greets(&identity_path(&other_token), 0x81),
+        [0; 0],
+        "a client of another token must be rejected"
+    );
+    let forged = site.temp_dir.path().join("forged.pem");
     let mut openssl = Command::new("openssl");
     let made = openssl.args(["req", "-x509", "-subj", "/CN=web1", "-key"]).arg(identity_path(&web2)).output();
     let text =
-        [made.expect("openssl").stdout, std::fs::read(identity_path(&web2)).expect("the client's key file")].concat();
+        [made.expect("openssl").stdout, std::fs::read(identity_path(&web2)).expect("the client's key file")]
+            .concat();
     assert!(text.starts_with(b"-----BEGIN CERTIFICATE"));
     std::fs::write(&forged, text).expect("a file");
-    assert_eq!(greets(&forged, 0x81), [0; 0], "a certificate that claims another client's name must be rejected");
+    assert_eq!(
+        greets(&forged, 0x81),
+        [0; 0],
+        "a certificate that claims another client's name must be rejected"
+    );
     // Combine another client's certificate with this client's private key, which does not match it.
     let [own, others] =
         [&web2, &web1].map(|client| std::fs::read_to_string(identity_path(client)).expect("a file"));
@@ -234,11 +256,11 @@ fn expired_client_certificate_is_rejected() {
 fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     let site = Deployment::new(2);
     let (revoked, stays) = (site.enroll("web1", &[]), site.enroll("web2", &[]));
-    let (backup, passphrase) = (site.folder.path().join("backup"), site.folder.path().join("passphrase"));
+    let (backup, passphrase) = (site.temp_dir.path().join("backup"), site.temp_dir.path().join("passphrase"));
     std::fs::write(&passphrase, "a long passphrase for the backup").expect("a file");
     let [backup, passphrase] = [&backup, &passphrase].map(|path| path.to_str().expect("text"));
     run_for_json(&site.config, &["backup", "create", "--out", backup, "--passphrase-file", passphrase]);
-    let (module, session, key) = login_signer(&revoked);
+    let (module, session, key) = login_and_find_signing_key(&revoked);
     assert_eq!(sign(&module, session, key), CKR_OK);
     run_for_json(&site.config, &["serve", "revoke", "web1"]);
     wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
@@ -266,17 +288,17 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
     let (site, other) = (Deployment::new(1), Deployment::new(1));
     let tap = RecordingProxy::in_front_of(&site.hosts[0]);
     let client = site.machine_config("web1");
-    run_for_json(&client, &["enroll", &invite(&site.config, "web1", &[&tap.address], &[])]);
-    let (module, session, key) = login_signer(&client);
+    run_for_json(&client, &["enroll", &create_enrolment_string(&site.config, "web1", &[&tap.address], &[])]);
+    let (module, session, key) = login_and_find_signing_key(&client);
     assert_eq!(sign(&module, session, key), CKR_OK);
-    let heard = tap.captured();
-    assert!(heard.len() > 2000);
-    assert!([PIN, b"C_Sign", b"web1"].iter().all(|word| memchr::memmem::find(&heard, word).is_none()));
-    for nonsense in
-        [&heard[..], b"GET / HTTP/1.0\r\n\r\n", &[0x81; 25], &[0xfe, b'u'], &[0x16, 3, 1, 0xff, 0xff]]
+    let captured = tap.captured();
+    assert!(captured.len() > 2000);
+    assert!([PIN, b"C_Sign", b"web1"].iter().all(|word| memchr::memmem::find(&captured, word).is_none()));
+    for malformed in
+        [&captured[..], b"GET / HTTP/1.0\r\n\r\n", &[0x81; 25], &[0xfe, b'u'], &[0x16, 3, 1, 0xff, 0xff]]
     {
         let mut stream = TcpStream::connect(&site.hosts[0].address).expect("the host");
-        let _ = stream.write_all(nonsense).and_then(|()| stream.shutdown(std::net::Shutdown::Write));
+        let _ = stream.write_all(malformed).and_then(|()| stream.shutdown(std::net::Shutdown::Write));
         let _ = stream.read_to_end(&mut Vec::new());
     }
     assert_eq!((sign(&module, session, key), site.hosts[0].connections().len()), (CKR_OK, 1));
@@ -286,7 +308,8 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
         "not one of the hosts that this client trusts",
     );
     let text = std::fs::read_to_string(&client).expect("the client's configuration");
-    std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address)).expect("the client's configuration");
+    std::fs::write(&client, text.replace(&tap.address, &other.hosts[0].address))
+        .expect("the client's configuration");
     assert_contains(
         &run_expecting_failure(&client, &["key", "list"]),
         "not one of the hosts that this client trusts",
@@ -300,7 +323,7 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
 fn unauthenticated_connections_stay_within_a_memory_limit() {
     let mut site = Deployment::new(0);
     let (address, socket, log) =
-        (address(), site.folder.path().join("socket"), site.folder.path().join("log"));
+        (address(), site.temp_dir.path().join("socket"), site.temp_dir.path().join("log"));
     let mut limited = Command::new("sh");
     limited
         .args(["-c", r#"exec prlimit --data=100663296 "$@" 2>"$0""#])
@@ -310,7 +333,7 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
     wait_until("it listens", || TcpStream::connect(&address).is_ok());
     site.hosts.push(Host { config: site.config.clone(), address: address.clone(), service });
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = login_signer(&client);
+    let (module, session, key) = login_and_find_signing_key(&client);
     // Build three 16 KiB TLS records that hold only the start of a 65,000-byte ClientHello.
     let mut hello = [&[0x16, 3, 1, 0x40, 0][..], &[0; 0x4000]].concat().repeat(3);
     hello[5..9].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
@@ -330,7 +353,7 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
     let _at_socket: Vec<_> = (0..250).map(|_| UnixStream::connect(&socket).expect("the socket")).collect();
     assert_eq!(sign(&module, session, key), CKR_OK);
     for config in [&client, &site.enroll("web2", &[]), &site.hosts[0].service().client] {
-        let (module, session, key) = login_signer(config);
+        let (module, session, key) = login_and_find_signing_key(config);
         assert_eq!(sign(&module, session, key), CKR_OK);
     }
     let log = std::fs::read_to_string(log).expect("the service's log");
@@ -340,15 +363,15 @@ fn unauthenticated_connections_stay_within_a_memory_limit() {
 
 #[test]
 fn host_key_renewal_invalidates_token_copies_and_tickets() {
-    let (mut site, stranger) = (Deployment::new(1), Deployment::new(0));
+    let (mut site, other_token) = (Deployment::new(1), Deployment::new(0));
     let (client, invitation) = (site.enroll("web1", &[]), site.invite("web2"));
-    let (module, session, key) = login_signer(&client);
+    let (module, session, key) = login_and_find_signing_key(&client);
     site.hosts[0].kill();
     let copy = site.machine_config("copy");
-    std::fs::create_dir(site.folder.path().join("copy")).expect("a directory");
+    std::fs::create_dir(site.temp_dir.path().join("copy")).expect("a directory");
     std::fs::copy(&site.config, &copy).expect("a copy");
     for name in ["token.db", "token.db-wal", "token.seal"] {
-        std::fs::copy(site.folder.path().join(name), copy.with_file_name(name)).expect(name);
+        std::fs::copy(site.temp_dir.path().join(name), copy.with_file_name(name)).expect(name);
     }
     let mut thief = Host { config: copy, address: site.hosts[0].address.clone(), service: None };
     let before = run_for_json(&site.config, &["serve", "host-key"]);
@@ -374,7 +397,7 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
     thief.kill();
 
     site.hosts[0].restart(&[]);
-    let foreign = run_for_json(&stranger.config, &["serve", "host-key"]);
+    let foreign = run_for_json(&other_token.config, &["serve", "host-key"]);
     assert_contains(
         &run_expecting_failure(&client, &["enroll", "--trust", foreign["line"].as_str().expect("a line")]),
         "Nothing was changed",
@@ -398,7 +421,7 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
 fn client_reconnects_when_its_only_host_restarts() {
     let mut site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = login_signer(&client);
+    let (module, session, key) = login_and_find_signing_key(&client);
     site.hosts[0].kill();
     let late = load_client_module(&client);
     let mut slot = CK_SLOT_INFO::default();
@@ -415,21 +438,21 @@ fn client_reconnects_when_its_only_host_restarts() {
 fn forked_worker_inherits_the_client_key() {
     let site = Deployment::new(1);
     let client = site.enroll("web1", &[]);
-    let (module, _, key) = login_signer(&client);
+    let (module, _, key) = login_and_find_signing_key(&client);
     std::fs::remove_file(identity_path(&client)).expect("remove the client's key file");
-    let starts_anew =
+    let reinitializes_and_signs =
         || call!(module, C_Initialize, null_mut()) == CKR_OK && sign(&module, module.user(), key) == CKR_OK;
-    assert!(ForkedChild::start(starts_anew).wait_for_success());
+    assert!(ForkedChild::start(reinitializes_and_signs).wait_for_success());
 }
 
 #[test]
 fn client_fails_over_when_a_host_dies_or_hangs() {
     let mut site = Deployment::new(3);
     let client = site.enroll("web1", &[]);
-    let (module, session, key) = login_signer(&client);
+    let (module, session, key) = login_and_find_signing_key(&client);
     let open =
         module.create(session, &[number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"open")]).expect("an object");
-    let secret = module.aes(session);
+    let secret = module.generate_aes_key(session);
     let (mut part, mut signature, mut length) = ([7; 100], [0; 64], 64);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), key), CKR_OK);
     assert_eq!(call!(module, C_SignUpdate, session, part.as_mut_ptr(), 100), CKR_OK);
@@ -474,7 +497,7 @@ fn run_on_all_hosts(site: &Deployment, module: &Module, work: impl Fn(CK_SESSION
 #[test]
 fn threads_are_load_balanced_and_share_session_objects() {
     let site = Deployment::new(3);
-    let (module, first, key) = login_signer(&site.enroll("web1", &[]));
+    let (module, first, key) = login_and_find_signing_key(&site.enroll("web1", &[]));
     let made = [number(CKA_VALUE_LEN, 32), yes(CKA_SIGN), bytes(CKA_LABEL, b"in memory")];
     let in_memory = module.generate(first, CKM_AES_KEY_GEN, &made).expect("a session key");
     run_on_all_hosts(&site, &module, |session| {
@@ -504,7 +527,7 @@ fn threads_are_load_balanced_and_share_session_objects() {
 #[test]
 fn client_reads_its_own_writes_across_hosts() {
     let site = Deployment::new(2);
-    let (module, first, _) = login_signer(&site.enroll("web1", &[]));
+    let (module, first, _) = login_and_find_signing_key(&site.enroll("web1", &[]));
     let in_memory = module.aes_with_usages(first, &[CKA_ENCRYPT]);
     run_on_all_hosts(&site, &module, |session| {
         let made = [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), yes(CKA_WRAP)];
@@ -521,19 +544,23 @@ fn client_reads_its_own_writes_across_hosts() {
 #[test]
 fn forced_logout_on_one_host_applies_to_all_hosts() {
     let mut site = Deployment::new(2);
-    let (module, session, key) = login_signer(&site.enroll("web1", &[]));
+    let (module, session, key) = login_and_find_signing_key(&site.enroll("web1", &[]));
     let used = site.active_host();
-    assert_eq!(site.hosts[1 - used].serve(&["logout", "user"])["logins"], 0);
+    assert_eq!(site.hosts[1 - used].run_serve_command(&["logout", "user"])["logins"], 0);
     wait_until("it ends", || sign(&module, session, key) == CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     site.hosts[used].kill();
     assert_eq!(sign(&module, session, key), CKR_OK, "the new login must survive the failover");
-    site.hosts[1 - used].serve(&["logout", "user"]);
+    site.hosts[1 - used].run_serve_command(&["logout", "user"]);
     site.hosts.iter_mut().for_each(|host| host.restart(&[]));
-    assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN, "the login ticket must be invalid after a forced logout");
+    assert_eq!(
+        sign(&module, session, key),
+        CKR_USER_NOT_LOGGED_IN,
+        "the login ticket must be invalid after a forced logout"
+    );
 }
 
-fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+fn query_session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
     let mut info = CK_SESSION_INFO::default();
     assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
     info.state
@@ -543,10 +570,10 @@ fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
 fn session_info_reflects_a_forced_logout() {
     let mut site = Deployment::new(1);
     for client in [site.enroll("web1", &[]), site.hosts[0].service().client.clone()] {
-        let (module, session, key) = login_signer(&client);
-        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
-        site.hosts[0].serve(&["logout", "user"]);
-        assert_eq!(session_state(&module, session), CKS_RW_PUBLIC_SESSION);
+        let (module, session, key) = login_and_find_signing_key(&client);
+        assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        site.hosts[0].run_serve_command(&["logout", "user"]);
+        assert_eq!(query_session_state(&module, session), CKS_RW_PUBLIC_SESSION);
 
         // A host that hangs or is down must not end the login. The client must also not mistake a late response for the
         // response to its next call.
@@ -554,16 +581,18 @@ fn session_info_reflects_a_forced_logout() {
         site.hosts[0].service().freeze();
         wait_until("a check is abandoned", || {
             let begun = std::time::Instant::now();
-            assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+            assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
             begun.elapsed().as_millis() >= 500
         });
         site.hosts[0].service().signal(libc::SIGCONT);
         assert_eq!(sign(&module, session, key), CKR_OK);
         site.hosts[0].kill();
-        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
         site.hosts[0].restart(&[]);
-        site.hosts[0].serve(&["logout", "user"]);
-        wait_until("it shows after a restart", || session_state(&module, session) == CKS_RW_PUBLIC_SESSION);
+        site.hosts[0].run_serve_command(&["logout", "user"]);
+        wait_until("it shows after a restart", || {
+            query_session_state(&module, session) == CKS_RW_PUBLIC_SESSION
+        });
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     }
 }

@@ -121,34 +121,35 @@ const COMMANDS: &str = "
 const LOCAL_ONLY_COMMANDS: [&str; 1] = ["key replicate"];
 
 /// Creates a token, with copies of the files to import.
-fn vault(files: &CliFixture) -> CliFixture {
-    let vault = CliFixture::new();
+fn token_with_import_files(files: &CliFixture) -> CliFixture {
+    let token_with_import_files = CliFixture::new();
     for name in ["own.pem", "other.pem", "own.crt", "own.p12", "bytes", "message"] {
-        vault.write(name, files.read(name));
+        token_with_import_files.write(name, files.read(name));
     }
-    vault
+    token_with_import_files
 }
 
-fn files() -> CliFixture {
-    let files = CliFixture::new();
-    files.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out own.pem");
-    files.openssl("genpkey -algorithm ED25519 -out other.pem");
-    files.openssl("req -x509 -key own.pem -subj /CN=own -days 3650 -out own.crt");
-    files.openssl("pkcs12 -export -inkey own.pem -in own.crt -passout pass:secret -out own.p12");
-    files.write("bytes", [7; 32]);
-    files.write("message", "no key");
-    files
+fn import_file_fixture() -> CliFixture {
+    let import_file_fixture = CliFixture::new();
+    import_file_fixture.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out own.pem");
+    import_file_fixture.openssl("genpkey -algorithm ED25519 -out other.pem");
+    import_file_fixture.openssl("req -x509 -key own.pem -subj /CN=own -days 3650 -out own.crt");
+    import_file_fixture
+        .openssl("pkcs12 -export -inkey own.pem -in own.crt -passout pass:secret -out own.p12");
+    import_file_fixture.write("bytes", [7; 32]);
+    import_file_fixture.write("message", "no key");
+    import_file_fixture
 }
 
 /// Builds a command that reaches this token through its service.
-fn remote_command<S: AsRef<OsStr>>(vault: &CliFixture, words: &[S]) -> Command {
+fn build_remote_command<S: AsRef<OsStr>>(vault: &CliFixture, words: &[S]) -> Command {
     let mut command = vault.command(words);
     command.env("STRONGROOM_CONFIG", "client.toml");
     command
 }
 
 /// Returns a command's output and exit code, with random values masked.
-fn normalized_output(ran: &Output) -> String {
+fn normalize_output(ran: &Output) -> String {
     let random = [
         r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}",
         r"\b[0-9a-f]{40}(2e76(3[0-9])+)?\b|(%[0-9A-F]{2}){20}",
@@ -167,7 +168,7 @@ fn normalized_output(ran: &Output) -> String {
 }
 
 /// Returns the names of a command group's subcommands, parsed from its help output.
-fn subcommands(group: &str) -> Vec<String> {
+fn list_subcommands(group: &str) -> Vec<String> {
     let help = cli::program().args([group, "-h"]).run().stdout;
     let help = String::from_utf8(help).expect("text");
     let listed =
@@ -189,23 +190,23 @@ fn word(vault: &CliFixture, word: &str) -> String {
 
 #[test]
 fn each_command_has_the_same_output_at_a_service() {
-    let files = files();
-    let (local_vault, remote_vault) = (vault(&files), vault(&files));
+    let files = import_file_fixture();
+    let (local_vault, remote_vault) = (token_with_import_files(&files), token_with_import_files(&files));
     let _service = Service::start(&remote_vault.path("strongroom.toml"));
-    let mut done = Vec::new();
+    let mut succeeded = Vec::new();
     for line in COMMANDS.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words = |vault| line.split(' ').map(|one| word(vault, one)).collect::<Vec<_>>();
         let local = local_vault.command(&words(&local_vault)).run();
-        let remote = remote_command(&remote_vault, &words(&remote_vault)).run();
-        assert_eq!(normalized_output(&remote), normalized_output(&local), "{line}");
+        let remote = build_remote_command(&remote_vault, &words(&remote_vault)).run();
+        assert_eq!(normalize_output(&remote), normalize_output(&local), "{line}");
         if local.status.success() {
-            done.push(line);
+            succeeded.push(line);
         }
     }
-    let all: Vec<_> = ["key", "certificate", "crypto"].into_iter().flat_map(subcommands).collect();
+    let all: Vec<_> = ["key", "certificate", "crypto"].into_iter().flat_map(list_subcommands).collect();
     assert!(all.len() > 30, "{all:?}");
     for command in all.iter().filter(|command| !LOCAL_ONLY_COMMANDS.contains(&command.as_str())) {
-        let is_done = done.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
+        let is_done = succeeded.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
         assert!(is_done, "{command} is missing in COMMANDS");
     }
 }
@@ -216,7 +217,7 @@ fn login_persists_in_interactive_mode() {
     let service = Service::start(&vault.path("strongroom.toml"));
     let lines =
         "login alice\nkey create hers\nstatus\nlogin bob\nlogout\nlogin bob\nkey list\nuser list\nlogout\n";
-    let mut child = remote_command(&vault, &["interactive", "--no-history"])
+    let mut child = build_remote_command(&vault, &["interactive", "--no-history"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -226,13 +227,13 @@ fn login_persists_in_interactive_mode() {
     let ran = child.wait_with_output().expect("strongroom");
     let output = String::from_utf8(ran.stdout).expect("text");
     let first = output.find("Created hers (private) and hers (public).").expect("alice's key");
-    let place = format!(
+    let service_line = format!(
         "The token of slot 0 is managed by the service {}.",
         socket(&vault.path("strongroom.toml")).display()
     );
     for (line, times) in [
         ("Logged in as alice (CU).", 1),
-        (&*place, 1),
+        (&*service_line, 1),
         ("alice is logged out.", 1),
         ("Logged in as bob (CU).", 1),
         ("bob is logged out.", 1),
@@ -250,27 +251,27 @@ fn service_errors_are_explained() {
     let vault = CliFixture::new();
     let service = Service::start(&vault.path("strongroom.toml"));
     let output =
-        |words: &[&str]| normalized_output(&remote_command(&vault, words).output().expect("strongroom"));
+        |words: &[&str]| normalize_output(&build_remote_command(&vault, words).output().expect("strongroom"));
     assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is managed by the service"));
     assert!(output(&["user", "list"]).contains("run this command as the service's account"));
-    let wrong = remote_command(&vault, &["key", "list"]).env("STRONGROOM_PASSWORD", "wrong-one").run();
+    let wrong = build_remote_command(&vault, &["key", "list"]).env("STRONGROOM_PASSWORD", "wrong-one").run();
     assert!(
-        normalized_output(&wrong).contains("The password of user is wrong; the attempt was counted."),
+        normalize_output(&wrong).contains("The password of user is wrong; the attempt was counted."),
         "{}",
-        normalized_output(&wrong)
+        normalize_output(&wrong)
     );
     drop(service);
     assert!(output(&["key", "list"]).contains("There is no service at"));
     // An older service responds with the newest version of p11-kit's protocol.
-    let place = socket(&vault.path("strongroom.toml"));
-    std::fs::remove_file(&place).expect("the old socket");
-    let older = UnixListener::bind(&place).expect("a socket");
-    let answer = std::thread::spawn(move || {
+    let socket_path = socket(&vault.path("strongroom.toml"));
+    std::fs::remove_file(&socket_path).expect("the old socket");
+    let older = UnixListener::bind(&socket_path).expect("a socket");
+    let older_service = std::thread::spawn(move || {
         let (mut client, _) = older.accept().expect("a client");
         client.read_exact(&mut [0]).and_then(|()| client.write_all(&[2])).expect("exchange version bytes");
     });
     assert!(output(&["key", "list"]).contains("is older than this command"));
-    answer.join().expect("the older service");
+    older_service.join().expect("the older service");
 }
 
 /// For an OS account that may only log in as alice, other users appear not to exist.
@@ -284,7 +285,7 @@ fn restricted_client_cannot_discover_other_users() {
     let config = String::from_utf8(vault.read("strongroom.toml")).expect("text");
     vault.write("strongroom.toml", config + &client);
     let _service = Service::start(&vault.path("strongroom.toml"));
-    let output = |words: &[&str]| normalized_output(&remote_command(&vault, words).run());
+    let output = |words: &[&str]| normalize_output(&build_remote_command(&vault, words).run());
     let without_name = |text: String, name: &str| text.replace(name, "NAME");
     let bob = without_name(output(&["key", "list", "--user", "bob"]), "bob");
     assert_eq!(bob, without_name(output(&["key", "list", "--user", "nobody"]), "nobody"));
@@ -303,7 +304,7 @@ fn malformed_frame_closes_only_its_own_connection() {
     let frame = |bytes: &[u8]| [&(bytes.len() as u32).to_le_bytes(), bytes].concat();
     let open = frame(b"\xa2\x64call\x64open\x64slot\x00");
     let deep = [&[0x81; 100_000][..], &[0]].concat();
-    for (sent, answers) in [
+    for (sent, expected_responses) in [
         (vec![], 0),
         (vec![0xff; 4], 0),
         (frame(b""), 0),
@@ -320,15 +321,20 @@ fn malformed_frame_closes_only_its_own_connection() {
         // The service may close the connection before everything is sent.
         let _ = stream.write_all(&[&[0x82][..], &sent].concat());
         let _ = stream.shutdown(Shutdown::Write);
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        let (mut rest, mut count) = (answer.get(1..).unwrap_or_default(), 0);
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response);
+        let (mut rest, mut count) = (response.get(1..).unwrap_or_default(), 0);
         while let Some((length, after)) = rest.split_first_chunk::<4>() {
             rest = &after[u32::from_le_bytes(*length) as usize..];
             count += 1;
         }
-        assert_eq!((answer.first(), count), (Some(&0x82), answers), "{:x?}", &sent[..sent.len().min(60)]);
-        assert!(remote_command(&vault, &["status"]).run().status.success());
+        assert_eq!(
+            (response.first(), count),
+            (Some(&0x82), expected_responses),
+            "{:x?}",
+            &sent[..sent.len().min(60)]
+        );
+        assert!(build_remote_command(&vault, &["status"]).run().status.success());
     }
     drop(service);
 }
@@ -367,22 +373,22 @@ fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
     let config = vault.path("strongroom.toml");
     let _service = Service::start(&config);
     let listener = UnixListener::bind(vault.path("older")).expect("a socket");
-    for (name, place) in [("present", socket(&config)), ("older", vault.path("older"))] {
+    for (name, socket_path) in [("present", socket(&config)), ("older", vault.path("older"))] {
         let (listed, claimed) = (format!("listed-{name}"), format!("claimed-{name}"));
         vault.checked_output(&["kms", "add-key", "pay", &listed]);
         vault.checked_output(&["key", "create", &claimed, "--type", "AES-256"]);
         vault.write("id", vault.json(&["key", "info", &claimed])["id"].as_str().expect("an id"));
         let entry = ["--write-object", "id", "--type", "data", "--application-label", "AWS KMS key"];
         vault.pkcs11_tool(&[&entry[..], &["--pin", "bob:battery-staple"]].concat());
-        vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()));
+        vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", socket_path.display()));
         for (key, waits) in [(listed, false), (claimed, true)] {
             let ran = std::thread::scope(|scope| {
                 if name == "older" {
                     scope.spawn(|| proxy_as_older_service(&listener, &socket(&config)));
                 }
-                remote_command(&vault, &["key", "rotate", &key, "--json"]).run()
+                build_remote_command(&vault, &["key", "rotate", &key, "--json"]).run()
             });
-            let output = normalized_output(&ran);
+            let output = normalize_output(&ran);
             assert!(output.contains(&format!("\"waits\":{waits}")), "{key}: {output}");
             assert_eq!(
                 output.contains("is older than this command"),

@@ -16,14 +16,14 @@ use std::sync::{Arc, Mutex};
 
 const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
-fn new_token() -> (tempfile::TempDir, PathBuf) {
+fn create_token_with_user() -> (tempfile::TempDir, PathBuf) {
     let (directory, config) = cheap_config();
     run_for_json(&config, &["cluster", "activate"]);
     create_crypto_user(&config, "user", PIN);
     (directory, config)
 }
 
-fn known_key(
+fn import_known_key(
     module: &Module,
     session: CK_SESSION_HANDLE,
     more: &[pkcs11_tests::keys::Attribute],
@@ -56,7 +56,7 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Re
 
 /// Loads the module behind a proxy. The proxy passes each request and its response to `watch`, and sends the client the
 /// response that `watch` returns.
-fn module_behind_proxy(
+fn load_module_behind_proxy(
     config: &Path,
     mut watch: impl FnMut(&[u8], Vec<u8>) -> Vec<u8> + Send + 'static,
 ) -> Module {
@@ -72,7 +72,7 @@ fn module_behind_proxy(
 
 /// Extracts the sealed (encrypted) session object from the response to a call that created one. The object is at the
 /// end of the response's trailer.
-fn sealed(response: &[u8]) -> Vec<u8> {
+fn extract_sealed_object(response: &[u8]) -> Vec<u8> {
     let (code, output) = decode_response(response);
     response[native::encode_response(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
 }
@@ -80,12 +80,12 @@ fn sealed(response: &[u8]) -> Vec<u8> {
 /// A second client of the service, which sends raw protocol requests without the module.
 struct RawClient<F>(F, u64);
 
-fn raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) -> Vec<u8> + use<>> {
+fn connect_raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut(&[u8]) -> Vec<u8> + use<>> {
     let mut pass = forward_to(socket(config));
     pass(&[&[0x81][..], &[0; 24]].concat());
     let mut client = RawClient(pass, 0);
     let (_, output) = client.send("C_OpenSession", &[0, RW, 0, 0, 8], &[0; 8]);
-    client.1 = native::Reader(&output[0].1).word();
+    client.1 = native::Reader(&output[0].1).read_u64();
     if let Some(pin) = pin {
         assert_eq!(client.send("C_Login", &[client.1, CKU_USER, 8, pin.len() as u64], pin).0, CKR_OK);
     }
@@ -104,11 +104,11 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
         decode_response(&(self.0)(&[head, words, memory].concat()))
     }
 
-    fn restore(&mut self, handle: CK_OBJECT_HANDLE, sealed: &[u8]) -> CK_RV {
+    fn restore_sealed_object(&mut self, handle: CK_OBJECT_HANDLE, sealed: &[u8]) -> CK_RV {
         self.send("restore object", &[self.1, handle], sealed).0
     }
 
-    fn has(&mut self, handle: CK_OBJECT_HANDLE) -> bool {
+    fn has_object(&mut self, handle: CK_OBJECT_HANDLE) -> bool {
         self.send("C_GetObjectSize", &[self.1, handle, 8], &[0; 8]).0 == CKR_OK
     }
 }
@@ -116,55 +116,72 @@ impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
 /// Threat model, "The service": a sealed session key from a program's memory
 #[test]
 fn sealed_key_is_restored_only_unaltered_and_for_its_owner() {
-    let (_directory, config) = new_token();
+    let (_directory, config) = create_token_with_user();
     create_crypto_user(&config, "other", b"of-the-other");
     let _service = Service::start(&config);
     let created = Arc::new(Mutex::new(Vec::new()));
-    let noted = Arc::clone(&created);
-    let module = module_behind_proxy(&config, move |request, response| {
-        assert!(memchr::memmem::find(&response, &KEY_VALUE).is_none(), "a response contains the plaintext key");
+    let recorded = Arc::clone(&created);
+    let module = load_module_behind_proxy(&config, move |request, response| {
+        assert!(
+            memchr::memmem::find(&response, &KEY_VALUE).is_none(),
+            "a response contains the plaintext key"
+        );
         if ["C_CreateObject", "C_CopyObject"].contains(&&*Call::read(request).name) {
-            noted.lock().expect("responses").push(response.clone());
+            recorded.lock().expect("responses").push(response.clone());
         }
         response
     });
-    let last = || sealed(created.lock().expect("responses").last().expect("a response"));
+    let last = || extract_sealed_object(created.lock().expect("responses").last().expect("a response"));
     let session = module.user();
-    let key = known_key(&module, session, &[]);
-    let kept = last();
+    let key = import_known_key(&module, session, &[]);
+    let sealed_copy = last();
     assert_eq!(module.destroy(session, key), Ok(()));
 
-    assert_eq!(raw_client(&config, None).restore(key, &kept), CKR_OBJECT_HANDLE_INVALID);
     assert_eq!(
-        raw_client(&config, Some(b"other:of-the-other")).restore(key, &kept),
+        connect_raw_client(&config, None).restore_sealed_object(key, &sealed_copy),
         CKR_OBJECT_HANDLE_INVALID
     );
-    let mut own = raw_client(&config, Some(PIN));
-    assert_eq!(own.restore(key + 1, &kept), CKR_OBJECT_HANDLE_INVALID);
-    for index in 0..kept.len() {
-        let mut altered = kept.clone();
+    assert_eq!(
+        connect_raw_client(&config, Some(b"other:of-the-other")).restore_sealed_object(key, &sealed_copy),
+        CKR_OBJECT_HANDLE_INVALID
+    );
+    let mut own = connect_raw_client(&config, Some(PIN));
+    assert_eq!(own.restore_sealed_object(key + 1, &sealed_copy), CKR_OBJECT_HANDLE_INVALID);
+    for index in 0..sealed_copy.len() {
+        let mut altered = sealed_copy.clone();
         altered[index] ^= 1;
-        assert_eq!(own.restore(key, &altered), CKR_OBJECT_HANDLE_INVALID, "byte {index}");
-        assert_eq!(own.restore(key, &kept[..index]), CKR_OBJECT_HANDLE_INVALID, "{index} bytes");
+        assert_eq!(own.restore_sealed_object(key, &altered), CKR_OBJECT_HANDLE_INVALID, "byte {index}");
+        assert_eq!(
+            own.restore_sealed_object(key, &sealed_copy[..index]),
+            CKR_OBJECT_HANDLE_INVALID,
+            "{index} bytes"
+        );
     }
-    assert!(!own.has(key) && !own.has(key + 1), "a rejected request must not restore an object");
-    assert_eq!((own.restore(key, &kept), own.has(key)), (CKR_OK, true));
+    assert!(
+        !own.has_object(key) && !own.has_object(key + 1),
+        "a rejected request must not restore an object"
+    );
+    assert_eq!((own.restore_sealed_object(key, &sealed_copy), own.has_object(key)), (CKR_OK, true));
 
-    let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
+    let original = import_known_key(&module, session, &[yes(CKA_TOKEN)]);
     let copy = copy_into_session(&module, session, original).expect("C_CopyObject");
-    let kept = last();
-    assert_eq!(raw_client(&config, Some(PIN)).restore(copy, &kept), CKR_OK);
+    let sealed_copy = last();
+    assert_eq!(connect_raw_client(&config, Some(PIN)).restore_sealed_object(copy, &sealed_copy), CKR_OK);
     assert_eq!(module.destroy(session, original), Ok(()));
-    assert_eq!(own.restore(copy, &kept), CKR_OBJECT_HANDLE_INVALID, "a copy must not be restorable after its original is destroyed");
+    assert_eq!(
+        own.restore_sealed_object(copy, &sealed_copy),
+        CKR_OBJECT_HANDLE_INVALID,
+        "a copy must not be restorable after its original is destroyed"
+    );
 }
 
 #[test]
-fn a_restored_copy_of_a_token_key_follows_its_original() {
-    let (_directory, config) = new_token();
+fn restored_key_copy_is_suspended_and_destroyed_with_its_original() {
+    let (_directory, config) = create_token_with_user();
     let mut host = Host::start(&config);
     let module = load_client_module(&enroll(&[&host], "web1", &[]));
     let session = module.user();
-    let original = known_key(&module, session, &[yes(CKA_TOKEN)]);
+    let original = import_known_key(&module, session, &[yes(CKA_TOKEN)]);
     let copy = copy_into_session(&module, session, original).expect("C_CopyObject");
     let expected = mac(&module, session, original);
     assert_eq!(set(&module, session, original, SUSPENDED, &[1]), CKR_OK);
@@ -179,13 +196,13 @@ fn a_restored_copy_of_a_token_key_follows_its_original() {
 
 #[test]
 fn session_keys_survive_a_pin_change_but_not_client_revocation() {
-    let (_directory, config) = new_token();
+    let (_directory, config) = create_token_with_user();
     let mut hosts = [Host::start(&config), Host::start(&config)];
     let client = enroll(&hosts.each_ref(), "web1", &[]);
     let module = load_client_module(&client);
     let session = module.user();
     let (private, public) =
-        (known_key(&module, session, &[]), known_key(&module, session, &[no(CKA_PRIVATE)]));
+        (import_known_key(&module, session, &[]), import_known_key(&module, session, &[no(CKA_PRIVATE)]));
     let expected = mac(&module, session, private).expect("a MAC");
     // Replacing the temporary password gives the user new keys.
     assert_eq!(module.set_pin(session, PIN, b"one of my own"), Ok(()));
@@ -206,14 +223,14 @@ fn session_keys_survive_a_pin_change_but_not_client_revocation() {
 /// state of its operations, and recreate the key by repeating `C_CreateObject`.
 #[test]
 fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
-    let (_directory, config) = new_token();
+    let (_directory, config) = create_token_with_user();
     let _service = Service::start(&config);
-    let module = module_behind_proxy(&config, |_, response| {
+    let module = load_module_behind_proxy(&config, |_, response| {
         let (code, output) = decode_response(&response);
         native::encode_response(code, &output)
     });
     let session = module.user();
-    let key = known_key(&module, session, &[]);
+    let key = import_known_key(&module, session, &[]);
     let expected = mac(&module, session, key).expect("a MAC");
     let (mut half, mut result, mut length) = ([7; 50], [0; 16], 16);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
@@ -228,7 +245,7 @@ fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
 
 #[test]
 fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
-    let (_directory, config) = new_token();
+    let (_directory, config) = create_token_with_user();
     let text = std::fs::read_to_string(&config).expect("a configuration");
     std::fs::write(&config, text + "[service]\nrequest_mib = 1\n").expect("a configuration");
     let service = Service::start(&config);
@@ -238,7 +255,7 @@ fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
     let large =
         module.create(session, &[number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, &half)]).expect("an object");
     assert_eq!(set(&module, session, large, CKA_APPLICATION, &half), CKR_OK);
-    let key = known_key(&module, session, &[]);
+    let key = import_known_key(&module, session, &[]);
     let expected = mac(&module, session, key).expect("a MAC");
     drop(service);
     let _service = Service::start(&config);
@@ -249,9 +266,9 @@ fn an_object_that_is_too_large_to_restore_does_not_block_the_others() {
 
 #[test]
 fn a_service_that_denies_every_login_check_does_not_crash_the_program() {
-    let (_directory, config) = new_token();
+    let (_directory, config) = create_token_with_user();
     let _service = Service::start(&config);
-    let module = module_behind_proxy(&config, |request, response| match &*Call::read(request).name {
+    let module = load_module_behind_proxy(&config, |request, response| match &*Call::read(request).name {
         "C_GenerateRandom" | "C_GetSessionInfo" => native::encode_response(CKR_USER_NOT_LOGGED_IN, &[]),
         _ => response,
     });

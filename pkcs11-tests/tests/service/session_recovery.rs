@@ -16,7 +16,7 @@ use std::ptr::null_mut;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const RO: CK_FLAGS = CKF_SERIAL_SESSION;
+const READ_ONLY_SESSION: CK_FLAGS = CKF_SERIAL_SESSION;
 const KEY_VALUE: [u8; 32] = *b"This value never leaves, I hope.";
 
 /// A simulated application with its own copy of the module, and the service that it uses.
@@ -26,11 +26,11 @@ struct ClientFixture {
     service: Option<Service>,
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 /// Returns the template of an AES key with a known value that can sign, verify, encrypt and decrypt.
-fn key(label: &[u8], is_stored: bool) -> Vec<Attribute> {
+fn known_key_template(label: &[u8], is_stored: bool) -> Vec<Attribute> {
     let uses = [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT].map(yes);
     let kept = if is_stored { yes(CKA_TOKEN) } else { no(CKA_TOKEN) };
     let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
@@ -50,16 +50,16 @@ fn load_module_copy(directory: &Path, client: &Path) -> Module {
 }
 
 impl ClientFixture {
-    /// Starts a service, logs in and creates a token key. `reach` returns the client configuration to use, which may
+    /// Starts a service, logs in and creates a token key. `client_config_for` returns the client configuration to use, which may
     /// point to a proxy.
-    fn new(reach: impl FnOnce(&Service, &Path) -> PathBuf) -> ClientFixture {
+    fn new(client_config_for: impl FnOnce(&Service, &Path) -> PathBuf) -> ClientFixture {
         let (directory, config) = cheap_config();
         let service = Service::start(&config);
-        let module = load_module_copy(directory.path(), &reach(&service, directory.path()));
+        let module = load_module_copy(directory.path(), &client_config_for(&service, directory.path()));
         module.create_token();
         let session = module.user();
-        let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
-        ClientFixture { module, config, service: Some(service), session, key, folder: directory }
+        let key = module.create(session, &known_key_template(b"known", true)).expect("C_CreateObject");
+        ClientFixture { module, config, service: Some(service), session, key, temp_dir: directory }
     }
 
     /// Kills the service, and starts another one.
@@ -75,7 +75,7 @@ impl ClientFixture {
         Ok(mac)
     }
 
-    fn state(&self, session: CK_SESSION_HANDLE) -> CK_STATE {
+    fn session_state(&self, session: CK_SESSION_HANDLE) -> CK_STATE {
         let mut info = CK_SESSION_INFO::default();
         assert_eq!(call!(self.module, C_GetSessionInfo, session, &mut info), CKR_OK);
         info.state
@@ -84,7 +84,7 @@ impl ClientFixture {
     /// Runs `strongroom` directly on the token file, and returns its JSON output.
     fn run_cli(&self, words: &[&str]) -> serde_json::Value {
         let text = |pin| std::str::from_utf8(pin).expect("text");
-        let asked = cli::program()
+        let output = cli::program()
             .args(["--json", "--config"])
             .arg(&self.config)
             .args(words)
@@ -92,25 +92,26 @@ impl ClientFixture {
             .env("STRONGROOM_OFFICER_PASSWORD", text(SO_PIN))
             .output()
             .expect("the command");
-        assert!(asked.status.success(), "{words:?}: {}", String::from_utf8_lossy(&asked.stderr));
-        serde_json::from_slice(&asked.stdout).expect("JSON")
+        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+        serde_json::from_slice(&output.stdout).expect("JSON")
     }
 }
 
-fn direct_connection(service: &Service, _: &Path) -> PathBuf {
+fn direct_client_config(service: &Service, _: &Path) -> PathBuf {
     service.client.clone()
 }
 
 #[test]
 fn sessions_logins_and_handles_survive_a_restart() {
-    let mut program = ClientFixture::new(direct_connection);
-    let (session, reads) = (program.session, program.module.session(RO).expect("C_OpenSession"));
+    let mut program = ClientFixture::new(direct_client_config);
+    let (session, reads) =
+        (program.session, program.module.session(READ_ONLY_SESSION).expect("C_OpenSession"));
     let mac = program.mac(session).expect("a MAC");
     let found = program.module.find(session, &[bytes(CKA_LABEL, b"known")]).expect("a search");
     program.restart();
     assert_eq!((program.mac(session), program.mac(reads)), (Ok(mac), Ok(mac)));
     assert_eq!(
-        (program.state(session), program.state(reads)),
+        (program.session_state(session), program.session_state(reads)),
         (CKS_RW_USER_FUNCTIONS, CKS_RO_USER_FUNCTIONS)
     );
     program.restart();
@@ -118,13 +119,22 @@ fn sessions_logins_and_handles_survive_a_restart() {
     assert_eq!(program.module.find(reads, &[bytes(CKA_LABEL, b"known")]), Ok(found));
     let public = [number(CKA_CLASS, CKO_DATA), bytes(CKA_VALUE, b"to see"), no(CKA_TOKEN), no(CKA_PRIVATE)];
     let public = program.module.create(reads, &public).expect("C_CreateObject");
-    let secret = program.module.create(session, &key(b"secret", false)).expect("C_CreateObject");
+    let secret =
+        program.module.create(session, &known_key_template(b"secret", false)).expect("C_CreateObject");
     program.restart();
     let value = |object| program.module.attribute(session, object, CKA_VALUE);
-    assert_eq!(value(public).as_deref(), Ok(&b"to see"[..]), "a non-secret session object must survive the restart");
-    assert_eq!(value(secret), Err(CKR_ATTRIBUTE_SENSITIVE), "a session key must survive the restart and stay sensitive");
+    assert_eq!(
+        value(public).as_deref(),
+        Ok(&b"to see"[..]),
+        "a non-secret session object must survive the restart"
+    );
+    assert_eq!(
+        value(secret),
+        Err(CKR_ATTRIBUTE_SENSITIVE),
+        "a session key must survive the restart and stay sensitive"
+    );
     program.restart();
-    let new = program.module.create(session, &key(b"new", true)).expect("C_CreateObject");
+    let new = program.module.create(session, &known_key_template(b"new", true)).expect("C_CreateObject");
     assert_ne!(new, program.key);
     program.restart();
     assert_eq!(program.module.destroy(session, new), Ok(()));
@@ -132,15 +142,19 @@ fn sessions_logins_and_handles_survive_a_restart() {
     assert_eq!(program.module.destroy(session, new), Err(CKR_OBJECT_HANDLE_INVALID));
     assert_eq!(call!(program.module, C_Logout, session), CKR_OK);
     program.restart();
-    assert_eq!(program.state(session), CKS_RW_PUBLIC_SESSION);
-    assert_eq!(program.mac(session), Err(CKR_KEY_HANDLE_INVALID), "an explicit logout must persist across the restart");
+    assert_eq!(program.session_state(session), CKS_RW_PUBLIC_SESSION);
+    assert_eq!(
+        program.mac(session),
+        Err(CKR_KEY_HANDLE_INVALID),
+        "an explicit logout must persist across the restart"
+    );
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(program.mac(session), Ok(mac));
 }
 
 #[test]
 fn active_operations_survive_a_restart() {
-    let mut program = ClientFixture::new(direct_connection);
+    let mut program = ClientFixture::new(direct_client_config);
     let (session, key) = (program.session, program.key);
     let (mut text, mut whole, mut length) = ([5_u8; 64], [0_u8; 64], 64);
     let mut by = mechanism(CKM_AES_CBC);
@@ -182,7 +196,7 @@ fn active_operations_survive_a_restart() {
     assert_eq!(signature, mac);
 
     // Save the state of an operation, and continue it in another session after a restart.
-    let other = program.module.session(RO).expect("C_OpenSession");
+    let other = program.module.session(READ_ONLY_SESSION).expect("C_OpenSession");
     assert_eq!(call!(program.module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(program.module, C_SignUpdate, session, data.as_mut_ptr(), 50), CKR_OK);
     let (mut state, mut size) = ([0_u8; 4096], 4096);
@@ -215,15 +229,15 @@ fn active_operations_survive_a_restart() {
 struct ResponseDroppingProxy(Arc<Mutex<Option<&'static str>>>);
 
 impl ResponseDroppingProxy {
-    fn start(service: PathBuf, place: &Path) -> ResponseDroppingProxy {
-        let listener = UnixListener::bind(place).expect("a socket");
+    fn start(service: PathBuf, proxy_socket: &Path) -> ResponseDroppingProxy {
+        let listener = UnixListener::bind(proxy_socket).expect("a socket");
         let next = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&next);
         std::thread::spawn(move || {
             for program in listener.incoming() {
                 let (program, next) = (program.expect("a connection"), Arc::clone(&shared));
                 let service = UnixStream::connect(&service).expect("the service");
-                std::thread::spawn(move || pass(&program, &service, &next));
+                std::thread::spawn(move || forward_and_drop_response(&program, &service, &next));
             }
         });
         ResponseDroppingProxy(next)
@@ -238,15 +252,19 @@ impl ResponseDroppingProxy {
     }
 }
 
-fn pass(mut program: &UnixStream, mut service: &UnixStream, next: &Mutex<Option<&'static str>>) {
+fn forward_and_drop_response(
+    mut program: &UnixStream,
+    mut service: &UnixStream,
+    next: &Mutex<Option<&'static str>>,
+) {
     let Ok(hello) = greeting(program) else { return };
     service.write_all(&hello).expect("a greeting");
     program.write_all(&greeting(service).expect("a greeting")).expect("a greeting");
     while let Ok(message) = receive(program) {
         send(service, &message).expect("a call");
-        let answer = receive(service).expect("a response");
+        let response = receive(service).expect("a response");
         let lost = next.lock().expect("a name").take_if(|lost| *lost == Call::read(&message).name);
-        if lost.is_some() || send(program, &answer).is_err() {
+        if lost.is_some() || send(program, &response).is_err() {
             return;
         }
     }
@@ -256,10 +274,10 @@ fn pass(mut program: &UnixStream, mut service: &UnixStream, next: &Mutex<Option<
 fn lost_response_does_not_execute_a_request_twice() {
     let mut loss = None;
     let program = ClientFixture::new(|service, directory| {
-        let place = directory.join("between");
-        loss = Some(ResponseDroppingProxy::start(service.client.with_file_name("socket"), &place));
+        let proxy_socket = directory.join("between");
+        loss = Some(ResponseDroppingProxy::start(service.client.with_file_name("socket"), &proxy_socket));
         let client = directory.join("program.toml");
-        std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
+        std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", proxy_socket.display()))
             .expect("a file");
         client
     });
@@ -267,7 +285,7 @@ fn lost_response_does_not_execute_a_request_twice() {
     let labelled = |label: &[u8]| module.find(session, &[bytes(CKA_LABEL, label)]).expect("a search");
 
     loss.drop_response_to("C_CreateObject");
-    let made = module.create(session, &key(b"made", true)).expect("C_CreateObject");
+    let made = module.create(session, &known_key_template(b"made", true)).expect("C_CreateObject");
     assert!(loss.has_dropped_response());
     assert_eq!(labelled(b"made"), [made]);
     loss.drop_response_to("C_GenerateKeyPair");
@@ -316,10 +334,10 @@ fn lost_response_does_not_execute_a_request_twice() {
 /// A proxy sends the second `C_GenerateKey` with the first one's idempotency key, which a real client library would
 /// never do.
 #[test]
-fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
+fn replayed_request_does_not_reuse_the_id_of_a_destroyed_key() {
     let program = ClientFixture::new(|service, directory| {
-        let (place, socket) = (directory.join("between"), service.client.with_file_name("socket"));
-        let listener = UnixListener::bind(&place).expect("a socket");
+        let (proxy_socket, socket) = (directory.join("between"), service.client.with_file_name("socket"));
+        let listener = UnixListener::bind(&proxy_socket).expect("a socket");
         std::thread::spawn(move || {
             let (mut program, mut first) = (&listener.accept().expect("a connection").0, None);
             let mut service = &UnixStream::connect(socket).expect("the service");
@@ -337,7 +355,7 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
             }
         });
         let client = directory.join("program.toml");
-        std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display()))
+        std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", proxy_socket.display()))
             .expect("a file");
         client
     });
@@ -356,11 +374,11 @@ fn a_repeated_request_does_not_give_a_destroyed_keys_id_to_another() {
 
 #[test]
 fn a_forked_child_has_its_parents_sessions_and_login() {
-    let mut program = ClientFixture::new(direct_connection);
+    let mut program = ClientFixture::new(direct_client_config);
     let mac = program.mac(program.session);
     assert!(mac.is_ok());
-    let ends_well = |child: ForkedChild| assert!(child.wait_for_success());
-    ends_well(ForkedChild::start(|| {
+    let assert_succeeds = |child: ForkedChild| assert!(child.wait_for_success());
+    assert_succeeds(ForkedChild::start(|| {
         program.mac(program.session) == mac && call!(program.module, C_Logout, program.session) == CKR_OK
     }));
     assert_eq!(program.mac(program.session), mac, "a child's logout must not affect its parent");
@@ -377,7 +395,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
     service.wait();
     program.restart();
     write.write_all(&[1]).expect("a sign");
-    ends_well(child);
+    assert_succeeds(child);
 }
 
 /// Signs as OpenSSL's PKCS#11 engine does: it queries the session before each signature.
@@ -385,40 +403,37 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
 fn signature_takes_one_round_trip() {
     let (_directory, config) = cheap_config();
     let service = Service::start(&config);
-    let place = config.with_file_name("counted");
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let noted = Arc::clone(&asked);
+    let proxy_socket = config.with_file_name("counted");
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&requests);
     let mut pass = forward_to(service.client.with_file_name("socket"));
-    start_mock_service(&place, move |message| {
+    start_mock_service(&proxy_socket, move |message| {
         if message.len() != GREETING_LENGTH {
-            noted.lock().expect("names").push(Call::read(message).name);
+            recorded.lock().expect("names").push(Call::read(message).name);
         }
         pass(message)
     });
     let client = config.with_file_name("program.toml");
-    std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", place.display())).expect("a file");
+    std::fs::write(&client, format!("[[slot]]\nservice = \"unix:{}\"\n", proxy_socket.display()))
+        .expect("a file");
     let module = load_module_copy(config.parent().expect("a directory"), &client);
     module.create_token();
     let (session, mut info) = (module.user(), CK_SESSION_INFO::default());
-    let key = module.create(session, &key(b"known", true)).expect("C_CreateObject");
+    let key = module.create(session, &known_key_template(b"known", true)).expect("C_CreateObject");
     let (mut data, mut mac, mut length) = ([7; 100], [0; 16], 16);
     for round in 0..3 {
-        asked.lock().expect("names").clear();
+        requests.lock().expect("names").clear();
         let other = module.session(CKF_SERIAL_SESSION | CKF_RW_SESSION).expect("C_OpenSession");
         assert_eq!(call!(module, C_GetSessionInfo, other, &mut info), CKR_OK);
         assert_eq!(call!(module, C_CloseSession, other), CKR_OK);
         assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
-        let before = asked.lock().expect("names").len();
-        assert_eq!(
-            before,
-            usize::from(round == 0),
-            "only the first C_SignInit may be sent before C_Sign"
-        );
+        let before = requests.lock().expect("names").len();
+        assert_eq!(before, usize::from(round == 0), "only the first C_SignInit may be sent before C_Sign");
         assert_eq!(
             call!(module, C_Sign, session, data.as_mut_ptr(), 100, mac.as_mut_ptr(), &mut length),
             CKR_OK
         );
-        assert_eq!(*asked.lock().expect("names"), ["C_SignInit", "C_Sign"]);
+        assert_eq!(*requests.lock().expect("names"), ["C_SignInit", "C_Sign"]);
     }
 }
 
@@ -426,7 +441,7 @@ fn signature_takes_one_round_trip() {
 /// received.
 #[test]
 fn logins_succeed_during_a_graceful_restart() {
-    let mut program = ClientFixture::new(direct_connection);
+    let mut program = ClientFixture::new(direct_client_config);
     assert_eq!(call!(program.module, C_Logout, program.session), CKR_OK);
     for round in 0..20 {
         let (module, session) = (&program.module, program.session);
@@ -451,15 +466,17 @@ fn logins_succeed_during_a_graceful_restart() {
 /// client.
 #[test]
 fn closing_the_last_session_does_not_race_with_new_sessions() {
-    let program = ClientFixture::new(direct_connection);
+    let program = ClientFixture::new(direct_client_config);
     assert_eq!(call!(program.module, C_CloseSession, program.session), CKR_OK);
     let module = &program.module;
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..500 {
-                    let (own, mut info) =
-                        (module.session(RO).expect("C_OpenSession"), CK_SESSION_INFO::default());
+                    let (own, mut info) = (
+                        module.session(READ_ONLY_SESSION).expect("C_OpenSession"),
+                        CK_SESSION_INFO::default(),
+                    );
                     assert_eq!(call!(module, C_GetSessionInfo, own, &mut info), CKR_OK);
                     assert_eq!(call!(module, C_GenerateRandom, own, [0; 8].as_mut_ptr(), 8), CKR_OK);
                     assert_eq!(call!(module, C_CloseSession, own), CKR_OK);
@@ -472,15 +489,16 @@ fn closing_the_last_session_does_not_race_with_new_sessions() {
 /// While the service hangs, only the calls that need it may block. Local calls and `fork` must return promptly.
 #[test]
 fn hung_service_does_not_block_fork() {
-    let program = ClientFixture::new(direct_connection);
+    let program = ClientFixture::new(direct_client_config);
     let service = program.service.as_ref().expect("a service");
     service.freeze();
     std::thread::scope(|scope| {
-        let waits =
-            [0, 1].map(|_| scope.spawn(|| program.mac(program.module.session(RO).expect("C_OpenSession"))));
+        let waits = [0, 1].map(|_| {
+            scope.spawn(|| program.mac(program.module.session(READ_ONLY_SESSION).expect("C_OpenSession")))
+        });
         std::thread::sleep(Duration::from_millis(300));
         let begun = std::time::Instant::now();
-        assert_eq!(program.state(program.session), CKS_RW_USER_FUNCTIONS);
+        assert_eq!(program.session_state(program.session), CKS_RW_USER_FUNCTIONS);
         assert!(ForkedChild::start(|| true).wait_for_success());
         assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         service.signal(libc::SIGCONT);
@@ -491,7 +509,7 @@ fn hung_service_does_not_block_fork() {
 /// A forked child can reinitialise with a local token instead of its parent's service.
 #[test]
 fn forked_child_can_switch_to_a_local_token() {
-    let program = ClientFixture::new(direct_connection);
+    let program = ClientFixture::new(direct_client_config);
     let (_directory, config) = cheap_config();
     let child = ForkedChild::start(|| {
         program.module.initialize(&config).expect("C_Initialize");
@@ -505,7 +523,7 @@ fn forked_child_can_switch_to_a_local_token() {
 
 #[test]
 fn officer_can_force_a_logout() {
-    let mut program = ClientFixture::new(direct_connection);
+    let mut program = ClientFixture::new(direct_client_config);
     let (session, socket) =
         (program.session, program.service.as_ref().expect("a service").client.with_file_name("socket"));
     let serve = |program: &ClientFixture, words: &[&str]| {
@@ -516,7 +534,7 @@ fn officer_can_force_a_logout() {
     assert_eq!(serve(&program, &["logout", "nobody"])["data"]["logins"], 0);
     assert_eq!(serve(&program, &["logout", "user"])["data"]["logins"], 1);
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
-    assert_eq!(program.state(session), CKS_RW_PUBLIC_SESSION);
+    assert_eq!(program.session_state(session), CKS_RW_PUBLIC_SESSION);
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert!(program.mac(session).is_ok());
     // The logout also holds after the service restarts.
@@ -528,13 +546,13 @@ fn officer_can_force_a_logout() {
 /// Threat model, "The service": a program's resumption secret
 #[test]
 fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
-    let mut program = ClientFixture::new(direct_connection);
-    let (session, directory) = (program.session, program.folder.path().join("token.logins"));
+    let mut program = ClientFixture::new(direct_client_config);
+    let (session, directory) = (program.session, program.temp_dir.path().join("token.logins"));
     let kept = || std::fs::read_dir(&directory).map_or(0, Iterator::count);
     assert_eq!(kept(), 1);
     // Put a different token behind the same socket: the login must not be resumed there.
-    let place = program.folder.path().to_owned();
-    let aside = program.folder.path().join("aside");
+    let token_directory = program.temp_dir.path().to_owned();
+    let aside = program.temp_dir.path().join("aside");
     std::fs::create_dir(&aside).expect("a directory");
     let files = ["token.db", "token.db-wal", "token.db-shm", "token.seal"];
     let swap = |from: &Path, to: &Path| {
@@ -543,22 +561,22 @@ fn login_is_not_resumed_on_another_token_or_for_a_locked_user() {
         }
     };
     drop(program.service.take());
-    swap(&place, &aside);
+    swap(&token_directory, &aside);
     program.service = Some(Service::start(&program.config));
     let officer = Module::load();
     officer.initialize(&program.service.as_ref().expect("a service").client).expect("C_Initialize");
     officer.create_token();
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
     assert_eq!(
-        (program.state(session), program.mac(session)),
+        (program.session_state(session), program.mac(session)),
         (CKS_RW_PUBLIC_SESSION, Err(CKR_USER_NOT_LOGGED_IN))
     );
     assert_eq!(call!(officer, C_Finalize, null_mut()), CKR_OK);
     drop(program.service.take());
     for file in files {
-        let _ = std::fs::remove_file(place.join(file));
+        let _ = std::fs::remove_file(token_directory.join(file));
     }
-    swap(&aside, &place);
+    swap(&aside, &token_directory);
     program.service = Some(Service::start(&program.config));
     assert_eq!(program.module.login(session, CKU_USER, PIN), Ok(()));
     assert!(program.mac(session).is_ok());

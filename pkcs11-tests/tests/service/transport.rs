@@ -5,7 +5,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, run_for_json, strongroom};
 use pkcs11_tests::forked::ForkedChild;
-use pkcs11_tests::network::{Host, address, invite};
+use pkcs11_tests::network::{Host, address, create_enrolment_string};
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::socket;
 use pkcs11_tests::wait::wait_until;
@@ -19,20 +19,20 @@ use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
 /// All hosts listen on this port, because the addresses of one DNS name share a port.
-const PORT: u16 = 19_466;
+const HOST_PORT: u16 = 19_466;
 
 /// The interval for checking a condition that takes seconds to come true.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns a loopback address that no other test uses.
-fn unique_ip() -> String {
+fn allocate_unique_ip() -> String {
     let address = address();
     let (ip, port) = address.split_once(':').expect("a port");
     let count = port.parse::<u16>().expect("a number") - 20_000;
     format!("127.{}.{}", 130 + count, ip.splitn(3, '.').nth(2).expect("an IPv4 address with four octets"))
 }
 
-fn ip(host: &Host) -> &str {
+fn host_ip(host: &Host) -> &str {
     host.address.split_once(':').expect("a port").0
 }
 
@@ -41,19 +41,23 @@ struct Deployment {
     hosts: Vec<Host>,
     config: PathBuf,
     environment: Vec<(String, String)>,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl Deployment {
     /// Creates a token and starts its hosts. `settings` are added to the configuration's `[service]` table.
     fn new(hosts: usize, settings: &str) -> Deployment {
         let (directory, config) = cheap_config();
-        std::fs::write(&config, format!("{}[service]\n{settings}", read(&config))).expect("a configuration");
+        std::fs::write(&config, format!("{}[service]\n{settings}", read_file_or_empty(&config)))
+            .expect("a configuration");
         run_for_json(&config, &["cluster", "activate"]);
         pkcs11_tests::create_crypto_user(&config, "user", pkcs11_tests::PIN);
         let start = |_| {
-            let mut host =
-                Host { config: config.clone(), address: format!("{}:{PORT}", unique_ip()), service: None };
+            let mut host = Host {
+                config: config.clone(),
+                address: format!("{}:{HOST_PORT}", allocate_unique_ip()),
+                service: None,
+            };
             host.restart(&[]);
             host
         };
@@ -64,42 +68,48 @@ impl Deployment {
             hosts: (0..hosts).map(start).collect(),
             config,
             environment: environment.into(),
-            folder: directory,
+            temp_dir: directory,
         }
     }
 
     /// Enrols a client that knows its hosts by these names or IP addresses. Returns its configuration.
-    fn client(&self, name: &str, hosts: &[&str]) -> PathBuf {
-        let client = self.folder.path().join(name).join("config.toml");
+    fn enrolled_client_config(&self, name: &str, hosts: &[&str]) -> PathBuf {
+        let enrolled_client_config = self.temp_dir.path().join(name).join("config.toml");
         let first = &self.hosts[0].address;
-        run_for_json(&client, &["enroll", &invite(&self.config, name, &[first], &[])]);
-        let hosts: Vec<_> = hosts.iter().map(|host| format!("\"tls:{host}:{PORT}\"")).collect();
+        run_for_json(
+            &enrolled_client_config,
+            &["enroll", &create_enrolment_string(&self.config, name, &[first], &[])],
+        );
+        let hosts: Vec<_> = hosts.iter().map(|host| format!("\"tls:{host}:{HOST_PORT}\"")).collect();
         let edit = |line: &str| match line.starts_with("service =") {
             true => format!("service = [{}]\n", hosts.join(", ")),
             false => format!("{line}\n"),
         };
-        with_log(&client, &read(&client).lines().map(edit).collect::<String>())
+        write_config_with_log(
+            &enrolled_client_config,
+            &read_file_or_empty(&enrolled_client_config).lines().map(edit).collect::<String>(),
+        )
     }
 
     /// Writes a client configuration that uses the first host's Unix socket, and returns its path.
-    fn local_client(&self) -> PathBuf {
+    fn write_local_client_config(&self) -> PathBuf {
         let socket = self.config.with_file_name(&self.hosts[0].address);
         let slot = format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display());
-        with_log(&self.folder.path().join("local.toml"), &slot)
+        write_config_with_log(&self.temp_dir.path().join("local.toml"), &slot)
     }
 
     /// Starts a client process that has called only `C_Initialize`.
-    fn program(&self, client: &Path) -> Role {
+    fn start_client_process(&self, client: &Path) -> Role {
         Role::start_with(client, "role_program", &self.environment)
     }
 
     /// Sets the addresses that a name resolves to. With no addresses, lookups of the name fail.
-    fn set_name(&self, name: &str, addresses: &[&str]) {
-        std::fs::write(self.folder.path().join(name), addresses.join("\n")).expect("a name");
+    fn set_dns_addresses(&self, name: &str, addresses: &[&str]) {
+        std::fs::write(self.temp_dir.path().join(name), addresses.join("\n")).expect("a name");
     }
 
-    fn lookups(&self) -> usize {
-        read(&self.folder.path().join("lookups")).lines().count()
+    fn count_dns_lookups(&self) -> usize {
+        read_file_or_empty(&self.temp_dir.path().join("lookups")).lines().count()
     }
 
     /// Returns the index of the only host among these that has served calls.
@@ -110,46 +120,46 @@ impl Deployment {
     }
 }
 
-fn read(file: &Path) -> String {
+fn read_file_or_empty(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
-fn with_log(client: &Path, text: &str) -> PathBuf {
+fn write_config_with_log(client: &Path, text: &str) -> PathBuf {
     std::fs::write(client, format!("log = {:?}\n{text}", client.with_extension("log")))
         .expect("a configuration");
     client.to_owned()
 }
 
 /// Counts the occurrences of a text in a client's log.
-fn count_in_log(client: &Path, words: &str) -> usize {
-    read(&client.with_extension("log")).matches(words).count()
+fn count_in_log(client: &Path, text: &str) -> usize {
+    read_file_or_empty(&client.with_extension("log")).matches(text).count()
 }
 
 /// Sends a command to a client process. Returns its return code, and the seconds that it took.
-fn timed_command(program: &mut Role, words: &str) -> (CK_RV, u64) {
+fn run_timed_command(program: &mut Role, command: &str) -> (CK_RV, u64) {
     let begun = Instant::now();
-    (program.request_number(words), begun.elapsed().as_secs())
+    (program.request_number(command), begun.elapsed().as_secs())
 }
 
 /// An address that drops connection requests, because its backlog is full.
-struct BlackHole {
+struct UnresponsiveAddress {
     ip: String,
     _sockets: (TcpListener, TcpStream),
 }
 
-impl BlackHole {
-    fn new() -> BlackHole {
-        let ip = unique_ip();
-        let listener = TcpListener::bind((&*ip, PORT)).expect("a port");
+impl UnresponsiveAddress {
+    fn new() -> UnresponsiveAddress {
+        let ip = allocate_unique_ip();
+        let listener = TcpListener::bind((&*ip, HOST_PORT)).expect("a port");
         // SAFETY: changes the backlog of our own socket.
         assert_eq!(unsafe { libc::listen(listener.as_raw_fd(), 0) }, 0);
-        let queued = TcpStream::connect((&*ip, PORT)).expect("a connection");
-        BlackHole { ip, _sockets: (listener, queued) }
+        let queued = TcpStream::connect((&*ip, HOST_PORT)).expect("a connection");
+        UnresponsiveAddress { ip, _sockets: (listener, queued) }
     }
 }
 
 /// Interrupts the calling thread ten times a second, as an interval timer does.
-fn start_timer() {
+fn start_interrupt_timer() {
     extern "C" fn ignore(_: libc::c_int) {}
     // SAFETY: the handler does nothing.
     let thread = unsafe {
@@ -166,7 +176,7 @@ fn start_timer() {
 }
 
 /// Calls `C_GetTokenInfo`, which always reaches the service and needs no session.
-fn token_info(module: &Module) -> CK_RV {
+fn call_get_token_info(module: &Module) -> CK_RV {
     call!(module, C_GetTokenInfo, 0, &mut CK_TOKEN_INFO::default())
 }
 
@@ -175,10 +185,11 @@ fn token_info(module: &Module) -> CK_RV {
 fn role_program() {
     let module = &Module::load();
     let initialize = || assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
-    let ask = || token_info(module);
+    let call_service = || call_get_token_info(module);
     // Repeats the call `count` times, and returns the highest return code.
-    let repeat =
-        |count: &str| (0..count.parse().expect("a number")).map(|_: u32| ask()).max().expect("a call");
+    let repeat = |count: &str| {
+        (0..count.parse().expect("a number")).map(|_: u32| call_service()).max().expect("a call")
+    };
     initialize();
     serve_requests(|word, rest| {
         let code = match word {
@@ -197,7 +208,7 @@ fn role_program() {
             "worker" => {
                 let work = || {
                     initialize();
-                    ask().to_string() == rest
+                    call_service().to_string() == rest
                 };
                 CK_RV::from(!ForkedChild::start(work).wait_for_success())
             }
@@ -207,7 +218,7 @@ fn role_program() {
                 repeat(rest)
             }
             "timer" => {
-                start_timer();
+                start_interrupt_timer();
                 CKR_OK
             }
             _ => panic!("{word}"),
@@ -217,10 +228,12 @@ fn role_program() {
 }
 
 #[test]
-fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
+fn forked_and_reinitialized_clients_wait_for_a_service_restart() {
     let mut site = Deployment::new(1, "");
-    for client in [site.client("web", &[ip(&site.hosts[0])]), site.local_client()] {
-        let mut program = site.program(&client);
+    for client in
+        [site.enrolled_client_config("web", &[host_ip(&site.hosts[0])]), site.write_local_client_config()]
+    {
+        let mut program = site.start_client_process(&client);
         assert_eq!(program.request_number("call 1"), CKR_OK);
         for words in ["worker 0", "reload 1"] {
             site.hosts[0].kill();
@@ -238,11 +251,11 @@ fn fresh_workers_and_reloaded_masters_wait_for_a_restart() {
 fn failover_and_workers_need_no_resolver_after_c_initialize() {
     let mut site = Deployment::new(2, "");
     let names = ["a.test", "b.test"];
-    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
-    let mut program = site.program(&site.client("web", &names));
-    names.iter().for_each(|name| site.set_name(name, &[]));
+    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_dns_addresses(name, &[host_ip(host)]));
+    let mut program = site.start_client_process(&site.enrolled_client_config("web", &names));
+    names.iter().for_each(|name| site.set_dns_addresses(name, &[]));
     assert_eq!((program.request_number("call 1"), program.request_number("worker 0")), (CKR_OK, 0));
-    assert_eq!(site.lookups(), 2);
+    assert_eq!(site.count_dns_lookups(), 2);
     let first = site.active_host(0..2);
     site.hosts[first].kill();
     assert_eq!((program.request_number("call 1"), program.request_number("worker 0")), (CKR_OK, 0));
@@ -255,52 +268,52 @@ fn failover_and_workers_need_no_resolver_after_c_initialize() {
 #[test]
 fn a_name_is_looked_up_again_when_its_address_fails() {
     let mut site = Deployment::new(2, "");
-    site.set_name("hsm.test", &[ip(&site.hosts[0])]);
-    let mut program = site.program(&site.client("web", &["hsm.test"]));
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[0])]);
+    let mut program = site.start_client_process(&site.enrolled_client_config("web", &["hsm.test"]));
     assert_eq!(program.request_number("call 1"), CKR_OK);
-    site.set_name("hsm.test", &[ip(&site.hosts[1])]);
-    assert_eq!((program.request_number("threads 20"), site.lookups()), (CKR_OK, 1));
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[1])]);
+    assert_eq!((program.request_number("threads 20"), site.count_dns_lookups()), (CKR_OK, 1));
     site.hosts[0].kill();
-    assert_eq!((program.request_number("call 1"), site.lookups()), (CKR_OK, 2));
+    assert_eq!((program.request_number("call 1"), site.count_dns_lookups()), (CKR_OK, 2));
 }
 
 #[test]
 fn one_host_of_several_is_found_at_its_new_address() {
     let mut site = Deployment::new(3, "");
     let names = ["a.test", "b.test"];
-    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_name(name, &[ip(host)]));
-    let mut program = site.program(&site.client("web", &names));
+    names.iter().zip(&site.hosts).for_each(|(name, host)| site.set_dns_addresses(name, &[host_ip(host)]));
+    let mut program = site.start_client_process(&site.enrolled_client_config("web", &names));
     assert_eq!(program.request_number("call 1"), CKR_OK);
     let preferred = site.active_host(0..2);
     site.hosts[preferred].kill();
-    site.set_name(names[preferred], &[ip(&site.hosts[2])]);
+    site.set_dns_addresses(names[preferred], &[host_ip(&site.hosts[2])]);
     wait_until("it follows the name", || {
         std::thread::sleep(SLOW_POLL_INTERVAL);
         assert_eq!(program.request_number("call 1"), CKR_OK);
-        site.lookups() > 2 && site.hosts[2].calls() > 0
+        site.count_dns_lookups() > 2 && site.hosts[2].calls() > 0
     });
-    assert_eq!(site.lookups(), 3);
+    assert_eq!(site.count_dns_lookups(), 3);
 }
 
 #[test]
 fn a_failed_lookup_is_not_repeated_for_each_call() {
     let site = Deployment::new(1, "");
-    let mut program = site.program(&site.client("web", &["hsm.test"]));
-    let (code, seconds) = timed_command(&mut program, "call 50");
+    let mut program = site.start_client_process(&site.enrolled_client_config("web", &["hsm.test"]));
+    let (code, seconds) = run_timed_command(&mut program, "call 50");
     assert_eq!(code, CKR_TOKEN_NOT_PRESENT);
-    assert!(site.lookups() as u64 <= 3 + seconds, "{}", site.lookups());
-    site.set_name("hsm.test", &[ip(&site.hosts[0])]);
+    assert!(site.count_dns_lookups() as u64 <= 3 + seconds, "{}", site.count_dns_lookups());
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[0])]);
     wait_until("the name is found", || program.request_number("call 1") == CKR_OK);
 }
 
 #[test]
 fn a_name_with_several_addresses_fails_over_between_them() {
     let site = Deployment::new(3, "");
-    site.set_name("hsm.test", &site.hosts.iter().map(ip).collect::<Vec<_>>());
-    let mut program = site.program(&site.client("web", &["hsm.test"]));
+    site.set_dns_addresses("hsm.test", &site.hosts.iter().map(host_ip).collect::<Vec<_>>());
+    let mut program = site.start_client_process(&site.enrolled_client_config("web", &["hsm.test"]));
     assert_eq!((program.request_number("call 1"), site.active_host(0..3)), (CKR_OK, 0));
     site.hosts[0].service().freeze();
-    let (code, seconds) = timed_command(&mut program, "call 1");
+    let (code, seconds) = run_timed_command(&mut program, "call 1");
     assert!(code == CKR_OK && seconds < 10, "{code:#x} after {seconds} s");
     assert_eq!(program.request_number("worker 0"), 0);
     site.hosts[0].service().signal(libc::SIGCONT);
@@ -311,11 +324,11 @@ fn a_name_with_several_addresses_fails_over_between_them() {
 #[test]
 fn address_at_its_connection_limit_is_skipped() {
     let site = Deployment::new(2, "connections = 1\n");
-    site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
-    let client = site.client("web", &["hsm.test"]);
-    let mut first = site.program(&client);
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[0]), host_ip(&site.hosts[1])]);
+    let client = site.enrolled_client_config("web", &["hsm.test"]);
+    let mut first = site.start_client_process(&client);
     assert_eq!((first.request_number("call 1"), site.active_host(0..2)), (CKR_OK, 0));
-    let mut second = site.program(&client);
+    let mut second = site.start_client_process(&client);
     assert_eq!(second.request_number("call 1"), CKR_OK);
     second.kill();
     wait_until("a command passes it over too", || {
@@ -327,10 +340,10 @@ fn address_at_its_connection_limit_is_skipped() {
 /// If the client tried the unresponsive addresses one after another, the command would take 12 seconds.
 #[test]
 fn unresponsive_addresses_delay_a_command_only_briefly() {
-    let (site, silent) = (Deployment::new(1, ""), [(); 8].map(|()| BlackHole::new()));
-    let addresses: Vec<&str> = silent.iter().map(|hole| &*hole.ip).chain([ip(&site.hosts[0])]).collect();
-    site.set_name("hsm.test", &addresses);
-    let mut list = strongroom(&site.client("web", &["hsm.test"]), &["key", "list"]);
+    let (site, silent) = (Deployment::new(1, ""), [(); 8].map(|()| UnresponsiveAddress::new()));
+    let addresses: Vec<&str> = silent.iter().map(|hole| &*hole.ip).chain([host_ip(&site.hosts[0])]).collect();
+    site.set_dns_addresses("hsm.test", &addresses);
+    let mut list = strongroom(&site.enrolled_client_config("web", &["hsm.test"]), &["key", "list"]);
     let begun = Instant::now();
     let listed = list.envs(site.environment.clone()).output().expect("the command");
     assert!(listed.status.success() && begun.elapsed().as_secs() < 10, "{listed:?}, {:?}", begun.elapsed());
@@ -339,7 +352,9 @@ fn unresponsive_addresses_delay_a_command_only_briefly() {
 #[test]
 fn an_interval_timer_does_not_prevent_a_failover() {
     let site = Deployment::new(2, "");
-    let mut program = site.program(&site.client("web", &[ip(&site.hosts[0]), ip(&site.hosts[1])]));
+    let mut program = site.start_client_process(
+        &site.enrolled_client_config("web", &[host_ip(&site.hosts[0]), host_ip(&site.hosts[1])]),
+    );
     assert_eq!((program.request_number("timer on"), program.request_number("call 1")), (CKR_OK, CKR_OK));
     let first = site.active_host(0..2);
     site.hosts[first].service().freeze();
@@ -351,11 +366,13 @@ fn an_interval_timer_does_not_prevent_a_failover() {
 /// The DNS name's second address has free connections, but the service there has none of the application's state. The
 /// client must keep sharing its connections to the first address.
 #[test]
-fn calls_share_the_connections_that_a_full_service_allows() {
+fn threads_share_connections_when_the_service_is_at_its_limit() {
     let site = Deployment::new(2, "connections = 2\n");
-    site.set_name("hsm.test", &[ip(&site.hosts[0]), ip(&site.hosts[1])]);
-    for (client, refusals) in [(site.client("web", &["hsm.test"]), 2), (site.local_client(), 1)] {
-        let mut program = site.program(&client);
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[0]), host_ip(&site.hosts[1])]);
+    for (client, refusals) in
+        [(site.enrolled_client_config("web", &["hsm.test"]), 2), (site.write_local_client_config(), 1)]
+    {
+        let mut program = site.start_client_process(&client);
         let (mut calls, begun) = (0, Instant::now());
         wait_until("connections are refused", || {
             std::thread::sleep(SLOW_POLL_INTERVAL);
@@ -377,19 +394,23 @@ fn calls_share_the_connections_that_a_full_service_allows() {
 /// Calls time out after 30 seconds, so this test takes that long. All of its cases share that wait.
 #[test]
 fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
-    let (site, hole) = (Deployment::new(2, ""), BlackHole::new());
-    let (first, second) = (ip(&site.hosts[0]), ip(&site.hosts[1]));
-    let clients = [site.client("one", &[first]), site.client("two", &[first, second]), site.local_client()];
-    let unreachable = site.client("late", &["late.test"]);
-    site.set_name("late.test", &[&hole.ip]);
-    let mut programs = clients.each_ref().map(|client| site.program(client));
+    let (site, hole) = (Deployment::new(2, ""), UnresponsiveAddress::new());
+    let (first, second) = (host_ip(&site.hosts[0]), host_ip(&site.hosts[1]));
+    let clients = [
+        site.enrolled_client_config("one", &[first]),
+        site.enrolled_client_config("two", &[first, second]),
+        site.write_local_client_config(),
+    ];
+    let unreachable = site.enrolled_client_config("late", &["late.test"]);
+    site.set_dns_addresses("late.test", &[&hole.ip]);
+    let mut programs = clients.each_ref().map(|client| site.start_client_process(client));
     for program in &mut programs {
         assert_eq!((program.request_number("timer on"), program.request_number("call 1")), (CKR_OK, CKR_OK));
     }
     site.hosts.iter().for_each(|host| host.service().freeze());
     let fails_at_once = |program: &mut Role| {
         for (words, expected) in [("call 50", CKR_TOKEN_NOT_PRESENT), ("present 50", 0), ("worker 224", 0)] {
-            let (code, seconds) = timed_command(program, words);
+            let (code, seconds) = run_timed_command(program, words);
             assert!(code == expected && seconds < 4, "{words}: {code:#x} after {seconds} s");
         }
     };
@@ -399,7 +420,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
         // Without the timeouts under test, the programs would wait for ever.
         let waits = programs.each_mut().map(|program| {
             scope.spawn(|| {
-                let (code, seconds) = timed_command(program, "call 1");
+                let (code, seconds) = run_timed_command(program, "call 1");
                 assert!(
                     [CKR_TOKEN_NOT_PRESENT, CKR_DEVICE_REMOVED].contains(&code)
                         && (29..36).contains(&seconds),
@@ -410,7 +431,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
         });
         let begun = Instant::now();
         let late = scope.spawn(|| {
-            let mut late = site.program(&unreachable);
+            let mut late = site.start_client_process(&unreachable);
             assert_eq!(late.request_number("present 1"), 0);
             fails_at_once(&mut late);
             late
@@ -419,7 +440,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
             std::thread::sleep(SLOW_POLL_INTERVAL);
         }
         site.hosts.iter().for_each(|host| host.service().signal(libc::SIGCONT));
-        site.set_name("late.test", &[first]);
+        site.set_dns_addresses("late.test", &[first]);
         recovers(&mut late.join().expect("the client that started during the outage"));
     });
     for program in &mut programs {
@@ -431,8 +452,8 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
 #[test]
 fn client_disconnect_is_not_logged_as_a_warning() {
     /// A guard that kills the service process when it is dropped.
-    struct Running(std::process::Child);
-    impl Drop for Running {
+    struct KillOnDrop(std::process::Child);
+    impl Drop for KillOnDrop {
         fn drop(&mut self) {
             let _ = self.0.kill().and_then(|()| self.0.wait());
         }
@@ -442,7 +463,7 @@ fn client_disconnect_is_not_logged_as_a_warning() {
     let mut serve = cli::program();
     serve.arg("--config").arg(&config).args(["serve", "--socket"]).arg(&socket);
     let _service =
-        Running(serve.stderr(std::fs::File::create(&log).expect("a log")).spawn().expect("a service"));
+        KillOnDrop(serve.stderr(std::fs::File::create(&log).expect("a log")).spawn().expect("a service"));
     wait_until("the service listens", || socket.exists() && UnixStream::connect(&socket).is_ok());
     let greeting = [&[0x81][..], &[0; 24]].concat();
     let mut deaf = UnixStream::connect(&socket).expect("a connection");
@@ -450,6 +471,6 @@ fn client_disconnect_is_not_logged_as_a_warning() {
     wait_until("the service closes the connection", || deaf.write(&[]).is_err());
     let mut wrong = UnixStream::connect(&socket).expect("a connection");
     wrong.write_all(&[&greeting[..], &[1, 0, 0, 0, 0xff]].concat()).expect("a malformed request");
-    wait_until("real trouble is logged", || read(&log).contains("a malformed request"));
-    assert!(!read(&log).contains("Broken pipe"), "{}", read(&log));
+    wait_until("real trouble is logged", || read_file_or_empty(&log).contains("a malformed request"));
+    assert!(!read_file_or_empty(&log).contains("Broken pipe"), "{}", read_file_or_empty(&log));
 }

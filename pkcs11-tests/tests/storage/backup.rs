@@ -14,7 +14,7 @@ use std::process::Output;
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 
 /// The process has only one module, so one test runs at a time.
 fn serial_guard() -> MutexGuard<'static, ()> {
@@ -22,21 +22,21 @@ fn serial_guard() -> MutexGuard<'static, ()> {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn strongroom(config: &Path, words: &[&str]) -> Output {
+fn run_cli(config: &Path, words: &[&str]) -> Output {
     cli::command(config, words).officer_password(SO_PIN).user_password(PIN).run()
 }
 
 fn run_ok(config: &Path, words: &[&str]) -> String {
-    let ran = strongroom(config, words);
+    let ran = run_cli(config, words);
     assert!(ran.status.success(), "{words:?}: {}", combined_output(&ran));
     combined_output(&ran)
 }
 
-fn assert_fails(config: &Path, words: &[&str], why: &str) {
-    let ran = strongroom(config, words);
+fn assert_fails(config: &Path, words: &[&str], expected_message: &str) {
+    let ran = run_cli(config, words);
     let output = combined_output(&ran);
     assert_eq!(ran.status.code(), Some(1), "{words:?}: {output}");
-    assert!(output.contains(why) && output.contains("What to do: "), "{words:?}: {output}");
+    assert!(output.contains(expected_message) && output.contains("What to do: "), "{words:?}: {output}");
 }
 
 /// A token with the default user and bob, and a recovery key.
@@ -52,7 +52,8 @@ struct BackupFixture {
 impl BackupFixture {
     fn new() -> BackupFixture {
         let (directory, config) = cheap_config();
-        let (module, recovery_directory) = (Module::load(), tempfile::tempdir().expect("temporary directory"));
+        let (module, recovery_directory) =
+            (Module::load(), tempfile::tempdir().expect("temporary directory"));
         module.initialize(&config).expect("C_Initialize");
         module.create_token();
         create_crypto_user(&config, "bob", b"bob-9876");
@@ -61,7 +62,7 @@ impl BackupFixture {
             run_ok(&config, &["backup", "recovery-key", "generate", "--out", key.to_str().expect("path")]);
         let public = report.lines().next().expect("a line").to_owned();
         assert!(public.starts_with("strongroom-recovery-"));
-        assert_eq!(mode(&key), 0o600);
+        assert_eq!(file_mode(&key), 0o600);
         BackupFixture { module, folder: directory, recovery_directory, config, public }
     }
 
@@ -69,14 +70,14 @@ impl BackupFixture {
         self.folder.path().join(name).to_str().expect("path").to_owned()
     }
 
-    fn recovery(&self) -> String {
+    fn recovery_key_path(&self) -> String {
         self.recovery_directory.path().join("recovery").to_str().expect("path").to_owned()
     }
 
     fn back_up(&self, name: &str) -> String {
         let file = self.path(name);
         run_ok(&self.config, &["backup", "create", "--recipient", &self.public, "--out", &file]);
-        assert_eq!(mode(Path::new(&file)), 0o600);
+        assert_eq!(file_mode(Path::new(&file)), 0o600);
         file
     }
 
@@ -85,7 +86,7 @@ impl BackupFixture {
     }
 }
 
-fn mode(path: &Path) -> u32 {
+fn file_mode(path: &Path) -> u32 {
     std::fs::metadata(path).expect("file").permissions().mode() & 0o777
 }
 
@@ -110,7 +111,7 @@ fn verify(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, si
 }
 
 /// Returns the AES-CMAC of a fixed message.
-fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Vec<u8> {
+fn compute_cmac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Vec<u8> {
     let (mut data, mut out, mut length) = (*b"text", vec![0; 16], 16);
     assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(module, C_Sign, session, data.as_mut_ptr(), 4, out.as_mut_ptr(), &mut length), CKR_OK);
@@ -119,7 +120,7 @@ fn mac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Ve
 
 #[test]
 fn lost_host_is_fully_restored_elsewhere() {
-    let _alone = serial_guard();
+    let _guard = serial_guard();
     let site = BackupFixture::new();
     let module = &site.module;
     let session = module.user();
@@ -132,13 +133,13 @@ fn lost_host_is_fully_restored_elsewhere() {
     let id =
         String::from_utf8(module.attribute(session, pair.private, CKA_UNIQUE_ID).expect("id")).expect("id");
     run_ok(&site.config, &["key", "share", &id, "--with", "bob"]);
-    let (mut signature, tag) = (sign(module, session, pair.private), mac(module, session, secret));
+    let (mut signature, tag) = (sign(module, session, pair.private), compute_cmac(module, session, secret));
     let file = site.back_up("a.strongroom-backup");
     site.finalize();
 
     // On another host, which has only the backup file and the recovery key.
     let (directory, config) = cheap_config();
-    let recovery = site.recovery();
+    let recovery = site.recovery_key_path();
     let moved = directory.path().join("carried.strongroom-backup");
     std::fs::copy(&file, &moved).expect("copy");
     let moved = moved.to_str().expect("path");
@@ -152,20 +153,28 @@ fn lost_host_is_fully_restored_elsewhere() {
     run_ok(&config, &["backup", "restore", moved, "--recovery-key", &recovery]);
     run_ok(&config, &["verify"]);
     run_ok(&config, &["audit", "verify"]);
-    assert_eq!(mode(&config.with_file_name("token.db")), 0o600);
+    assert_eq!(file_mode(&config.with_file_name("token.db")), 0o600);
     let module = &site.module;
     module.initialize(&config).expect("C_Initialize");
     let session = module.user();
     let public = find_one(module, session, "signing", CKO_PUBLIC_KEY);
-    assert_eq!(verify(module, session, public, &mut signature), CKR_OK, "the old host's signature should verify");
-    assert_eq!(mac(module, session, find_one(module, session, "secret", CKO_SECRET_KEY)), tag);
+    assert_eq!(
+        verify(module, session, public, &mut signature),
+        CKR_OK,
+        "the old host's signature should verify"
+    );
+    assert_eq!(compute_cmac(module, session, find_one(module, session, "secret", CKO_SECRET_KEY)), tag);
     let mut fresh = sign(module, session, find_one(module, session, "signing", CKO_PRIVATE_KEY));
     assert_eq!(verify(module, session, public, &mut fresh), CKR_OK);
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
-    module.login(session, CKU_USER, BOB).expect("bob");
+    module.login(session, CKU_USER, BOB_PIN).expect("bob");
     let shared = find_one(module, session, "signing", CKO_PRIVATE_KEY);
-    let mut his = sign(module, session, shared);
-    assert_eq!(verify(module, session, public, &mut his), CKR_OK, "bob should be able to sign with the shared key");
+    let mut bobs_signature = sign(module, session, shared);
+    assert_eq!(
+        verify(module, session, public, &mut bobs_signature),
+        CKR_OK,
+        "bob should be able to sign with the shared key"
+    );
     assert_ne!(module.destroy(session, shared), Ok(()), "bob must not be able to destroy the shared key");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let entries = run_ok(&config, &["audit", "list", "--event", "restore"]);
@@ -174,7 +183,7 @@ fn lost_host_is_fully_restored_elsewhere() {
 
 #[test]
 fn running_application_sees_restored_objects() {
-    let _alone = serial_guard();
+    let _guard = serial_guard();
     let site = BackupFixture::new();
     let module = &site.module;
     let session = module.user();
@@ -195,9 +204,9 @@ fn running_application_sees_restored_objects() {
     let id = module.attribute(session, old, CKA_UNIQUE_ID).expect("id");
     let id = String::from_utf8(id).expect("id");
     let file = site.back_up("a.strongroom-backup");
-    let recovery = site.recovery();
+    let recovery = site.recovery_key_path();
     let restore = |more: &[&str]| {
-        strongroom(&site.config, &[&["backup", "restore", &file, "--recovery-key", &recovery], more].concat())
+        run_cli(&site.config, &[&["backup", "restore", &file, "--recovery-key", &recovery], more].concat())
     };
     module.destroy(session, old).expect("C_DestroyObject");
     module.create(session, &note("new")).expect("note");
@@ -245,18 +254,18 @@ fn running_application_sees_restored_objects() {
 
 #[test]
 fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
-    let _alone = serial_guard();
+    let _guard = serial_guard();
     let site = BackupFixture::new();
     site.finalize();
     let file = site.back_up("a.strongroom-backup");
-    let (recovery, other, words) = (site.recovery(), site.path("other"), site.path("words"));
+    let (recovery, other, words) = (site.recovery_key_path(), site.path("other"), site.path("words"));
     run_ok(&site.config, &["backup", "recovery-key", "generate", "--out", &other]);
     std::fs::write(&words, "no such words\n").expect("passphrase");
     let (directory, config) = cheap_config();
     for config in [&site.config, &config] {
-        let restore = |file: &str, more: &[&str], why: &str| {
-            assert_fails(config, &[&["backup", "restore", file, "--force"], more].concat(), why);
-            assert_fails(config, &[&["backup", "verify", file], more].concat(), why);
+        let restore = |file: &str, more: &[&str], expected_message: &str| {
+            assert_fails(config, &[&["backup", "restore", file, "--force"], more].concat(), expected_message);
+            assert_fails(config, &[&["backup", "verify", file], more].concat(), expected_message);
         };
         restore(&file, &["--recovery-key", &other], "the recovery key does not open this backup");
         restore(&file, &["--passphrase-file", &words], "the passphrase does not open this backup");
@@ -265,7 +274,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
         restore(&site.path("nowhere"), &["--recovery-key", &recovery], "There is no backup");
         let bytes = std::fs::read(&file).expect("backup");
         let damaged = site.path("damaged");
-        for (change, why) in [
+        for (change, expected_message) in [
             (0, "not a Strongroom backup"),
             (19, "newer"),
             (30, "damaged"),
@@ -275,7 +284,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
             let mut wrong = bytes.clone();
             wrong[change] ^= 2;
             std::fs::write(&damaged, wrong).expect("file");
-            restore(&damaged, &["--recovery-key", &recovery], why);
+            restore(&damaged, &["--recovery-key", &recovery], expected_message);
         }
         for length in [10, 22, 200, bytes.len() / 2, bytes.len() - 1] {
             std::fs::write(&damaged, &bytes[..length]).expect("file");
@@ -301,11 +310,11 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
     // A backup of a different token is rejected, even with `--force`.
     let foreign = BackupFixture::new();
     foreign.finalize();
-    let theirs = foreign.back_up("b.strongroom-backup");
-    let recovery = foreign.recovery();
+    let foreign_backup = foreign.back_up("b.strongroom-backup");
+    let recovery = foreign.recovery_key_path();
     assert_fails(
         &site.config,
-        &["backup", "restore", &theirs, "--force", "--recovery-key", &recovery],
+        &["backup", "restore", &foreign_backup, "--force", "--recovery-key", &recovery],
         "never overwritten",
     );
 }

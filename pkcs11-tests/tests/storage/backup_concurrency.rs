@@ -14,7 +14,7 @@ const OBJECT_LENGTH: usize = 100_000;
 /// ten seconds.
 const OPERATION_COUNT: usize = 20;
 
-fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
+fn data_object_template(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     vec![
         number(CKA_CLASS, CKO_DATA),
         yes(CKA_TOKEN),
@@ -24,7 +24,7 @@ fn note(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     ]
 }
 
-fn backup(fixture: &Fixture, arguments: &[&str]) -> Command {
+fn build_backup_command(fixture: &Fixture, arguments: &[&str]) -> Command {
     let mut command = cli::program();
     command
         .arg("--config")
@@ -44,16 +44,22 @@ fn signal(process: &Child, signal: i32) {
 
 /// Starts a backup, and stops it with SIGSTOP once it has written part of its file.
 fn start_and_freeze_backup(fixture: &Fixture) -> Child {
-    let mut command = backup(fixture, &["create", "--out", "halted.strongroom-backup"]);
+    let mut command = build_backup_command(fixture, &["create", "--out", "halted.strongroom-backup"]);
     let mut running = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("strongroom");
-    let draft = fixture.directory().join("halted.strongroom-backup.draft");
+    let temporary_file = fixture.directory().join("halted.strongroom-backup.draft");
     let length = |path: &Path| std::fs::metadata(path).map_or(0, |file| file.len());
-    while length(&draft) < 1 << 20 {
-        assert!(running.try_wait().expect("the process status").is_none(), "the backup exited before it could be stopped");
+    while length(&temporary_file) < 1 << 20 {
+        assert!(
+            running.try_wait().expect("the process status").is_none(),
+            "the backup exited before it could be stopped"
+        );
         std::thread::yield_now();
     }
     signal(&running, libc::SIGSTOP);
-    assert!(length(&draft) < (OBJECT_COUNT * OBJECT_LENGTH) as u64, "the backup was complete before it was stopped");
+    assert!(
+        length(&temporary_file) < (OBJECT_COUNT * OBJECT_LENGTH) as u64,
+        "the backup was complete before it was stopped"
+    );
     running
 }
 
@@ -62,7 +68,7 @@ fn backup_does_not_block_other_operations() {
     let fixture = fixture();
     let (module, session) = (&fixture.module, fixture.session);
     for at in 0..OBJECT_COUNT {
-        module.create(session, &note(&format!("note {at}"), OBJECT_LENGTH)).expect("note");
+        module.create(session, &data_object_template(&format!("note {at}"), OBJECT_LENGTH)).expect("note");
     }
     let public = [yes(CKA_TOKEN), bytes(CKA_EC_PARAMS, P256)];
     let own = [yes(CKA_TOKEN), yes(CKA_PRIVATE)];
@@ -70,7 +76,7 @@ fn backup_does_not_block_other_operations() {
     let running = start_and_freeze_backup(fixture);
     for _ in 0..OPERATION_COUNT {
         assert_eq!(sign(module, session, pair.private), CKR_OK);
-        let made = module.create(session, &note("passing", 500)).expect("C_CreateObject");
+        let made = module.create(session, &data_object_template("passing", 500)).expect("C_CreateObject");
         module.destroy(session, made).expect("C_DestroyObject");
         assert_eq!(module.find(session, &[bytes(CKA_LABEL, b"note 7")]).expect("C_FindObjects").len(), 1);
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
@@ -81,5 +87,5 @@ fn backup_does_not_block_other_operations() {
     // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
     let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the WAL still has {log} bytes");
-    stdout_of_success(&backup(fixture, &["verify", "halted.strongroom-backup"]).run());
+    stdout_of_success(&build_backup_command(fixture, &["verify", "halted.strongroom-backup"]).run());
 }

@@ -18,7 +18,7 @@ struct CrashFixture {
     preloaded: PathBuf,
 }
 
-fn strongroom(directory: &Path, words: &[&str]) -> Command {
+fn build_cli_command(directory: &Path, words: &[&str]) -> Command {
     let mut command = cli::command(&directory.join("config.toml"), words);
     command.officer_password(pkcs11_tests::SO_PIN).env("STRONGROOM_PASSWORD", "user-1234");
     command.env("STRONGROOM_BACKUP_PASSPHRASE", "many long words");
@@ -26,7 +26,7 @@ fn strongroom(directory: &Path, words: &[&str]) -> Command {
 }
 
 fn run_ok(directory: &Path, words: &[&str]) -> String {
-    let ran = strongroom(directory, words).run();
+    let ran = build_cli_command(directory, words).run();
     assert!(ran.status.success(), "{words:?}: {}", combined_output(&ran));
     combined_output(&ran)
 }
@@ -59,7 +59,7 @@ impl CrashFixture {
         CrashFixture { folder: directory, preloaded }
     }
 
-    fn fresh(&self, base: &str) -> tempfile::TempDir {
+    fn copy_template(&self, base: &str) -> tempfile::TempDir {
         let copy = tempfile::tempdir().expect("temporary directory");
         copy_directory(&self.folder.path().join(base), copy.path());
         copy
@@ -74,15 +74,15 @@ struct Scenario {
     check: fn(&Path, &str) -> bool,
 }
 
-fn words(words: &[&str]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).collect()
+fn to_owned_args(to_owned_args: &[&str]) -> Vec<String> {
+    to_owned_args.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn users(directory: &Path) -> Vec<String> {
+fn list_user_names(directory: &Path) -> Vec<String> {
     let json: serde_json::Value =
         serde_json::from_str(&run_ok(directory, &["user", "list", "--json"])).expect("JSON");
-    let users = json["data"]["users"].as_array().expect("users");
-    let names = users.iter().map(|user| user["username"].as_str().expect("name").to_owned());
+    let list_user_names = json["data"]["users"].as_array().expect("users");
+    let names = list_user_names.iter().map(|user| user["username"].as_str().expect("name").to_owned());
     // Ignore the host's identity, which stays with the token file.
     names.filter(|name| name != "appliance").collect()
 }
@@ -90,15 +90,15 @@ fn users(directory: &Path) -> Vec<String> {
 /// Checks that every file named like a backup verifies, and that only a killed process leaves a temporary file behind.
 fn check_backups(directory: &Path, what: &str) -> bool {
     run_ok(directory, &["verify"]);
-    assert_eq!(users(directory), ["alice", "bob", "so"], "{what}");
+    assert_eq!(list_user_names(directory), ["alice", "bob", "so"], "{what}");
     let Ok(entries) = std::fs::read_dir(directory.join("new")) else { return false };
     let names: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     let is_backup = |path: &&PathBuf| path.extension().is_some_and(|e| e == "strongroom-backup");
     for backup in names.iter().filter(is_backup) {
         run_ok(directory, &["backup", "verify", backup.to_str().expect("path")]);
     }
-    let drafts = names.iter().filter(|path| !is_backup(path)).count();
-    assert!(drafts == 0 || what.contains("kill") || what.contains("torn"), "{what}: {names:?}");
+    let temporary_files = names.iter().filter(|path| !is_backup(path)).count();
+    assert!(temporary_files == 0 || what.contains("kill") || what.contains("torn"), "{what}: {names:?}");
     names.iter().any(|path| is_backup(&path))
 }
 
@@ -106,7 +106,7 @@ fn check_backups(directory: &Path, what: &str) -> bool {
 fn check_restored(directory: &Path, what: &str) -> bool {
     run_ok(directory, &["verify"]);
     run_ok(directory, &["audit", "verify"]);
-    let users = users(directory);
+    let users = list_user_names(directory);
     assert!(users == ["alice", "so"] || users == ["alice", "bob", "so"], "{what}: {users:?}");
     users.len() == 2
 }
@@ -118,38 +118,42 @@ fn check_new_host(directory: &Path, what: &str) -> bool {
 const SCENARIOS: [Scenario; 3] = [
     Scenario {
         base: "token",
-        words: |folder| words(&["backup", "create", "--folder", folder.join("new").to_str().expect("path")]),
+        words: |folder| {
+            to_owned_args(&["backup", "create", "--folder", folder.join("new").to_str().expect("path")])
+        },
         check: check_backups,
     },
     Scenario {
         base: "token",
         words: |folder| {
             let file = folder.join("a.strongroom-backup");
-            words(&["backup", "restore", "--force", file.to_str().expect("path")])
+            to_owned_args(&["backup", "restore", "--force", file.to_str().expect("path")])
         },
         check: check_restored,
     },
     Scenario {
         base: "nothing",
         words: |folder| {
-            words(&["backup", "restore", folder.join("a.strongroom-backup").to_str().expect("path")])
+            to_owned_args(&["backup", "restore", folder.join("a.strongroom-backup").to_str().expect("path")])
         },
         check: check_new_host,
     },
 ];
 
-fn run(
-    place: &CrashFixture,
+fn run_with_fault_injection(
+    fixture: &CrashFixture,
     scenario: &Scenario,
     directory: &Path,
     mode: &str,
     step: usize,
 ) -> (Output, Vec<String>) {
     let list = (scenario.words)(directory);
-    let log =
-        place.folder.path().join(format!("{}.steps", directory.file_name().expect("name").to_string_lossy()));
-    let mut command = strongroom(directory, &list.iter().map(String::as_str).collect::<Vec<_>>());
-    command.env("LD_PRELOAD", &place.preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
+    let log = fixture
+        .folder
+        .path()
+        .join(format!("{}.steps", directory.file_name().expect("name").to_string_lossy()));
+    let mut command = build_cli_command(directory, &list.iter().map(String::as_str).collect::<Vec<_>>());
+    command.env("LD_PRELOAD", &fixture.preloaded).env("STEPS_FOLDER", directory).env("STEPS_LOG", &log);
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
     let output = command.run();
     let steps = std::fs::read_to_string(&log).expect("steps").lines().map(str::to_owned).collect();
@@ -157,38 +161,38 @@ fn run(
     (output, steps)
 }
 
-fn inject_fault(place: &CrashFixture, scenario: &Scenario, mode: &str, step: usize, kind: &str) -> bool {
-    let directory = place.fresh(scenario.base);
+fn inject_fault(fixture: &CrashFixture, scenario: &Scenario, mode: &str, step: usize, kind: &str) -> bool {
+    let directory = fixture.copy_template(scenario.base);
     let path = directory.path();
-    let (output, _) = run(place, scenario, path, mode, step);
+    let (output, _) = run_with_fault_injection(fixture, scenario, path, mode, step);
     let what = format!("{:?} {mode} at step {step} ({kind})", (scenario.words)(Path::new("")));
-    let done = (scenario.check)(path, &what);
+    let took_effect = (scenario.check)(path, &what);
     if mode == "full" {
         let words = combined_output(&output);
-        assert_eq!(output.status.success(), done, "{what}: {words}");
-        assert!(done || words.contains("What to do: "), "{what}: {words}");
+        assert_eq!(output.status.success(), took_effect, "{what}: {words}");
+        assert!(took_effect || words.contains("What to do: "), "{what}: {words}");
     } else {
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}: {}", combined_output(&output));
     }
     // Rerun the command without faults. Backup names have a resolution of one second, so remove the output directory
     // first.
-    if !done {
+    if !took_effect {
         let list = (scenario.words)(path);
         let _ = std::fs::remove_dir_all(path.join("new"));
         run_ok(path, &list.iter().map(String::as_str).collect::<Vec<_>>());
         assert!((scenario.check)(path, "again"), "{what}, again");
     }
-    done
+    took_effect
 }
 
 #[test]
 fn backup_and_restore_survive_fault_at_every_step() {
-    let place = CrashFixture::new();
+    let fixture = CrashFixture::new();
     let mut faults = Vec::new();
     for scenario in &SCENARIOS {
-        let whole = place.fresh(scenario.base);
+        let whole = fixture.copy_template(scenario.base);
         assert!(!(scenario.check)(whole.path(), "before"));
-        let (output, steps) = run(&place, scenario, whole.path(), "count", 0);
+        let (output, steps) = run_with_fault_injection(&fixture, scenario, whole.path(), "count", 0);
         assert!(output.status.success(), "{}", combined_output(&output));
         assert!((scenario.check)(whole.path(), "whole"), "{}", combined_output(&output));
         for (at, step) in steps.iter().enumerate() {
@@ -210,8 +214,8 @@ fn backup_and_restore_survive_fault_at_every_step() {
                 while let Some((scenario, mode, step, kind)) =
                     faults.get(next.fetch_add(1, Ordering::Relaxed))
                 {
-                    let done = inject_fault(&place, scenario, mode, *step, kind);
-                    if done { &after } else { &before }.fetch_add(1, Ordering::Relaxed);
+                    let took_effect = inject_fault(&fixture, scenario, mode, *step, kind);
+                    if took_effect { &after } else { &before }.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }

@@ -53,9 +53,9 @@ const OPERATIONS: [Operation; 11] = [
         base: InitialState::User,
         run: |m, s| m.create(s, &data_object_template(b"second", 20_000)).map(drop),
     },
-    Operation { name: "C_GenerateKeyPair", base: InitialState::User, run: generate },
-    Operation { name: "C_SetAttributeValue", base: InitialState::User, run: modify },
-    Operation { name: "C_CopyObject", base: InitialState::User, run: copy },
+    Operation { name: "C_GenerateKeyPair", base: InitialState::User, run: generate_key_pair },
+    Operation { name: "C_SetAttributeValue", base: InitialState::User, run: modify_data_object },
+    Operation { name: "C_CopyObject", base: InitialState::User, run: copy_data_object },
     Operation {
         name: "C_DestroyObject",
         base: InitialState::User,
@@ -94,19 +94,19 @@ fn login_with_wrong_pin(module: &Module, session: CK_SESSION_HANDLE) -> Result<(
     }
 }
 
-fn generate(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
+fn generate_key_pair(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     let both = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"pair")];
     let public = [&both[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
     module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &both).map(drop)
 }
 
-fn modify(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
+fn modify_data_object(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     let changes = [bytes(CKA_LABEL, b"changed"), bytes(CKA_VALUE, &[b'w'; 9000])];
     let (mut list, object) = (template(&changes), find_data_object(module, session)?);
     check(call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 2))
 }
 
-fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
+fn copy_data_object(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     let changes = [bytes(CKA_LABEL, b"twin")];
     let (mut list, object, mut copied) = (template(&changes), find_data_object(module, session)?, 0);
     check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut copied))
@@ -119,7 +119,7 @@ fn copy(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
 #[ignore = "a role of the tests below"]
 fn role_work() {
     let named = std::env::var("WORK").expect("WORK");
-    let work = OPERATIONS.iter().find(|work| work.name == named).expect("a known operation");
+    let operation = OPERATIONS.iter().find(|operation| operation.name == named).expect("a known operation");
     let mode = std::env::var("MODE").expect("MODE");
     let step = std::env::var("STEP").expect("STEP").parse().expect("a number");
     let module = Module::load();
@@ -129,22 +129,22 @@ fn role_work() {
         module.login(session, user, pin).expect("login");
         session
     };
-    let session = match work.base {
+    let session = match operation.base {
         InitialState::Uninitialized => 0,
         InitialState::Officer => open(CKU_SO, SO_PIN),
         InitialState::User => open(CKU_USER, PIN),
-        InitialState::LoggedOut if work.name.starts_with("C_InitToken") => 0,
+        InitialState::LoggedOut if operation.name.starts_with("C_InitToken") => 0,
         InitialState::LoggedOut => module.session(RW).expect("session"),
     };
     // Leaves pages in SQLite's WAL for C_Finalize to checkpoint.
-    if work.name == "C_Finalize" {
+    if operation.name == "C_Finalize" {
         module.create(session, &data_object_template(b"late", 9000)).expect("note");
     }
     arm(mode.replace("again", "full").as_str(), step);
-    let code = (work.run)(&module, session).err().unwrap_or(CKR_OK);
+    let code = (operation.run)(&module, session).err().unwrap_or(CKR_OK);
     println!("result {code:#x} {}", disarm());
     if mode == "again" && code != CKR_OK {
-        println!("again {:#x} 0", (work.run)(&module, session).err().unwrap_or(CKR_OK));
+        println!("again {:#x} 0", (operation.run)(&module, session).err().unwrap_or(CKR_OK));
     }
 }
 
@@ -216,12 +216,12 @@ impl CrashFixture {
         let directory = tempfile::tempdir().expect("temporary directory");
         let preloaded = steps::build(directory.path());
         let fixture = CrashFixture { directory, preloaded };
-        fixture.prepare();
+        fixture.create_initial_states();
         fixture
     }
 
     /// Creates a directory for each initial state, using the module itself.
-    fn prepare(&self) {
+    fn create_initial_states(&self) {
         let module = Module::load();
         for base in [InitialState::Uninitialized, InitialState::Officer, InitialState::User] {
             let (directory, config) = cheap_config();
@@ -272,7 +272,7 @@ impl CrashFixture {
     }
 
     /// Runs the operation in a child process. Returns its `result` and `again` codes, and its number of I/O steps.
-    fn work(&self, work: &Operation, directory: &Path, mode: &str, step: usize) -> Outcome {
+    fn work(&self, work: &Operation, directory: &Path, mode: &str, step: usize) -> ChildOutcome {
         let mut command = self.child_command("role_work", directory);
         command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", directory);
         command.env(
@@ -294,7 +294,7 @@ impl CrashFixture {
         let killed = output.status.signal() == Some(libc::SIGKILL);
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(killed || output.status.success(), "{} {mode} {step}: {stderr} {text}", work.name);
-        Outcome {
+        ChildOutcome {
             stderr: stderr.into_owned(),
             killed,
             result: line("result "),
@@ -305,12 +305,12 @@ impl CrashFixture {
     /// Returns the token's observable state, and checks that `strongroom verify` passes. A login attempt is counted as
     /// failed before the PIN is checked, so a killed login may raise the failure count. The count is therefore omitted,
     /// unless the operation under test is a login with a wrong PIN.
-    fn read_state(&self, work: &Operation, directory: &Path, what: &str) -> String {
+    fn read_state(&self, operation: &Operation, directory: &Path, what: &str) -> String {
         let output = self.child_command("role_tell", directory).output().expect("run");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{what}: {stderr} {}", String::from_utf8_lossy(&output.stdout));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let report = |line: &&str| !line.starts_with("seen count") || work.name == "a wrong PIN";
+        let report = |line: &&str| !line.starts_with("seen count") || operation.name == "a wrong PIN";
         let lines = text.lines().filter_map(|line| Some(&line[line.find("seen ")?..]));
         let seen = lines.filter(report).collect::<Vec<_>>().join("\n");
         if directory.join("token.db").exists() {
@@ -322,7 +322,7 @@ impl CrashFixture {
     }
 }
 
-struct Outcome {
+struct ChildOutcome {
     /// What the module logged.
     stderr: String,
     killed: bool,
@@ -368,21 +368,21 @@ fn assert_durable(steps: &[(String, String)], directory: &str, what: &str) {
 
 /// Injects each kind of fault at the steps of one operation. Counts how often the token ends in the old state, and how
 /// often in the new one.
-fn inject_faults(fixture: &CrashFixture, work: &Operation, outcomes: &[AtomicUsize; 2]) {
-    let whole = fixture.fresh_copy(work.base);
-    let before = fixture.read_state(work, whole.path(), work.name);
+fn inject_faults(fixture: &CrashFixture, operation: &Operation, outcomes: &[AtomicUsize; 2]) {
+    let whole = fixture.fresh_copy(operation.base);
+    let before = fixture.read_state(operation, whole.path(), operation.name);
     drop(whole);
-    let whole = fixture.fresh_copy(work.base);
-    let (code, count) = fixture.work(work, whole.path(), "count", 0).result.expect("a result");
-    assert_eq!(code, CKR_OK, "{}", work.name);
+    let whole = fixture.fresh_copy(operation.base);
+    let (code, count) = fixture.work(operation, whole.path(), "count", 0).result.expect("a result");
+    assert_eq!(code, CKR_OK, "{}", operation.name);
     let name = whole.path().file_name().expect("name").to_string_lossy();
     let taken = take_step_log(whole.path());
-    assert_durable(&taken, &name, work.name);
-    let after = fixture.read_state(work, whole.path(), work.name);
+    assert_durable(&taken, &name, operation.name);
+    let after = fixture.read_state(operation, whole.path(), operation.name);
     // C_Finalize only cleans up, so the observable state does not change.
-    let before = if work.name == "C_Finalize" { after.clone() } else { before };
-    assert!(count > 1, "{}: {count} steps", work.name);
-    assert_eq!(before == after, work.name == "C_Finalize", "{}", work.name);
+    let before = if operation.name == "C_Finalize" { after.clone() } else { before };
+    assert!(count > 1, "{}: {count} steps", operation.name);
+    assert_eq!(before == after, operation.name == "C_Finalize", "{}", operation.name);
     for mode in ["kill", "torn", "full", "again"] {
         // A step that writes nothing cannot be torn, and needs no disk space.
         let differs = |step: &usize| match (mode, taken[step - 1].0.as_str()) {
@@ -391,21 +391,22 @@ fn inject_faults(fixture: &CrashFixture, work: &Operation, outcomes: &[AtomicUsi
             _ => false,
         };
         for step in steps::select_faults((1..=count).filter(differs)) {
-            let what = format!("{} {mode} at step {step} of {count}", work.name);
-            let directory = fixture.fresh_copy(work.base);
-            let outcome = fixture.work(work, directory.path(), mode, step);
+            let what = format!("{} {mode} at step {step} of {count}", operation.name);
+            let directory = fixture.fresh_copy(operation.base);
+            let outcome = fixture.work(operation, directory.path(), mode, step);
             let _ = take_step_log(directory.path());
             let what = format!("{what}, {:?}", taken[step - 1]);
-            let seen = fixture.read_state(work, directory.path(), &what);
+            let seen = fixture.read_state(operation, directory.path(), &what);
             let expected_after = match (mode, outcome.result) {
                 ("full" | "again", Some((CKR_OK, _))) => true,
                 ("full" | "again", Some((code, _))) => {
                     // Without disk space for the WAL and its index, the file opens read-only, and SQLite does not
                     // always report the cause.
                     let (step, file) = &taken[step - 1];
-                    let unsaid = file.ends_with("-shm") || (step == "make" && file.ends_with("-wal"));
+                    let cause_unreported =
+                        file.ends_with("-shm") || (step == "make" && file.ends_with("-wal"));
                     let codes = [CKR_DEVICE_MEMORY, CKR_DEVICE_ERROR, CKR_TOKEN_WRITE_PROTECTED];
-                    let fine = codes[..if unsaid { 3 } else { 1 }].contains(&code);
+                    let fine = codes[..if cause_unreported { 3 } else { 1 }].contains(&code);
                     assert!(fine, "{what}: {code:#x}: {}", outcome.stderr);
                     let again = (mode == "again").then_some(CKR_OK);
                     assert_eq!(outcome.again, again, "{what}: the retry with free disk space");

@@ -24,10 +24,10 @@ struct FaultFixture {
     config: PathBuf,
 }
 
-const NOTE_COUNT: usize = 12;
+const DATA_OBJECT_COUNT: usize = 12;
 const PASSPHRASE: &str = "correct horse battery staple\n";
 
-fn note_text(number: usize) -> Vec<u8> {
+fn data_object_value(number: usize) -> Vec<u8> {
     format!("text of note {number} ").repeat(30).into_bytes()
 }
 
@@ -44,8 +44,8 @@ impl FaultFixture {
         module.initialize(&fixture.config).expect("C_Initialize");
         module.create_token();
         let session = module.user();
-        for number in 0..NOTE_COUNT {
-            module.create(session, &note_template(number)).expect("note");
+        for number in 0..DATA_OBJECT_COUNT {
+            module.create(session, &data_object_template(number)).expect("note");
         }
         fixture.finalize();
         fixture
@@ -73,7 +73,7 @@ impl FaultFixture {
         self.initialize();
         let session = self.module.session(RW).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
         self.module.login(session, CKU_USER, PIN).unwrap_or_else(|e| panic!("{what}: {e:#x}"));
-        assert_eq!(readable_notes(&self.module, session).len(), NOTE_COUNT, "{what}");
+        assert_eq!(find_readable_objects(&self.module, session).len(), DATA_OBJECT_COUNT, "{what}");
         self.finalize();
     }
 
@@ -84,7 +84,7 @@ impl FaultFixture {
         text
     }
 
-    fn verify(&self) -> (bool, String) {
+    fn run_verify(&self) -> (bool, String) {
         let mut command = cli::program();
         let ran = command.arg("verify").arg("--config").arg(&self.config).run();
         assert!(ran.status.code().is_some(), "strongroom verify died: {:?}", ran.status);
@@ -93,25 +93,25 @@ impl FaultFixture {
     }
 }
 
-fn note_template(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
+fn data_object_template(at: usize) -> Vec<pkcs11_tests::keys::Attribute> {
     vec![
         number(CKA_CLASS, CKO_DATA),
         yes(CKA_TOKEN),
         yes(CKA_PRIVATE),
         bytes(CKA_LABEL, format!("note {at}").as_bytes()),
-        bytes(CKA_VALUE, &note_text(at)),
+        bytes(CKA_VALUE, &data_object_value(at)),
     ]
 }
 
 /// Returns the indices of the test data objects that the module can read. Panics if any of them has altered contents.
-fn readable_notes(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
+fn find_readable_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usize> {
     let mut served = Vec::new();
-    for at in 0..NOTE_COUNT {
+    for at in 0..DATA_OBJECT_COUNT {
         let label = format!("note {at}");
         let Ok(found) = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]) else { continue };
         for object in found {
             let Ok(value) = module.attribute(session, object, CKA_VALUE) else { continue };
-            assert_eq!(value, note_text(at), "the module returned an altered object");
+            assert_eq!(value, data_object_value(at), "the module returned an altered object");
             assert_eq!(module.attribute(session, object, CKA_PRIVATE), Ok(vec![CK_TRUE]));
             served.push(at);
         }
@@ -138,13 +138,13 @@ fn assert_unusable(fixture: &FaultFixture, what: &str, word: &str) {
     );
     let log = fixture.take_log();
     assert!(log.contains(word), "{what}: the log does not say {word:?}: {log}");
-    let (fine, words) = fixture.verify();
+    let (fine, words) = fixture.run_verify();
     assert!(!fine && words.contains(word), "{what}: strongroom verify says {words}");
 }
 
 #[test]
 fn missing_wrong_or_world_readable_seal_key_is_rejected() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("");
     let seal = fixture.path("token.seal");
     let good = std::fs::read(&seal).expect("seal key");
@@ -178,7 +178,7 @@ fn missing_wrong_or_world_readable_seal_key_is_rejected() {
 
 #[test]
 fn missing_or_wrong_seal_passphrase_is_rejected() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("[slot.seal]\npassphrase_file = \"words\"\n");
     let words = fixture.path("words");
     assert!(!fixture.path("token.seal").exists(), "a passphrase seal must not create a key file");
@@ -200,7 +200,7 @@ fn missing_or_wrong_seal_passphrase_is_rejected() {
 
 #[test]
 fn unsupported_formats_and_foreign_files_are_rejected() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("");
     let file = fixture.path("token.db");
     let good = std::fs::read(&file).expect("token file");
@@ -248,8 +248,8 @@ fn role_reader() {
     let session = module.session(RW).expect("session");
     assert_eq!(module.login(session, CKU_USER, b"wrong-pin"), Err(CKR_PIN_INCORRECT));
     module.login(session, CKU_USER, PIN).expect("login");
-    let served = readable_notes(&module, session);
-    assert_eq!(served.len(), NOTE_COUNT, "{served:?}");
+    let served = find_readable_objects(&module, session);
+    assert_eq!(served.len(), DATA_OBJECT_COUNT, "{served:?}");
     let object = module.find(session, &[bytes(CKA_LABEL, b"note 1")]).expect("find")[0];
     let mut label = bytes(CKA_LABEL, b"x");
     let mut list =
@@ -257,7 +257,7 @@ fn role_reader() {
     let mut copy = 0;
     let (pin, length) = (PIN.as_ptr().cast_mut(), PIN.len() as CK_ULONG);
     let refused: [Result<()>; 5] = [
-        module.create(session, &note_template(99)).map(drop),
+        module.create(session, &data_object_template(99)).map(drop),
         module.destroy(session, object),
         check(call!(module, C_SetAttributeValue, session, object, list.as_mut_ptr(), 1)),
         check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut copy)),
@@ -267,7 +267,7 @@ fn role_reader() {
     module
         .generate(session, CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)])
         .expect("a session key needs no disk");
-    assert_eq!(readable_notes(&module, session).len(), NOTE_COUNT);
+    assert_eq!(find_readable_objects(&module, session).len(), DATA_OBJECT_COUNT);
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
@@ -297,7 +297,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
 
 #[test]
 fn read_only_token_is_usable_but_write_protected() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("");
     std::fs::remove_file(fixture.path("log")).expect("remove the log file");
     let config = std::fs::read_to_string(&fixture.config).expect("configuration");
@@ -315,7 +315,7 @@ fn read_only_token_is_usable_but_write_protected() {
     fixture.module.login(session, CKU_USER, PIN).expect("login");
     let one = fixture.module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];
     fixture.module.destroy(session, one).expect("destroy");
-    fixture.module.create(session, &note_template(3)).expect("note");
+    fixture.module.create(session, &data_object_template(3)).expect("note");
     let copies = ["token.db", "token.db-wal", "token.seal", "config.toml"];
     let taken: Vec<_> =
         copies.map(|name| std::fs::read(fixture.path(name)).expect(name)).into_iter().collect();
@@ -355,18 +355,18 @@ fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str])
         altered[offset] ^= 1 << (offset / stride % 8);
         std::fs::write(&keep[0].0, &altered).expect("write");
         let what = format!("a bit of byte {offset} of {file}");
-        let (fine, words) = fixture.verify();
+        let (fine, words) = fixture.run_verify();
         fixture.initialize();
         let served = match fixture.module.session(RW) {
             Err(code) => Err(code),
             Ok(session) => fixture
                 .module
                 .login(session, CKU_USER, PIN)
-                .map(|()| readable_notes(&fixture.module, session)),
+                .map(|()| find_readable_objects(&fixture.module, session)),
         };
         fixture.finalize();
         match served {
-            Ok(served) if served.len() == NOTE_COUNT => {}
+            Ok(served) if served.len() == DATA_OBJECT_COUNT => {}
             Ok(served) => assert!(!fine, "{what}: only {served:?} are readable, but verify passed: {words}"),
             Err(code) => {
                 let known = [
@@ -392,7 +392,7 @@ fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str])
 
 #[test]
 fn bit_flips_are_detected_or_harmless() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("");
     let (flipped, noticed) = flip_bits(&fixture, "token.db", 149, &["token.db-wal", "token.db-shm"]);
     assert!(flipped > 300 && noticed > flipped / 5, "only {noticed} of {flipped} bit flips were detected");
@@ -402,7 +402,7 @@ fn bit_flips_are_detected_or_harmless() {
 /// SQLite itself would keep writing to a moved or deleted file without reporting an error.
 #[test]
 fn moved_or_replaced_token_file_rejects_writes() {
-    let _alone = lock_module();
+    let _guard = lock_module();
     let fixture = FaultFixture::new("");
     fixture.initialize();
     let (module, session) = (&fixture.module, fixture.module.user());
@@ -410,12 +410,16 @@ fn moved_or_replaced_token_file_rejects_writes() {
     let names = ["token.db", "token.db-wal", "token.db-shm"];
     let refused = |word: &str| {
         fixture.take_log();
-        assert_eq!(module.create(session, &note_template(0)), Err(CKR_DEVICE_REMOVED), "{word}: create");
+        assert_eq!(
+            module.create(session, &data_object_template(0)),
+            Err(CKR_DEVICE_REMOVED),
+            "{word}: create"
+        );
         assert_eq!(module.destroy(session, third), Err(CKR_DEVICE_REMOVED), "{word}: destroy");
         assert!(fixture.take_log().contains(word), "the log does not say {word:?}");
-        let mut fleeting = note_template(0);
-        fleeting.remove(1);
-        module.create(session, &fleeting).expect("a session object should not need the token file");
+        let mut session_object = data_object_template(0);
+        session_object.remove(1);
+        module.create(session, &session_object).expect("a session object should not need the token file");
     };
     std::fs::create_dir(fixture.path("away")).expect("create the directory");
     for name in names {
@@ -428,7 +432,7 @@ fn moved_or_replaced_token_file_rejects_writes() {
         std::fs::rename(fixture.path("away").join(name), fixture.path(name)).expect(name);
     }
     module.destroy(session, third).expect("destroy");
-    module.create(session, &note_template(3)).expect("create");
+    module.create(session, &data_object_template(3)).expect("create");
     fixture.finalize();
     fixture.assert_intact("back again");
 }

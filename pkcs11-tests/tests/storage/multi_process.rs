@@ -5,20 +5,20 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::role;
-use pkcs11_tests::{Module, c_program, call, cheap_config, module_path};
+use pkcs11_tests::{Module, call, cheap_config, compile_c_program, module_path};
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 #[test]
 fn c_application_can_fork_wait_and_exit() {
     let (directory, config) = cheap_config();
-    let program = c_program("processes", directory.path());
+    let program = compile_c_program("processes", directory.path());
     let ran =
         Command::new(program).arg(module_path()).env("STRONGROOM_CONFIG", config).output().expect("run");
     let words = String::from_utf8_lossy(&ran.stderr);
@@ -33,7 +33,7 @@ fn headers_compile_as_cplusplus() {
     std::fs::write(&source, text).expect("source");
     let built = Command::new("c++")
         .args(["-Wall", "-Werror", "-fsyntax-only", "-I"])
-        .arg(root().join("include"))
+        .arg(repository_root().join("include"))
         .arg(&source)
         .status()
         .expect("a C++ compiler");
@@ -82,12 +82,12 @@ fn role_writer() {
 fn parse_key_states(output: &str) -> Vec<(bool, String)> {
     let mut words: Vec<(bool, String)> = Vec::new();
     for line in output.lines() {
-        let Some((place, made)) =
+        let Some((offset, made)) =
             line.find("made key").map(|p| (p, true)).or(line.find("gone key").map(|p| (p, false)))
         else {
             continue;
         };
-        let label = line[place + 5..].to_owned();
+        let label = line[offset + 5..].to_owned();
         words.retain(|(_, known)| *known != label);
         words.push((made, label));
     }

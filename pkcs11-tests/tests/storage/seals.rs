@@ -63,118 +63,120 @@ fn run_system_program(program: &str, arguments: &[&str], directory: &Path) {
 
 #[test]
 fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
-    assert_eq!(place.seals(&place.config), [(1, "in use".into())]);
-    place.run_ok(&["seal", "add", "--key-file", "second.seal"]);
-    place.run_ok(&["seal", "add", "--passphrase-file", "words"]);
-    let mode = std::fs::metadata(place.path("second.seal")).expect("the new key file").mode();
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
+    assert_eq!(fixture.list_seal_states(&fixture.config), [(1, "in use".into())]);
+    fixture.run_ok(&["seal", "add", "--key-file", "second.seal"]);
+    fixture.run_ok(&["seal", "add", "--passphrase-file", "words"]);
+    let mode = std::fs::metadata(fixture.path("second.seal")).expect("the new key file").mode();
     assert_eq!(mode & 0o777, 0o600);
     let (second, words) = (
-        place.config_with_seal("key_file = \"second.seal\""),
-        place.config_with_seal("passphrase_file = \"words\""),
+        fixture.config_with_seal("key_file = \"second.seal\""),
+        fixture.config_with_seal("passphrase_file = \"words\""),
     );
-    for config in [&place.config, &second, &words] {
-        place.assert_opens(config, None);
+    for config in [&fixture.config, &second, &words] {
+        fixture.assert_opens(config, None);
     }
     let states = |all: [&str; 3]| (1..).zip(all.map(str::to_owned)).collect::<Vec<_>>();
-    assert_eq!(place.seals(&words), states(["intact", "intact", "in use"]));
+    assert_eq!(fixture.list_seal_states(&words), states(["intact", "intact", "in use"]));
     // Use a credential that `systemd-creds` created from a key file.
-    let held = place.path("credentials");
+    let held = fixture.path("credentials");
     std::fs::create_dir(&held).expect("create the directory");
     let encrypt =
         ["encrypt", "--with-key=tpm2-absent", "--name=strongroom", "second.seal", "strongroom.cred"];
-    run_system_program("systemd-creds", &encrypt, place.directory.path());
+    run_system_program("systemd-creds", &encrypt, fixture.directory.path());
     let decrypt = ["decrypt", "--name=strongroom", "strongroom.cred", "credentials/strongroom"];
-    run_system_program("systemd-creds", &decrypt, place.directory.path());
+    run_system_program("systemd-creds", &decrypt, fixture.directory.path());
     std::fs::set_permissions(held.join("strongroom"), PermissionsExt::from_mode(0o400)).expect("mode");
-    let credential = place.config_with_seal("credential = \"strongroom\"");
-    place.assert_opens(&credential, Some(&held));
+    let credential = fixture.config_with_seal("credential = \"strongroom\"");
+    fixture.assert_opens(&credential, Some(&held));
     // A credential with a different name and key opens the token only after it has been added as a seal.
     std::fs::write(held.join("third"), "e1".repeat(32)).expect("credential");
     std::fs::set_permissions(held.join("third"), PermissionsExt::from_mode(0o440)).expect("mode");
-    let third = place.config_with_seal("credential = \"third\"");
-    place.assert_does_not_open(&third, Some(&held), "credential third) does not open");
-    let mut add = place.command(&place.config, &["seal", "add", "--credential", "third"]);
+    let third = fixture.config_with_seal("credential = \"third\"");
+    fixture.assert_does_not_open(&third, Some(&held), "credential third) does not open");
+    let mut add = fixture.command(&fixture.config, &["seal", "add", "--credential", "third"]);
     stdout_of_success(&add.env("CREDENTIALS_DIRECTORY", &held).run());
-    place.assert_opens(&third, Some(&held));
+    fixture.assert_opens(&third, Some(&held));
     // Each failure to open the token logs its cause.
-    place.assert_does_not_open(&credential, None, "CREDENTIALS_DIRECTORY is not set");
-    place.assert_does_not_open(&credential, Some(place.directory.path()), "strongroom: No such file");
+    fixture.assert_does_not_open(&credential, None, "CREDENTIALS_DIRECTORY is not set");
+    fixture.assert_does_not_open(&credential, Some(fixture.directory.path()), "strongroom: No such file");
     std::fs::set_permissions(held.join("third"), PermissionsExt::from_mode(0o444)).expect("mode");
-    place.assert_does_not_open(&third, Some(&held), "may be read by others");
-    std::fs::write(place.path("words"), "wrong horse\n").expect("passphrase");
-    place.assert_does_not_open(&words, None, "words) does not open");
-    place.assert_does_not_open(
-        &place.config_with_seal("passphrase_file = \"nowhere\""),
+    fixture.assert_does_not_open(&third, Some(&held), "may be read by others");
+    std::fs::write(fixture.path("words"), "wrong horse\n").expect("passphrase");
+    fixture.assert_does_not_open(&words, None, "words) does not open");
+    fixture.assert_does_not_open(
+        &fixture.config_with_seal("passphrase_file = \"nowhere\""),
         None,
         "nowhere: No such file",
     );
     let foreign = SealFixture::new("key_file = \"token.seal\"");
-    std::fs::copy(foreign.path("token.seal"), place.path("foreign.seal")).expect("copy");
-    place.assert_does_not_open(
-        &place.config_with_seal("key_file = \"foreign.seal\""),
+    std::fs::copy(foreign.path("token.seal"), fixture.path("foreign.seal")).expect("copy");
+    fixture.assert_does_not_open(
+        &fixture.config_with_seal("key_file = \"foreign.seal\""),
         None,
         "foreign.seal) does not open",
     );
-    place.run_ok(&["verify"]);
+    fixture.run_ok(&["verify"]);
 }
 
 #[test]
 fn invalid_or_unauthorized_seal_commands_are_rejected() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
-    place.assert_fails(&["seal", "remove", "1"], "the last valid seal");
-    place.assert_fails(&["seal", "remove", "1", "--force"], "the last valid seal");
-    place.assert_fails(&["seal", "remove", "5"], "there is no seal 5");
-    place.assert_fails(&["seal", "add", "--key-file", "token.seal"], "already opens seal 1");
-    place.run_ok(&["seal", "add", "--passphrase-file", "words"]);
-    place.assert_fails(&["seal", "remove", "1"], "the current configuration opens the token with");
-    place.assert_fails(&["seal", "rotate", "--new-passphrase-file", "words"], "not sealed with a passphrase");
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
+    fixture.assert_fails(&["seal", "remove", "1"], "the last valid seal");
+    fixture.assert_fails(&["seal", "remove", "1", "--force"], "the last valid seal");
+    fixture.assert_fails(&["seal", "remove", "5"], "there is no seal 5");
+    fixture.assert_fails(&["seal", "add", "--key-file", "token.seal"], "already opens seal 1");
+    fixture.run_ok(&["seal", "add", "--passphrase-file", "words"]);
+    fixture.assert_fails(&["seal", "remove", "1"], "the current configuration opens the token with");
+    fixture
+        .assert_fails(&["seal", "rotate", "--new-passphrase-file", "words"], "not sealed with a passphrase");
     for words in [&["seal", "add", "--key-file", "x.seal"][..], &["seal", "rotate"], &["seal", "remove", "2"]]
     {
         let by_user = [words, &["--user", "user"]].concat();
-        place.assert_fails(&by_user, "needs an officer");
-        let nobody = place.command(&place.config, words).env_remove("STRONGROOM_OFFICER_PASSWORD").output();
+        fixture.assert_fails(&by_user, "needs an officer");
+        let nobody =
+            fixture.command(&fixture.config, words).env_remove("STRONGROOM_OFFICER_PASSWORD").output();
         assert_eq!(nobody.expect("strongroom").status.code(), Some(1), "{words:?}");
         let wrong =
-            place.command(&place.config, words).env("STRONGROOM_OFFICER_PASSWORD", "wrong-one").output();
+            fixture.command(&fixture.config, words).env("STRONGROOM_OFFICER_PASSWORD", "wrong-one").output();
         assert!(String::from_utf8_lossy(&wrong.expect("strongroom").stderr).contains("wrong"), "{words:?}");
         // Resets the failure count with a correct password: three wrong ones would lock the officer out.
-        place.run_ok(&["audit", "list"]);
+        fixture.run_ok(&["audit", "list"]);
     }
-    assert!(!place.path("x.seal").exists());
-    assert_eq!(place.seals(&place.config).len(), 2);
-    let credential = place.config_with_seal("credential = \"token.seal\"");
-    let mut rotate = place.command(&credential, &["seal", "rotate"]);
-    let output = rotate.env("CREDENTIALS_DIRECTORY", place.directory.path()).run();
+    assert!(!fixture.path("x.seal").exists());
+    assert_eq!(fixture.list_seal_states(&fixture.config).len(), 2);
+    let credential = fixture.config_with_seal("credential = \"token.seal\"");
+    let mut rotate = fixture.command(&credential, &["seal", "rotate"]);
+    let output = rotate.env("CREDENTIALS_DIRECTORY", fixture.directory.path()).run();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("cannot be replaced by this command") && text.contains("seal add"), "{text}");
-    let log = place.run_ok(&["audit", "list"]);
+    let log = fixture.run_ok(&["audit", "list"]);
     let recorded = ["seal-added", "seal-removed", "seal-rotated"].map(|event| log.matches(event).count());
     assert_eq!(recorded, [1, 0, 0], "{log}");
     // --force removes the seal that is in use. After that, only the passphrase opens the token.
-    place.run_ok(&["seal", "remove", "1", "--force"]);
-    place.assert_does_not_open(
-        &place.config,
+    fixture.run_ok(&["seal", "remove", "1", "--force"]);
+    fixture.assert_does_not_open(
+        &fixture.config,
         None,
         "sealed by a passphrase, but the configuration specifies a key file",
     );
-    place.assert_opens(&place.config_with_seal("passphrase_file = \"words\""), None);
+    fixture.assert_opens(&fixture.config_with_seal("passphrase_file = \"words\""), None);
 }
 
 /// If the token file is read-only for this user, nothing changes and the error message gives the reason.
 #[test]
 fn seal_commands_fail_cleanly_on_a_read_only_token() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
     // SAFETY: `geteuid` takes no arguments and has no preconditions.
     let root = unsafe { libc::geteuid() } == 0;
     // The binary is copied, because the unprivileged user may not have access to the build directory.
     let tool = tempfile::tempdir().expect("temporary directory");
     std::fs::set_permissions(tool.path(), PermissionsExt::from_mode(0o755)).expect("mode");
     copy_tool(&tool.path().join("strongroom"));
-    for entry in std::fs::read_dir(place.directory.path()).expect("read the directory") {
+    for entry in std::fs::read_dir(fixture.directory.path()).expect("read the directory") {
         let path = entry.expect("entry").path();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o400)).expect("mode");
         if root {
@@ -182,12 +184,12 @@ fn seal_commands_fail_cleanly_on_a_read_only_token() {
         }
     }
     if root {
-        chown(place.directory.path(), Some(65534), Some(65534)).expect("chown");
+        chown(fixture.directory.path(), Some(65534), Some(65534)).expect("chown");
     }
     for words in [&["seal", "add", "--key-file", "x.seal"][..], &["seal", "rotate"], &["seal", "remove", "1"]]
     {
         let mut command = Command::new(tool.path().join("strongroom"));
-        command.args(words).arg("--config").arg(&place.config).current_dir(place.directory.path());
+        command.args(words).arg("--config").arg(&fixture.config).current_dir(fixture.directory.path());
         command.officer_password(SO_PIN);
         if root {
             command.uid(65534).gid(65534);
@@ -199,18 +201,18 @@ fn seal_commands_fail_cleanly_on_a_read_only_token() {
             "{words:?}: {text}"
         );
     }
-    assert!(!place.path("x.seal").exists());
-    assert_eq!(place.seals(&place.config), [(1, "in use".into())]);
+    assert!(!fixture.path("x.seal").exists());
+    assert_eq!(fixture.list_seal_states(&fixture.config), [(1, "in use".into())]);
 }
 
 /// One program signs, and other processes repeatedly open the token, while an officer rotates the seal key.
 #[test]
 fn seal_rotation_does_not_disturb_running_programs() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
-    let past = place.copy();
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
+    let past = fixture.copy();
     let module = Module::load();
-    module.initialize(&place.config).expect("C_Initialize");
+    module.initialize(&fixture.config).expect("C_Initialize");
     let session = module.user();
     let key = find_test_key(&module, session);
     let (done, signed, opened) = (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
@@ -222,9 +224,9 @@ fn seal_rotation_does_not_disturb_running_programs() {
     };
     std::thread::scope(|scope| {
         scope.spawn(|| again(&signed, &|| assert_eq!(sign(&module, session, key), CKR_OK)));
-        scope.spawn(|| again(&opened, &|| drop(place.run_ok(&["status"]))));
+        scope.spawn(|| again(&opened, &|| drop(fixture.run_ok(&["status"]))));
         for _ in 0..20 {
-            place.run_ok(&["seal", "rotate"]);
+            fixture.run_ok(&["seal", "rotate"]);
             // Wait until both threads have made progress since this rotation before rotating again.
             for count in [&signed, &opened] {
                 let before = count.load(Ordering::Relaxed);
@@ -233,20 +235,22 @@ fn seal_rotation_does_not_disturb_running_programs() {
         }
         done.store(true, Ordering::Relaxed);
     });
-    module.create(session, &[number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)]).expect("writing should still work after the rotations");
+    module
+        .create(session, &[number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)])
+        .expect("writing should still work after the rotations");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    assert_eq!(place.seals(&place.config), [(21, "in use".into())]);
-    place.run_ok(&["verify"]);
-    place.assert_opens(&place.config, None);
+    assert_eq!(fixture.list_seal_states(&fixture.config), [(21, "in use".into())]);
+    fixture.run_ok(&["verify"]);
+    fixture.assert_opens(&fixture.config, None);
     // The old seal key opens only the old copy of the file, and the new key only the file after the rotation.
     past.assert_opens(&past.config, None);
-    std::fs::copy(past.path("token.seal"), place.path("old.seal")).expect("copy");
-    place.assert_does_not_open(
-        &place.config_with_seal("key_file = \"old.seal\""),
+    std::fs::copy(past.path("token.seal"), fixture.path("old.seal")).expect("copy");
+    fixture.assert_does_not_open(
+        &fixture.config_with_seal("key_file = \"old.seal\""),
         None,
         "or the one from its last rotation",
     );
-    std::fs::copy(place.path("token.seal"), past.path("new.seal")).expect("copy");
+    std::fs::copy(fixture.path("token.seal"), past.path("new.seal")).expect("copy");
     past.assert_does_not_open(
         &past.config_with_seal("key_file = \"new.seal\""),
         None,
@@ -262,15 +266,15 @@ fn seal_row_offset(file: &[u8], name: &str) -> usize {
 
 #[test]
 fn a_removed_seal_is_gone_from_the_disk() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
-    place.run_ok(&["seal", "add", "--key-file", "second.seal"]);
-    let file = std::fs::read(place.path("token.db")).expect("token file");
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
+    fixture.run_ok(&["seal", "add", "--key-file", "second.seal"]);
+    let file = std::fs::read(fixture.path("token.db")).expect("token file");
     let at = seal_row_offset(&file, "seal-2");
     // The two parts of the row to search for: the salt and the encrypted file key.
     let parts = [&file[at + 18..at + 34], &file[at + 54..at + 102]];
     let traces = || {
-        let read = |name: &&str| std::fs::read(place.path(name)).unwrap_or_default();
+        let read = |name: &&str| std::fs::read(fixture.path(name)).unwrap_or_default();
         let files = ["token.db", "token.db-wal"].iter().map(read).collect::<Vec<_>>();
         let has =
             |part: &&[u8]| files.iter().any(|file| file.windows(part.len()).any(|bytes| bytes == *part));
@@ -279,37 +283,41 @@ fn a_removed_seal_is_gone_from_the_disk() {
     assert_eq!(traces(), 2);
     // Another program has the token open, but is not reading at the moment.
     let module = Module::load();
-    module.initialize(&place.config).expect("C_Initialize");
+    module.initialize(&fixture.config).expect("C_Initialize");
     let session = module.user();
-    place.run_ok(&["seal", "remove", "2"]);
+    fixture.run_ok(&["seal", "remove", "2"]);
     assert_eq!(traces(), 0);
     check(call!(module, C_CloseSession, session)).expect("C_CloseSession");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-    place.assert_does_not_open(&place.config_with_seal("key_file = \"second.seal\""), None, "does not open");
+    fixture.assert_does_not_open(
+        &fixture.config_with_seal("key_file = \"second.seal\""),
+        None,
+        "does not open",
+    );
 }
 
 #[test]
 fn damaged_seal_is_reported_and_other_seals_still_work() {
-    let _one = MODULE_LOCK.lock();
-    let place = SealFixture::new("key_file = \"token.seal\"");
-    place.run_ok(&["seal", "add", "--passphrase-file", "words"]);
-    let words = place.config_with_seal("passphrase_file = \"words\"");
-    let good = std::fs::read(place.path("token.db")).expect("token file");
+    let _guard = MODULE_LOCK.lock();
+    let fixture = SealFixture::new("key_file = \"token.seal\"");
+    fixture.run_ok(&["seal", "add", "--passphrase-file", "words"]);
+    let words = fixture.config_with_seal("passphrase_file = \"words\"");
+    let good = std::fs::read(fixture.path("token.db")).expect("token file");
     let at = seal_row_offset(&good, "seal-1");
-    for (position, why) in
+    for (position, expected_message) in
         [(0, "seal 1 in the file is damaged"), (1, "seal 1 in the file is damaged"), (60, "does not open")]
     {
         let mut altered = good.clone();
         altered[at + position] ^= if position == 1 { 3 } else { 0x40 };
-        std::fs::write(place.path("token.db"), altered).expect("write");
-        place.assert_does_not_open(&place.config, None, why);
-        place.assert_opens(&words, None);
-        assert_eq!(place.seals(&words), [(1, "altered".into()), (2, "in use".into())]);
-        let verify = place.command(&words, &["verify"]).run();
+        std::fs::write(fixture.path("token.db"), altered).expect("write");
+        fixture.assert_does_not_open(&fixture.config, None, expected_message);
+        fixture.assert_opens(&words, None);
+        assert_eq!(fixture.list_seal_states(&words), [(1, "altered".into()), (2, "in use".into())]);
+        let verify = fixture.command(&words, &["verify"]).run();
         assert!(String::from_utf8_lossy(&verify.stderr).contains("seal 1 was altered"), "{verify:?}");
-        let doctor = place.command(&words, &["doctor"]).run();
+        let doctor = fixture.command(&words, &["doctor"]).run();
         assert!(String::from_utf8_lossy(&doctor.stderr).contains("seals: altered: 1"), "{doctor:?}");
     }
-    stdout_of_success(&place.command(&words, &["seal", "remove", "1"]).run());
-    stdout_of_success(&place.command(&words, &["verify"]).run());
+    stdout_of_success(&fixture.command(&words, &["seal", "remove", "1"]).run());
+    stdout_of_success(&fixture.command(&words, &["verify"]).run());
 }

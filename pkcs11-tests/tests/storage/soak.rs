@@ -17,8 +17,8 @@ use std::ptr::null_mut;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-const PROCESSES: usize = 8;
-const THREADS: usize = 4;
+const WORKER_PROCESS_COUNT: usize = 8;
+const THREADS_PER_WORKER: usize = 4;
 /// The minimum numbers of killed processes and of created keys. A shorter run proves nothing, so the test continues
 /// until both are reached.
 const MIN_KILLS_AND_KEYS: (usize, usize) = (8, 50);
@@ -27,7 +27,7 @@ const MIN_KILLS_AND_KEYS: (usize, usize) = (8, 50);
 const LABEL_PREFIX: &str = "storm-";
 
 /// Reports an event to the parent process. It is a single write, so a kill cannot truncate it.
-fn report(word: &str, label: &str) {
+fn report_event(word: &str, label: &str) {
     std::io::stdout().write_all(format!("{word} {label}\n").as_bytes()).expect("a pipe");
 }
 
@@ -38,12 +38,12 @@ fn churn_keys(module: &Module, name: &str) {
         let label = format!("{name}-{round}");
         let template = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
         let key = module.generate(session, CKM_AES_KEY_GEN, &template).expect("C_GenerateKey");
-        report("made", &label);
+        report_event("made", &label);
         if round % 3 == 2 {
             // If the process is killed during this call, the key may or may not exist.
-            report("ending", &label);
+            report_event("ending", &label);
             assert_eq!(module.destroy(session, key), Ok(()));
-            report("ended", &label);
+            report_event("ended", &label);
         }
     }
 }
@@ -57,7 +57,7 @@ fn role_worker() {
     module.login(session, CKU_USER, PIN).expect("the right PIN");
     let process = std::process::id();
     std::thread::scope(|scope| {
-        for thread in 0..THREADS {
+        for thread in 0..THREADS_PER_WORKER {
             let module = &module;
             scope.spawn(move || churn_keys(module, &format!("{LABEL_PREFIX}{process}-{thread}")));
         }
@@ -109,10 +109,13 @@ impl WorkerReports {
 fn run_stress_test(config: &Path, rng: &mut SeededRng, reports: &mut WorkerReports) -> usize {
     let (sender, receiver): (Sender<String>, Receiver<String>) = channel();
     let end = Instant::now() + Duration::from_secs(env_setting("SOAK_SECONDS", 5));
-    let mut running: Vec<Child> = (0..PROCESSES).map(|_| spawn_worker(config, &sender)).collect();
+    let mut running: Vec<Child> = (0..WORKER_PROCESS_COUNT).map(|_| spawn_worker(config, &sender)).collect();
     let mut killed = 0;
     let kill = |child: &mut Child| {
-        assert!(child.try_wait().expect("the process status").is_none(), "a worker exited before it was killed");
+        assert!(
+            child.try_wait().expect("the process status").is_none(),
+            "a worker exited before it was killed"
+        );
         child.kill().expect("kill -9");
         child.wait().expect("wait for the process to exit");
     };
@@ -120,9 +123,9 @@ fn run_stress_test(config: &Path, rng: &mut SeededRng, reports: &mut WorkerRepor
         || killed < MIN_KILLS_AND_KEYS.0
         || reports.created.len() < MIN_KILLS_AND_KEYS.1
     {
-        std::thread::sleep(Duration::from_millis(rng.below(600) as u64));
+        std::thread::sleep(Duration::from_millis(rng.next_below(600) as u64));
         reports.record(receiver.try_iter());
-        let one = &mut running[rng.below(PROCESSES)];
+        let one = &mut running[rng.next_below(WORKER_PROCESS_COUNT)];
         kill(one);
         killed += 1;
         *one = spawn_worker(config, &sender);
@@ -130,11 +133,11 @@ fn run_stress_test(config: &Path, rng: &mut SeededRng, reports: &mut WorkerRepor
     running.iter_mut().for_each(kill);
     drop(sender);
     reports.record(receiver.iter());
-    killed + PROCESSES
+    killed + WORKER_PROCESS_COUNT
 }
 
 /// Returns the labels of all secret keys in the token.
-fn labels(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
+fn list_secret_key_labels(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> {
     let keys = module.find(session, &[number(CKA_CLASS, CKO_SECRET_KEY)]).expect("C_FindObjects");
     let label = |key| module.attribute(session, key, CKA_LABEL).expect("CKA_LABEL");
     keys.into_iter().map(|key| String::from_utf8(label(key)).expect("text")).collect()
@@ -151,17 +154,18 @@ fn killed_processes_cause_no_data_loss_or_lockout() {
     let mut reports = WorkerReports::default();
     let killed = run_stress_test(&config, &mut SeededRng(seed), &mut reports);
     let session = module.user();
-    let there = labels(&module, session);
-    let once: BTreeSet<_> = there.iter().cloned().collect();
-    assert_eq!(there.len(), once.len(), "a key label occurs twice");
+    let stored_labels = list_secret_key_labels(&module, session);
+    let once: BTreeSet<_> = stored_labels.iter().cloned().collect();
+    assert_eq!(stored_labels.len(), once.len(), "a key label occurs twice");
     println!("{killed} kills; {} keys made, {} destroyed", reports.created.len(), reports.destroyed.len());
     let lost: Vec<_> = reports.created.difference(&once).collect();
     assert!(lost.is_empty(), "keys that were created with CKR_OK are lost: {lost:?}");
     let back: Vec<_> = reports.destroyed.intersection(&once).collect();
     assert!(back.is_empty(), "destroyed keys still exist: {back:?}");
     // There may be more keys than were reported: at most one for each thread that was killed before its report.
-    let silent = there.len() - reports.created.len() - reports.destroying.intersection(&once).count();
-    assert!(silent <= killed * THREADS, "too many unreported keys: {silent}");
+    let unreported =
+        stored_labels.len() - reports.created.len() - reports.destroying.intersection(&once).count();
+    assert!(unreported <= killed * THREADS_PER_WORKER, "too many unreported keys: {unreported}");
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     cli::command(&config, &["verify"]).expect_success();
 }

@@ -14,11 +14,11 @@ use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-const NOBODY: u32 = 65534;
-const OK: &str = "0x0";
+const NOBODY_UID: u32 = 65534;
+const CKR_OK_TEXT: &str = "0x0";
 
-fn format_result(answer: pkcs11_tests::Result<()>) -> String {
-    format!("{:#x}", answer.err().unwrap_or(CKR_OK))
+fn format_result(result: pkcs11_tests::Result<()>) -> String {
+    format!("{:#x}", result.err().unwrap_or(CKR_OK))
 }
 
 fn format_code(code: CK_RV) -> String {
@@ -76,11 +76,11 @@ fn role_client() {
 fn wait_for_code(client: &mut Role, words: &str, expected: CK_RV) {
     let began = Instant::now();
     loop {
-        let answer = client.request(words);
-        if answer == format_code(expected) {
+        let result = client.request(words);
+        if result == format_code(expected) {
             return;
         }
-        assert!(began.elapsed() < Duration::from_secs(20), "{words}: still {answer}");
+        assert!(began.elapsed() < Duration::from_secs(20), "{words}: still {result}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -89,16 +89,16 @@ fn wait_for_code(client: &mut Role, words: &str, expected: CK_RV) {
 struct DiskFixture {
     module: Module,
     folder: PathBuf,
-    _turn: MutexGuard<'static, ()>,
+    _guard: MutexGuard<'static, ()>,
 }
 
 impl DiskFixture {
     fn new(directory: &Path, keys: &[&str]) -> DiskFixture {
         let text = "[[slot]]\nid = 0\npath = \"token.db\"\nmax_failures = 4\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(directory.join("config.toml"), text).expect("configuration");
-        static TURN: Mutex<()> = Mutex::new(());
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let fixture = DiskFixture { module: Module::load(), folder: directory.to_owned(), _turn: turn };
+        static MODULE_LOCK: Mutex<()> = Mutex::new(());
+        let guard = MODULE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let fixture = DiskFixture { module: Module::load(), folder: directory.to_owned(), _guard: guard };
         fixture.module.initialize(&fixture.config()).expect("C_Initialize");
         fixture.module.create_token();
         let session = fixture.module.user();
@@ -132,20 +132,24 @@ impl DiskFixture {
     /// Writes a configuration for the Unix user `nobody`, with a separate copy of the seal key and read access to the
     /// token.
     fn read_only_user_config(&self) -> PathBuf {
-        let theirs = self.folder.join("theirs");
-        std::fs::create_dir(&theirs).expect("create the directory");
+        let reader_directory = self.folder.join("theirs");
+        std::fs::create_dir(&reader_directory).expect("create the directory");
         let text = std::fs::read_to_string(self.config()).expect("configuration");
         let token = format!("{:?}", self.folder.join("token.db"));
-        let text = format!("log = {:?}\n{text}[slot.seal]\nkey_file = \"token.seal\"\n", theirs.join("log"));
-        std::fs::write(theirs.join("config.toml"), text.replace("\"token.db\"", &token))
+        let text = format!(
+            "log = {:?}\n{text}[slot.seal]\nkey_file = \"token.seal\"\n",
+            reader_directory.join("log")
+        );
+        std::fs::write(reader_directory.join("config.toml"), text.replace("\"token.db\"", &token))
             .expect("configuration");
-        std::fs::copy(self.folder.join("token.seal"), theirs.join("token.seal")).expect("seal key");
+        std::fs::copy(self.folder.join("token.seal"), reader_directory.join("token.seal")).expect("seal key");
         for name in ["", "config.toml", "token.seal"] {
-            chown(theirs.join(name), Some(NOBODY), Some(NOBODY)).expect("these tests need root");
+            chown(reader_directory.join(name), Some(NOBODY_UID), Some(NOBODY_UID))
+                .expect("these tests need root");
         }
         self.set_mode("", 0o755);
         self.set_mode("token.db", 0o644);
-        theirs.join("config.toml")
+        reader_directory.join("config.toml")
     }
 }
 
@@ -154,11 +158,11 @@ fn read_only_unix_user_sees_every_change() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let fixture = DiskFixture::new(directory.path(), &["first", "second", "third", "last"]);
     let mut reader = Role::start(&fixture.read_only_user_config(), "role_client");
-    assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
+    assert_eq!(reader.request(&format!("as {NOBODY_UID}")), CKR_OK_TEXT);
     let pin = std::str::from_utf8(PIN).expect("text");
-    assert_eq!(reader.request(&format!("login {pin}")), OK);
+    assert_eq!(reader.request(&format!("login {pin}")), CKR_OK_TEXT);
     for key in ["first", "second", "third", "last"] {
-        assert_eq!(reader.request(&format!("sign {key}")), OK, "{key}");
+        assert_eq!(reader.request(&format!("sign {key}")), CKR_OK_TEXT, "{key}");
     }
     // Changes made by a process that opens the token, keeps it open, and then closes it.
     let session = fixture.open();
@@ -168,21 +172,26 @@ fn read_only_unix_user_sees_every_change() {
     wait_for_code(&mut reader, "sign second", CKR_KEY_HANDLE_INVALID);
     fixture.module.set_pin(session, PIN, b"another-pin").expect("C_SetPIN");
     assert_eq!(reader.request(&format!("login {pin}")), format_code(CKR_PIN_INCORRECT));
-    assert_eq!(reader.request("login another-pin"), OK);
-    assert_eq!(reader.request("sign third"), OK);
+    assert_eq!(reader.request("login another-pin"), CKR_OK_TEXT);
+    assert_eq!(reader.request("sign third"), CKR_OK_TEXT);
     fixture.module.set_pin(session, b"another-pin", PIN).expect("C_SetPIN");
     fixture.close();
     let session = fixture.open();
     fixture.destroy(session, "third");
     fixture.close();
     wait_for_code(&mut reader, "sign third", CKR_KEY_HANDLE_INVALID);
-    assert_eq!(reader.request(&format!("login {pin}")), OK);
-    assert_eq!(reader.request("sign last"), OK);
+    assert_eq!(reader.request(&format!("login {pin}")), CKR_OK_TEXT);
+    assert_eq!(reader.request("sign last"), CKR_OK_TEXT);
     assert_eq!(reader.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
     reader.finish();
     for entry in std::fs::read_dir(directory.path()).expect("read the directory").flatten() {
-        let theirs = entry.metadata().expect("entry").uid() == NOBODY;
-        assert_eq!(theirs, entry.file_name() == "theirs", "unexpected owner of {:?}: the reader must create no token files", entry.file_name());
+        let owned_by_reader = entry.metadata().expect("entry").uid() == NOBODY_UID;
+        assert_eq!(
+            owned_by_reader,
+            entry.file_name() == "theirs",
+            "unexpected owner of {:?}: the reader must create no token files",
+            entry.file_name()
+        );
     }
 }
 
@@ -195,15 +204,15 @@ fn unreadable_wal_makes_the_token_unavailable() {
     generate_key(&fixture.module, session, "another").expect("key");
     let config = fixture.read_only_user_config();
     let mut reader = Role::start(&config, "role_client");
-    assert_eq!(reader.request(&format!("as {NOBODY}")), OK);
+    assert_eq!(reader.request(&format!("as {NOBODY_UID}")), CKR_OK_TEXT);
     let login = format!("login {}", std::str::from_utf8(PIN).expect("text"));
     assert_eq!(reader.request(&login), format_code(CKR_TOKEN_NOT_RECOGNIZED));
     let log = std::fs::read_to_string(config.with_file_name("log")).expect("log");
     assert!(log.contains("token.db-wal: this user cannot read this file") && log.contains("chmod"), "{log}");
     fixture.set_mode("token.db-wal", 0o644);
     fixture.set_mode("token.db-shm", 0o644);
-    assert_eq!(reader.request(&login), OK);
-    assert_eq!(reader.request("sign another"), OK);
+    assert_eq!(reader.request(&login), CKR_OK_TEXT);
+    assert_eq!(reader.request("sign another"), CKR_OK_TEXT);
     reader.finish();
     fixture.close();
 }
@@ -235,7 +244,9 @@ fn open_token_survives_read_only_and_writable_remounts() {
 fn role_mounts() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let (here, there) = (directory.path().join("here"), directory.path().join("there"));
-    [&here, &there].iter().for_each(|directory| std::fs::create_dir(directory).expect("create the directory"));
+    [&here, &there]
+        .iter()
+        .for_each(|directory| std::fs::create_dir(directory).expect("create the directory"));
     let fixture = DiskFixture::new(&here, &["first", "second"]);
     let show_read_only = || {
         mount(&["--bind", here.to_str().expect("path")], &there);
@@ -244,21 +255,21 @@ fn role_mounts() {
     show_read_only();
     let mut client = Role::start(&there.join("config.toml"), "role_client");
     let login = format!("login {}", std::str::from_utf8(PIN).expect("text"));
-    assert_eq!(client.request(&login), OK);
-    assert_eq!(client.request("sign first"), OK);
+    assert_eq!(client.request(&login), CKR_OK_TEXT);
+    assert_eq!(client.request("sign first"), CKR_OK_TEXT);
     assert_eq!(client.request("make new"), format_code(CKR_TOKEN_WRITE_PROTECTED));
     let session = fixture.open();
     fixture.destroy(session, "first");
     wait_for_code(&mut client, "sign first", CKR_KEY_HANDLE_INVALID);
     mount(&["-o", "remount,bind,rw"], &there);
-    assert_eq!(client.request("make new"), OK);
-    assert_eq!(client.request("sign new"), OK);
+    assert_eq!(client.request("make new"), CKR_OK_TEXT);
+    assert_eq!(client.request("sign new"), CKR_OK_TEXT);
     show_read_only();
     assert_eq!(client.request("make newer"), format_code(CKR_TOKEN_WRITE_PROTECTED));
-    assert_eq!(client.request(&login), OK);
+    assert_eq!(client.request(&login), CKR_OK_TEXT);
     fixture.destroy(session, "new");
     wait_for_code(&mut client, "sign new", CKR_KEY_HANDLE_INVALID);
-    assert_eq!(client.request("sign second"), OK);
+    assert_eq!(client.request("sign second"), CKR_OK_TEXT);
     client.finish();
     fixture.close();
 }
@@ -287,15 +298,15 @@ fn role_full_disk() {
     let login = |pin: &[u8], more: &[(&str, CK_RV)]| {
         fill_disk(disk.path());
         let mut client = Role::start(&fixture.config(), "role_client");
-        let answer = client.request(&format!("login {}", std::str::from_utf8(pin).expect("text")));
+        let result = client.request(&format!("login {}", std::str::from_utf8(pin).expect("text")));
         for (words, expected) in more {
             assert_eq!(client.request(words), format_code(*expected), "{words}");
         }
         client.finish();
-        answer
+        result
     };
     for _ in 0..3 {
-        assert_eq!(login(PIN, &[("sign key", CKR_OK), ("make new", CKR_DEVICE_MEMORY)]), OK);
+        assert_eq!(login(PIN, &[("sign key", CKR_OK), ("make new", CKR_DEVICE_MEMORY)]), CKR_OK_TEXT);
     }
     let mut doctor = Command::new(pkcs11_tests::tool_path());
     let ran =

@@ -41,44 +41,44 @@ use std::ptr::null_mut;
 /// Runs one vector. Returns false if the module does not support what the vector tests.
 type VectorRunner = fn(&Vector) -> bool;
 
-fn runner(directory: &str, file: &str) -> VectorRunner {
+fn select_runner(directory: &str, file: &str) -> VectorRunner {
     match (directory, file) {
         ("ECB" | "CBC", _) => symmetric::block,
-        ("CFB", name) if name.starts_with("CFB128") => symmetric::cfb128,
-        ("CFB", name) if name.starts_with("CFB8") => symmetric::cfb8,
-        ("CFB", _) => symmetric::cfb1,
-        ("CTS", _) => symmetric::cts,
-        ("OFB", _) => symmetric::ofb,
-        ("XTS", _) => symmetric::xts,
-        ("ChaCha20", _) => symmetric::chacha20,
-        ("GCM", _) => symmetric::gcm,
-        ("CTR", _) => symmetric::ctr,
-        ("3DES", _) => symmetric::triple_des,
-        ("CMAC", _) => digests::cmac,
-        ("HMAC", _) => digests::hmac,
-        ("XCBC", _) => digests::xcbc,
-        ("keywrap", _) => symmetric::key_wrap,
+        ("CFB", name) if name.starts_with("CFB128") => symmetric::run_cfb128_vector,
+        ("CFB", name) if name.starts_with("CFB8") => symmetric::run_cfb8_vector,
+        ("CFB", _) => symmetric::run_cfb1_vector,
+        ("CTS", _) => symmetric::run_cts_vector,
+        ("OFB", _) => symmetric::run_ofb_vector,
+        ("XTS", _) => symmetric::run_xts_vector,
+        ("ChaCha20", _) => symmetric::run_chacha20_vector,
+        ("GCM", _) => symmetric::run_gcm_vector,
+        ("CTR", _) => symmetric::run_ctr_vector,
+        ("3DES", _) => symmetric::run_triple_des_vector,
+        ("CMAC", _) => digests::run_cmac_vector,
+        ("HMAC", _) => digests::run_hmac_vector,
+        ("XCBC", _) => digests::run_xcbc_vector,
+        ("keywrap", _) => symmetric::run_key_wrap_vector,
         ("SHA1" | "SHA2" | "SHA3" | "blake2", _) => digests::digest,
-        ("SHAKE", _) => digests::shake,
-        ("RSA", name) if name.contains("PSS") => asymmetric::rsa_pss,
-        ("RSA", _) => asymmetric::rsa_pkcs1,
-        ("ECDSA", "SigVer.rsp") => asymmetric::ecdsa,
-        ("ECDSA", "PKV.rsp") => asymmetric::public_key,
-        ("ECDSA", "KeyPair.rsp") => asymmetric::key_pair,
-        ("ECDH", _) => asymmetric::ecdh,
-        ("KBKDF", "nist-800-108-KBKDF-CTR.txt") => derivation::counter_mode,
-        ("KBKDF", "sp800_108_fb.vec") => derivation::feedback_mode,
-        ("KBKDF", "sp800_108_pipe.vec") => derivation::double_pipeline_mode,
-        ("KBKDF", _) => derivation::chained,
+        ("SHAKE", _) => digests::run_shake_vector,
+        ("RSA", name) if name.contains("PSS") => asymmetric::run_rsa_pss_vector,
+        ("RSA", _) => asymmetric::run_rsa_pkcs1_vector,
+        ("ECDSA", "SigVer.rsp") => asymmetric::run_ecdsa_vector,
+        ("ECDSA", "PKV.rsp") => asymmetric::run_public_key_vector,
+        ("ECDSA", "KeyPair.rsp") => asymmetric::run_key_pair_vector,
+        ("ECDH", _) => asymmetric::run_ecdh_vector,
+        ("KBKDF", "nist-800-108-KBKDF-CTR.txt") => derivation::run_counter_mode_vector,
+        ("KBKDF", "sp800_108_fb.vec") => derivation::run_feedback_mode_vector,
+        ("KBKDF", "sp800_108_pipe.vec") => derivation::run_double_pipeline_vector,
+        ("KBKDF", _) => derivation::run_chained_mode_vector,
         ("TLS12", "tls.fax") => tls12::keys,
-        ("TLS12", _) => tls12::extended_master_secret,
-        ("IKE", "ikev2.fax") => ike::ikev2,
-        ("IKE", _) => ike::ikev1,
+        ("TLS12", _) => tls12::run_extended_master_secret_vector,
+        ("IKE", "ikev2.fax") => ike::run_ikev2_vector,
+        ("IKE", _) => ike::run_ikev1_vector,
         _ => panic!("no runner for {directory}/{file}"),
     }
 }
 
-fn files(directory: &Path) -> Vec<PathBuf> {
+fn list_directory(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
     let mut found: Vec<_> = entries.map(|entry| entry.expect("entry").path()).collect();
     found.sort();
@@ -89,14 +89,14 @@ fn run_all_vector_files() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("vectors/nist");
     // For each directory: (vectors that passed, negative vectors among them).
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();
-    for directory in files(&root) {
+    for directory in list_directory(&root) {
         let name = directory.file_name().expect("name").to_string_lossy().into_owned();
         // These vectors test a bare KDF, which has no mechanism: `src/crypto/derive.rs` runs them.
         if name == "KDF" {
             continue;
         }
-        for path in files(&directory) {
-            let run = runner(&name, &path.file_name().expect("name").to_string_lossy());
+        for path in list_directory(&directory) {
+            let run = select_runner(&name, &path.file_name().expect("name").to_string_lossy());
             let before = counts.entry(name.clone()).or_default().0;
             for vector in nist::file::read(&path) {
                 if run(&vector) {
@@ -147,26 +147,26 @@ type SetRunner = fn(&mut VectorCounts);
 /// The vector sets of Project Wycheproof and NIST's ACVP: name, runner, minimum number of vectors, and minimum number
 /// of negative vectors.
 const VECTOR_SETS: [(&str, SetRunner, usize, usize); 20] = [
-    ("ML-DSA of ACVP", acvp::signatures::ml_dsa, 70, 40),
-    ("SLH-DSA of ACVP", acvp::signatures::slh_dsa, 40, 20),
+    ("ML-DSA of ACVP", acvp::signatures::run_ml_dsa_vectors, 70, 40),
+    ("SLH-DSA of ACVP", acvp::signatures::run_slh_dsa_vectors, 40, 20),
     ("HSS", published::others::run_hss_vectors, 6, 4),
     ("Diffie-Hellman", published::others::run_dh_vectors, 2, 0),
-    ("ECDSA", signatures::ecdsa, 100, 50),
-    ("EdDSA", signatures::eddsa, 8, 4),
-    ("RSA PKCS#1", signatures::rsa_pkcs1, 50, 20),
-    ("RSA-PSS", signatures::rsa_pss, 50, 20),
-    ("ML-DSA", signatures::ml_dsa, 10, 5),
+    ("ECDSA", signatures::run_ecdsa_vectors, 100, 50),
+    ("EdDSA", signatures::run_eddsa_vectors, 8, 4),
+    ("RSA PKCS#1", signatures::run_rsa_pkcs1_vectors, 50, 20),
+    ("RSA-PSS", signatures::run_rsa_pss_vectors, 50, 20),
+    ("ML-DSA", signatures::run_ml_dsa_vectors, 10, 5),
     ("AEAD", ciphers::run_aead_vectors, 15, 8),
     ("ciphers", ciphers::run_cipher_vectors, 3, 2),
     ("key wrap", ciphers::run_key_wrap_vectors, 15, 8),
     ("MAC", ciphers::run_mac_vectors, 50, 10),
     ("GMAC", ciphers::run_gmac_vectors, 3, 1),
-    ("ECDH", secrets::ecdh, 20, 5),
-    ("XDH", secrets::xdh, 5, 0),
-    ("HKDF", secrets::hkdf, 20, 5),
-    ("PBKDF2", secrets::pbkdf2, 8, 0),
-    ("ML-KEM", secrets::ml_kem, 10, 0),
-    ("RSA-OAEP", secrets::rsa_oaep, 50, 20),
+    ("ECDH", secrets::run_ecdh_vectors, 20, 5),
+    ("XDH", secrets::run_xdh_vectors, 5, 0),
+    ("HKDF", secrets::run_hkdf_vectors, 20, 5),
+    ("PBKDF2", secrets::run_pbkdf2_vectors, 8, 0),
+    ("ML-KEM", secrets::run_ml_kem_vectors, 10, 0),
+    ("RSA-OAEP", secrets::run_rsa_oaep_vectors, 50, 20),
 ];
 
 fn run_all_vector_sets() {
@@ -178,13 +178,13 @@ fn run_all_vector_sets() {
         assert!(count.0 >= minimum && count.1 >= refused, "{name}: {}, {}", count.0, count.1);
     }
     let mut count = VectorCounts::default();
-    secrets::rsa_pkcs1(&mut count);
+    secrets::run_rsa_pkcs1_decryption_vectors(&mut count);
     assert!(count.0 > 20, "{}", count.0);
 }
 
 /// Advertised mechanisms without a published vector, and the reason. Mechanisms that only generate keys are random,
 /// and need none.
-const WITHOUT: &[(&str, &[CK_MECHANISM_TYPE])] = &[
+const MECHANISMS_WITHOUT_VECTORS: &[(&str, &[CK_MECHANISM_TYPE])] = &[
     ("nobody publishes any; its two halves, OAEP and KWP, pass theirs", &[CKM_RSA_AES_KEY_WRAP]),
     (
         "the same; its parts, agreement, X9.63's KDF and KWP, pass theirs",
@@ -218,7 +218,7 @@ fn all_vectors_pass_and_cover_every_mechanism() {
     let mut kinds = vec![0; count as usize];
     assert_eq!(call!(module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
     let passed = published::calls::passed_mechanisms();
-    let excused = |kind| WITHOUT.iter().any(|(_, kinds)| kinds.contains(&kind));
+    let excused = |kind| MECHANISMS_WITHOUT_VECTORS.iter().any(|(_, kinds)| kinds.contains(&kind));
     let mut missing = Vec::new();
     for kind in kinds {
         let mut info = CK_MECHANISM_INFO::default();

@@ -5,7 +5,7 @@ use pkcs11_tests::cli;
 use pkcs11_tests::kms::key_store;
 use pkcs11_tests::kms::key_store::{KeyStore, REGION};
 use pkcs11_tests::kms::{
-    Certificates, Connection, ExternalKeyStore, KmsConnector, Request, base64, bytes, integrity,
+    Certificates, Connection, ExternalKeyStore, KmsConnector, Request, base64, bytes, compute_integrity_value,
 };
 use pkcs11_tests::vectors::hex;
 use pkcs11_tests::wait::poll_until_some;
@@ -14,7 +14,7 @@ use std::collections::HashSet;
 use std::process::Command;
 
 /// Encrypts, checks the response against the specification, checks that it decrypts, and returns it.
-fn round_trip(
+fn assert_round_trip(
     kms: &mut Connection,
     store: &ExternalKeyStore,
     plaintext: &[u8],
@@ -32,7 +32,7 @@ fn round_trip(
     .map(|name| bytes(&encrypted[name]));
     assert_eq!((ciphertext.len(), tag.len()), (plaintext.len(), 16), "{what}");
     assert!([12, 16].contains(&iv.len()) && metadata.len() <= 20, "{what}: {encrypted}");
-    let expected = integrity(additional.unwrap_or_default(), &metadata, &iv, &ciphertext, &tag);
+    let expected = compute_integrity_value(additional.unwrap_or_default(), &metadata, &iv, &ciphertext, &tag);
     assert_eq!(value, expected, "{what}");
     assert!(encrypted.as_object().expect("fields").values().all(Value::is_string), "{what}: {encrypted}");
     let decrypted = kms.request(&store.decrypt("orders", &encrypted, additional)).expect_ok();
@@ -42,7 +42,7 @@ fn round_trip(
 
 #[test]
 fn integrity_value_matches_the_published_example() {
-    let value = integrity(
+    let value = compute_integrity_value(
         b"project=nile,department=marketing",
         b"key_version=1",
         &hex("1ccae5470f39700254779031"),
@@ -65,13 +65,13 @@ fn encrypt_and_decrypt_round_trip() {
     let mut ivs = HashSet::new();
     for (plaintext, additional) in sizes {
         let additional = additional.map(|length| &data[..length]);
-        let encrypted = round_trip(&mut kms, &fixture.pay, &data[..plaintext], additional);
+        let encrypted = assert_round_trip(&mut kms, &fixture.pay, &data[..plaintext], additional);
         assert!(ivs.insert(bytes(&encrypted["initializationVector"])), "an IV was repeated");
     }
 }
 
 #[test]
-fn optional_fields_may_be_absent_and_unknown_ones_present() {
+fn missing_optional_fields_and_unknown_fields_are_accepted() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
@@ -80,7 +80,7 @@ fn optional_fields_may_be_absent_and_unknown_ones_present() {
         move |body: &mut Value| drop(body.as_object_mut().expect("fields").remove(name).expect(name))
     };
     let encrypted =
-        kms.request(&bare.clone().with(without("ciphertextDataIntegrityValueAlgorithm"))).expect_ok();
+        kms.request(&bare.clone().edit_body(without("ciphertextDataIntegrityValueAlgorithm"))).expect_ok();
     assert_eq!(encrypted.get("ciphertextDataIntegrityValue"), None);
     let changes: [fn(&mut Value); 5] = [
         |body| drop(body["requestMetadata"].as_object_mut().expect("fields").remove("kmsViaService")),
@@ -90,10 +90,10 @@ fn optional_fields_may_be_absent_and_unknown_ones_present() {
         |body| body["fieldOfTheFuture"] = json!({"deep": [1, 2.5, null]}),
     ];
     for change in changes {
-        kms.request(&bare.clone().with(change)).expect_ok();
+        kms.request(&bare.clone().edit_body(change)).expect_ok();
     }
     let long = format!("arn:aws:iam::123456789012:user/{}", "a".repeat(2017));
-    let long = bare.with(|body| body["requestMetadata"]["awsPrincipalArn"] = long.into());
+    let long = bare.edit_body(|body| body["requestMetadata"]["awsPrincipalArn"] = long.into());
     kms.request(&long).expect_ok();
 }
 
@@ -124,7 +124,7 @@ fn health_and_metadata_have_all_fields() {
 }
 
 #[test]
-fn a_load_balancer_needs_no_signature() {
+fn load_balancer_ping_needs_no_signature() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
@@ -147,7 +147,7 @@ fn all_tls_versions_and_signed_header_lists_are_accepted() {
         let suite = format!("{:?}", kms.stream.conn.negotiated_cipher_suite().expect("a suite").suite());
         // These are the only cipher suites that KMS offers.
         assert!(suite.contains("AES_256_GCM_SHA384") || suite.contains("CHACHA20"), "{suite}");
-        round_trip(&mut kms, &fixture.pay, b"a data key", None);
+        assert_round_trip(&mut kms, &fixture.pay, b"a data key", None);
     }
     let mut kms = proxy.connect();
     for list in
@@ -161,7 +161,7 @@ fn all_tls_versions_and_signed_header_lists_are_accepted() {
 }
 
 #[test]
-fn curl_signs_and_is_served() {
+fn request_signed_by_curl_is_accepted() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let (store, port) = (&fixture.pay, proxy.address.port());

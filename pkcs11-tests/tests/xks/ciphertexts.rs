@@ -29,7 +29,7 @@ impl Pkcs11Client {
         Pkcs11Client { module, session, key }
     }
 
-    fn gcm(iv: &[u8], additional: &[u8]) -> CK_MECHANISM {
+    fn gcm_mechanism(iv: &[u8], additional: &[u8]) -> CK_MECHANISM {
         // The buffers are leaked, because the mechanism points to them.
         let (iv, additional) = (iv.to_vec().leak(), additional.to_vec().leak());
         with(
@@ -48,7 +48,8 @@ impl Pkcs11Client {
     /// Encrypts with AES-GCM, and returns the ciphertext followed by the tag.
     fn encrypt(&self, plaintext: &[u8], iv: &[u8], additional: &[u8]) -> Vec<u8> {
         let (mut out, mut length) = (vec![0; plaintext.len() + 16], plaintext.len() as CK_ULONG + 16);
-        let (mut mechanism, from) = (Pkcs11Client::gcm(iv, additional), plaintext.as_ptr().cast_mut());
+        let (mut mechanism, from) =
+            (Pkcs11Client::gcm_mechanism(iv, additional), plaintext.as_ptr().cast_mut());
         check(call!(self.module, C_EncryptInit, self.session, &mut mechanism, self.key))
             .expect("C_EncryptInit");
         let size = plaintext.len() as CK_ULONG;
@@ -59,7 +60,8 @@ impl Pkcs11Client {
 
     fn decrypt(&self, encrypted: &[u8], iv: &[u8], additional: &[u8]) -> Result<Vec<u8>, CK_RV> {
         let (mut out, mut length) = (vec![0; encrypted.len()], encrypted.len() as CK_ULONG);
-        let (mut mechanism, from) = (Pkcs11Client::gcm(iv, additional), encrypted.as_ptr().cast_mut());
+        let (mut mechanism, from) =
+            (Pkcs11Client::gcm_mechanism(iv, additional), encrypted.as_ptr().cast_mut());
         check(call!(self.module, C_DecryptInit, self.session, &mut mechanism, self.key))?;
         let size = encrypted.len() as CK_ULONG;
         check(call!(self.module, C_Decrypt, self.session, from, size, out.as_mut_ptr(), &mut length))?;
@@ -100,10 +102,13 @@ fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
             kms.request(&store.decrypt("orders", &encrypted, additional)).expect_ok();
         }
         let ours = encrypt_response(&program.encrypt(b"one", IV, &gcm_aad(additional, b"", false)), b"");
-        let theirs = encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, b"", true)), b"");
-        for (store, encrypted, plaintext) in
-            [(&fixture.pay, &ours, &b"one"[..]), (&migrated, &ours, b"one"), (&migrated, &theirs, b"two")]
-        {
+        let sample_proxy_response =
+            encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, b"", true)), b"");
+        for (store, encrypted, plaintext) in [
+            (&fixture.pay, &ours, &b"one"[..]),
+            (&migrated, &ours, b"one"),
+            (&migrated, &sample_proxy_response, b"two"),
+        ] {
             let decrypted = kms.request(&store.decrypt("orders", encrypted, additional)).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what:?}");
         }
@@ -120,7 +125,7 @@ fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
             assert_eq!(refused, (400, "InvalidCiphertextException".into()), "{what:?}");
         }
         if additional.is_some() {
-            for encrypted in marked.iter().chain([&theirs]) {
+            for encrypted in marked.iter().chain([&sample_proxy_response]) {
                 let refused = kms.request(&fixture.pay.decrypt("orders", encrypted, additional)).error();
                 assert_eq!(refused, (400, "InvalidCiphertextException".into()), "{what:?}");
             }

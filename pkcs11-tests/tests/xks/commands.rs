@@ -12,7 +12,7 @@ use pkcs11_tests::{Module, RW};
 const MAX_URI_PATH_LENGTH: usize = 128;
 
 #[test]
-fn the_longest_names_work() {
+fn maximum_length_prefix_and_key_name_are_accepted() {
     let fixture = KeyStore::new();
     let vault = &fixture.vault;
     let prefix = "a-b/c_".repeat(20)[..MAX_URI_PATH_LENGTH - "//kms/xks/v1".len()].to_owned();
@@ -67,7 +67,7 @@ fn unsuitable_keys_are_rejected() {
     vault.checked_output(&["key", "suspend", "suspended"]);
     vault.checked_output(&["key", "set-validity", "later", "--from", "2999-01-01"]);
     vault.checked_output(&["key", "set-validity", "over", "--until", "2001-01-01"]);
-    for (label, why) in [
+    for (label, expected_message) in [
         ("short", "AES-256"),
         ("leaves", "CKA_EXTRACTABLE"),
         ("encrypts", "encrypt"),
@@ -79,7 +79,7 @@ fn unsuitable_keys_are_rejected() {
         ("nothing", "no secret key"),
     ] {
         let output = vault.expect_failure(1, &["kms", "add-key", "pay", "new", "--key", label]);
-        assert!(output.contains(why), "{label}: {output}");
+        assert!(output.contains(expected_message), "{label}: {output}");
     }
     // The key store already has a key named `orders`.
     vault.expect_failure(1, &["kms", "add-key", "pay", "orders", "--key", "fits"]);
@@ -160,15 +160,15 @@ fn objects_forged_by_another_user_are_ignored() {
             let object = module.create(session, &object).expect("an object");
             let gift = [bytes(OWNER, b"user")];
             let mut gift = pkcs11_tests::keys::template(&gift);
-            let given =
+            let code =
                 pkcs11_tests::call!(module, C_SetAttributeValue, session, object, gift.as_mut_ptr(), 1);
-            assert_eq!(given, CKR_OK);
+            assert_eq!(code, CKR_OK);
         }
     }
     assert_eq!(stores(), before);
     let proxy = fixture.serve();
-    let answer = proxy.connect().request(&encrypted).expect_ok();
-    proxy.connect().request(&fixture.pay.decrypt("orders", &answer, None)).expect_ok();
+    let response = proxy.connect().request(&encrypted).expect_ok();
+    proxy.connect().request(&fixture.pay.decrypt("orders", &response, None)).expect_ok();
     assert_eq!(fixture.vault.json(&["kms", "list"]), before);
     for label in rotated {
         assert_eq!(fixture.vault.json(&["key", "rotate", label])["waits"], true, "{label}");

@@ -14,9 +14,9 @@ const INVALID_URI_PATH: (u16, &str) = (404, "InvalidUriPathException");
 const UNSUPPORTED: (u16, &str) = (501, "UnsupportedOperationException");
 
 fn assert_rejected(kms: &mut Connection, what: &str, request: &Request, expected: (u16, &str)) {
-    let answer = kms.request(request);
-    assert_eq!(answer.status, expected.0, "{what}");
-    assert_eq!(answer.error().1, expected.1, "{what}");
+    let response = kms.request(request);
+    assert_eq!(response.status, expected.0, "{what}");
+    assert_eq!(response.error().1, expected.1, "{what}");
 }
 
 /// Returns a valid encrypt request, for tests to corrupt.
@@ -26,7 +26,7 @@ fn encrypt_request(store: &ExternalKeyStore) -> Request {
 
 /// Puts a value into the body, at a field or at `requestMetadata/FIELD`. `None` removes the field.
 fn set_field(request: Request, field_path: &str, value: Option<Value>) -> Request {
-    request.with(|body| {
+    request.edit_body(|body| {
         let (parent, name) = field_path.rsplit_once('/').unwrap_or(("", field_path));
         let parent = if parent.is_empty() { body } else { &mut body[parent] };
         let fields = parent.as_object_mut().expect("fields");
@@ -131,7 +131,7 @@ fn unknown_paths_are_rejected() {
 }
 
 #[test]
-fn fields_that_are_missing_or_wrong() {
+fn missing_or_invalid_fields_are_rejected() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
@@ -210,7 +210,7 @@ fn invalid_ciphertexts_are_rejected() {
     let encrypted = kms.request(&encrypt_request(store)).expect_ok();
     let decryption = store.decrypt("orders", &encrypted, Some(b"context"));
     for field in ["ciphertext", "initializationVector", "authenticationTag", "additionalAuthenticatedData"] {
-        let request = decryption.clone().with(|body| {
+        let request = decryption.clone().edit_body(|body| {
             let mut value = bytes(&body[field]);
             value[0] ^= 1;
             body[field] = base64(&value).into();
@@ -233,9 +233,9 @@ fn invalid_ciphertexts_are_rejected() {
     for (field, length) in
         [("initializationVector", 11), ("initializationVector", 0), ("authenticationTag", 15)]
     {
-        let answer =
+        let response =
             kms.request(&set_field(decryption.clone(), field, Some(base64(&vec![1; length]).into())));
-        let (status, name) = answer.error();
+        let (status, name) = response.error();
         assert!(
             [VALIDATION_ERROR, INVALID_CIPHERTEXT].contains(&(status, &*name)),
             "{field} of {length}: {status} {name}"
@@ -271,9 +271,9 @@ fn errors_are_reported_in_order_of_precedence() {
     let store = &fixture.pay;
     let unknown = store.encrypt("unknown", b"a data key", None);
     let unsigned = Request { authorization: Some(String::new()), ..unknown.clone() };
-    let spoiled = |request: &Request| Request { body: b"{".to_vec(), ..request.clone() };
-    assert_rejected(&mut kms, "signature before JSON", &spoiled(&unsigned), AUTHENTICATION_FAILED);
-    assert_rejected(&mut kms, "JSON before the key", &spoiled(&unknown), VALIDATION_ERROR);
+    let malformed = |request: &Request| Request { body: b"{".to_vec(), ..request.clone() };
+    assert_rejected(&mut kms, "signature before JSON", &malformed(&unsigned), AUTHENTICATION_FAILED);
+    assert_rejected(&mut kms, "JSON before the key", &malformed(&unknown), VALIDATION_ERROR);
     let request = set_field(unknown.clone(), "plaintext", Some("no base64!".into()));
     assert_rejected(&mut kms, "the key before base64", &request, KEY_NOT_FOUND);
     assert_rejected(&mut kms, "an unknown key", &store.metadata("unknown"), KEY_NOT_FOUND);
@@ -319,8 +319,9 @@ fn unlisted_principal_is_denied() {
     );
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
-    let by =
-        |request: Request, who: &str| set_field(request, "requestMetadata/awsPrincipalArn", Some(who.into()));
+    let by = |request: Request, principal: &str| {
+        set_field(request, "requestMetadata/awsPrincipalArn", Some(principal.into()))
+    };
     let (one, other) = ("arn:aws:iam::1:role/orders", "arn:aws:iam::1:user/eve");
     let sealed = kms.request(&by(encrypt_request(&fixture.pay), one)).expect_ok();
     assert_rejected(&mut kms, "to encrypt", &by(encrypt_request(&fixture.pay), other), DENIED);

@@ -2,7 +2,7 @@
 
 use pkcs11_tests::kms::key_store::KeyStore;
 use pkcs11_tests::kms::{Connection, Proxy, Request};
-use pkcs11_tests::service::{is_memory_readable, unprivileged};
+use pkcs11_tests::service::{is_memory_readable, unprivileged_command};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -51,10 +51,10 @@ fn unauthenticated_connections_are_capped() {
 #[test]
 fn the_proxy_is_not_dumpable() {
     let fixture = KeyStore::new();
-    let usual = fixture.command(&[]);
-    let mut command = unprivileged(usual.get_program());
-    command.args(usual.get_args()).current_dir(fixture.vault.folder());
-    command.envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let default_command = fixture.command(&[]);
+    let mut command = unprivileged_command(default_command.get_program());
+    command.args(default_command.get_args()).current_dir(fixture.vault.directory());
+    command.envs(default_command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let proxy = Proxy::start(command, &fixture.certificates);
     proxy.connect().request(&fixture.pay.health()).expect_ok();
     assert!(!is_memory_readable(proxy.pid()));
@@ -105,7 +105,11 @@ fn slow_and_endless_requests_are_disconnected() {
         let mut stream = proxy.connect();
         // The service may reject the request at any chunk, but must do so within 64 MiB.
         let end = (0..4096).find_map(|at| stream.send(if at == 0 { begin } else { piece }).err());
-        assert!(end.is_some(), "the proxy accepted an endless request: {}", String::from_utf8_lossy(&begin[..40]));
+        assert!(
+            end.is_some(),
+            "the proxy accepted an endless request: {}",
+            String::from_utf8_lossy(&begin[..40])
+        );
         assert_serves(&proxy, &mut kms, &request);
     }
     for mut stream in slow {
@@ -128,10 +132,10 @@ fn non_tls_traffic_is_disconnected() {
         let mut stream = TcpStream::connect(proxy.address).expect("a connection");
         // The service may close the connection before it has read everything.
         let _ = stream.write_all(bytes);
-        let mut answer = [0; 64];
+        let mut response = [0; 64];
         stream.set_nonblocking(true).expect("a socket");
-        let length = stream.read(&mut answer).unwrap_or(0);
-        assert!(!answer[..length].starts_with(b"HTTP/1.1 200"));
+        let length = stream.read(&mut response).unwrap_or(0);
+        assert!(!response[..length].starts_with(b"HTTP/1.1 200"));
         stream.set_nonblocking(false).expect("a socket");
         waiting.push(stream);
         assert_serves(&proxy, &mut kms, &request);

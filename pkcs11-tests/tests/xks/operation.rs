@@ -43,7 +43,10 @@ fn credentials_file_is_readable_only_by_its_owner() {
     assert!((20..=30).contains(&id.len()) && id.bytes().all(is_of_id), "{id}");
     let secret = &fixture.pay.secret;
     let is_of_secret = |byte: u8| byte.is_ascii_alphanumeric() || b"/+=".contains(&byte);
-    assert!((43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret), "the secret access key has an invalid format");
+    assert!(
+        (43..=64).contains(&secret.len()) && secret.bytes().all(is_of_secret),
+        "the secret access key has an invalid format"
+    );
     let mode = std::fs::metadata(vault.path("pay.json")).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     // An existing file is never overwritten, and the failed command changes nothing.
@@ -66,7 +69,10 @@ fn password_file_must_be_private() {
     for mode in [0o644, 0o640, 0o604] {
         set_mode(&fixture, "password", mode);
         let output = Proxy::try_start(command_without_password(&fixture), &fixture.certificates).err();
-        assert!(output.expect("startup should fail if others can read the password file").contains("password"), "{mode:o}");
+        assert!(
+            output.expect("startup should fail if others can read the password file").contains("password"),
+            "{mode:o}"
+        );
     }
     set_mode(&fixture, "password", 0o600);
     let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
@@ -74,7 +80,7 @@ fn password_file_must_be_private() {
 }
 
 #[test]
-fn the_password_is_a_credential_of_systemd() {
+fn password_is_read_from_a_systemd_credential() {
     let fixture = KeyStore::new();
     fixture.configure("[[kms.user]]\nname = \"user\"\n");
     std::fs::create_dir(fixture.vault.path("credentials")).expect("create the directory");
@@ -83,7 +89,9 @@ fn the_password_is_a_credential_of_systemd() {
         command.env("CREDENTIALS_DIRECTORY", fixture.vault.path("credentials"));
         command
     };
-    let output = Proxy::try_start(command(), &fixture.certificates).err().expect("startup should fail without a password");
+    let output = Proxy::try_start(command(), &fixture.certificates)
+        .err()
+        .expect("startup should fail without a password");
     assert!(output.contains("kms-user"), "{output}");
     fixture.vault.write("credentials/kms-user", "battery-staple");
     // The mode that systemd gives to credentials.
@@ -95,9 +103,9 @@ fn the_password_is_a_credential_of_systemd() {
 /// If two users have key stores with the same path prefix, neither is served. Otherwise the order of users in the
 /// configuration would decide whose keys are used.
 #[test]
-fn a_prefix_that_two_users_have_is_served_for_neither() {
+fn prefix_claimed_by_two_users_is_not_served() {
     let fixture = KeyStore::new();
-    let his = key_store::create_store(&fixture.vault, "his", &["--prefix", "pay", "--user", "bob"]);
+    let bobs_store = key_store::create_store(&fixture.vault, "his", &["--prefix", "pay", "--user", "bob"]);
     let other = key_store::create_store(&fixture.vault, "other", &["--user", "bob"]);
     fixture.vault.write("password", "battery-staple");
     set_mode(&fixture, "password", 0o600);
@@ -105,25 +113,27 @@ fn a_prefix_that_two_users_have_is_served_for_neither() {
         fixture.configure(&format!("[[kms.user]]\nname = \"{name}\"\npassword_file = \"password\"\n"));
     }
     let proxy = Proxy::start(command_without_password(&fixture), &fixture.certificates);
-    for store in [&fixture.pay, &his] {
+    for store in [&fixture.pay, &bobs_store] {
         assert_eq!(proxy.connect().request(&store.health()).error(), (404, "InvalidUriPathException".into()));
     }
     proxy.connect().request(&other.health()).expect_ok();
 }
 
 #[test]
-fn a_wrong_password_is_tried_once() {
+fn wrong_password_at_startup_causes_no_lockout() {
     let fixture = KeyStore::new();
     let mut command = fixture.command(&[]);
     command.env("STRONGROOM_PASSWORD", "no-staple");
-    Proxy::try_start(command, &fixture.certificates).err().expect("startup should fail with a wrong password");
+    Proxy::try_start(command, &fixture.certificates)
+        .err()
+        .expect("startup should fail with a wrong password");
     fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
 }
 
 /// A password change ends all of the user's logins. The service reads the new password from its file, and meanwhile
 /// does not lock the user out by retrying the old one.
 #[test]
-fn a_new_password_is_taken_from_its_file() {
+fn changed_password_is_reloaded_from_its_file() {
     let fixture = KeyStore::new();
     fixture.configure("[[kms.user]]\nname = \"user\"\npassword_file = \"password\"\n");
     fixture.vault.write("password", "battery-staple");
@@ -160,9 +170,9 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
     vault.checked_output(&["user", "delete", "user", "--destroy-objects"]);
     let messages = poll_until_some("a complaint in the log", || {
         for request in &requests {
-            let answer = kms.request(request);
+            let response = kms.request(request);
             // The health response has status 200, and reports the problem in its body.
-            let (status, name) = if answer.status == 200 { (200, String::new()) } else { answer.error() };
+            let (status, name) = if response.status == 200 { (200, String::new()) } else { response.error() };
             assert!(status == 200 || (status, &*name) == (500, "InternalException"), "{status} {name}");
         }
         let messages = String::from_utf8(vault.read("messages")).expect("text");
@@ -175,16 +185,17 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
 }
 
 #[test]
-fn only_kms_is_served_where_a_client_certificate_is_wanted() {
+fn mutual_tls_accepts_only_configured_kms_certificates() {
     let fixture = KeyStore::new();
     let certificates = &fixture.certificates;
     certificates.root("amazon");
     certificates.root("others");
-    certificates.issue("kms", Certificates::KMS, "amazon");
+    certificates.issue("kms", Certificates::KMS_SUBJECT_NAME, "amazon");
     certificates.issue("second", "cks.kms.us-east-1.amazonaws.com", "amazon");
     certificates.issue("other-region", "cks.kms.us-west-2.amazonaws.com", "amazon");
-    certificates.issue("impostor", Certificates::KMS, "others");
-    let names = ["--client-name", Certificates::KMS, "--client-name", "cks.kms.us-east-1.amazonaws.com"];
+    certificates.issue("impostor", Certificates::KMS_SUBJECT_NAME, "others");
+    let names =
+        ["--client-name", Certificates::KMS_SUBJECT_NAME, "--client-name", "cks.kms.us-east-1.amazonaws.com"];
     let words = [&["--client-ca", "amazon.pem"][..], &names].concat();
     let proxy = Proxy::start(fixture.command(&words), certificates);
     let served =
@@ -194,8 +205,8 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
         for region in ["kms", "second"] {
             assert_eq!(served(caller(Some(region))).expect("KMS").status, 200, "{version:?}: {region}");
         }
-        for stranger in ["other-region", "impostor"] {
-            assert!(served(caller(Some(stranger))).is_err(), "{version:?}: {stranger}");
+        for untrusted in ["other-region", "impostor"] {
+            assert!(served(caller(Some(untrusted))).is_err(), "{version:?}: {untrusted}");
         }
         // Load balancers have no certificate.
         let refused = served(caller(None)).expect("a response");
@@ -208,14 +219,14 @@ fn only_kms_is_served_where_a_client_certificate_is_wanted() {
 fn expired_request_is_rejected() {
     let fixture = KeyStore::new();
     let request = fixture.pay.encrypt("orders", b"a data key", None);
-    let answer_by = |shift: &str| {
+    let request_with_clock_shift = |shift: &str| {
         let mut command = fixture.command(&[]);
         command.envs(shifted_clock_env(shift));
         let proxy = Proxy::start(command, &fixture.certificates);
         proxy.connect().request(&request)
     };
-    answer_by("+4m").expect_ok();
-    assert_eq!(answer_by("+6m").error(), (401, "AuthenticationFailedException".into()));
+    request_with_clock_shift("+4m").expect_ok();
+    assert_eq!(request_with_clock_shift("+6m").error(), (401, "AuthenticationFailedException".into()));
 }
 
 /// Two legitimate requests can be byte-identical, because their timestamps have a resolution of one second.
@@ -231,7 +242,7 @@ fn duplicate_request_is_accepted_only_briefly() {
     };
     (0..3).for_each(|_| drop(kms.request(&seen).expect_ok()));
     let refused =
-        poll_until_some("a refusal", || Some(kms.request(&seen)).filter(|answer| answer.status != 200));
+        poll_until_some("a refusal", || Some(kms.request(&seen)).filter(|response| response.status != 200));
     assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()));
     kms.request(&Request { time: None, ..seen }).expect_ok();
     let line = poll_until_some("a line", || proxy.lines().into_iter().find(|line| line["status"] == 401));
@@ -288,16 +299,16 @@ fn unavailable_token_is_not_reported_as_missing_key() {
             std::fs::rename(from.join(name), to.join(name)).expect("a file");
         }
     };
-    move_token(fixture.vault.folder(), &away);
+    move_token(fixture.vault.directory(), &away);
     // The service caches nothing for longer than two seconds.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(3) {
         for request in [store.metadata("orders"), store.encrypt("orders", b"a data key", None)] {
-            let answer = kms.request(&request);
-            assert!([200, 500, 503].contains(&answer.status), "{:?}", answer.error());
+            let response = kms.request(&request);
+            assert!([200, 500, 503].contains(&response.status), "{:?}", response.error());
         }
     }
-    move_token(&away, fixture.vault.folder());
+    move_token(&away, fixture.vault.directory());
     poll_until_some("a healthy service", || (kms.request(&store.ping()).status == 200).then_some(()));
     kms.request(&store.encrypt("orders", b"a data key", None)).expect_ok();
 }
@@ -324,23 +335,25 @@ fn shutdown_under_load_returns_no_error_responses() {
     let proxy = fixture.serve();
     let caller = proxy.connector();
     let load = |thread: usize| {
-        let mut answers = 0;
+        let mut response_count = 0;
         while let Ok(mut kms) = caller.connect() {
-            while let Ok(answer) = {
+            while let Ok(response) = {
                 let request = fixture.pay.encrypt("orders", b"a data key", None);
-                kms.try_request(&with_request_id(request, &format!("{thread} {answers}")))
+                kms.try_request(&with_request_id(request, &format!("{thread} {response_count}")))
             } {
-                answer.expect_ok();
-                answers += 1;
+                response.expect_ok();
+                response_count += 1;
             }
         }
-        answers
+        response_count
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|thread| scope.spawn(move || load(thread))).collect();
         std::thread::sleep(Duration::from_millis(300));
         assert!(proxy.terminate().success());
-        assert!(threads.into_iter().all(|thread| thread.join().expect("all responses should be successful") > 0));
+        assert!(
+            threads.into_iter().all(|thread| thread.join().expect("all responses should be successful") > 0)
+        );
     });
 }
 

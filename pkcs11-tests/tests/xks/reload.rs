@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime};
 
 /// Repeats the request until the response has this status, and returns the name of the error. Panics on timeout.
 fn wait_for_status(kms: &mut Connection, request: &Request, status: u16) -> String {
-    let answer = poll_until_some(&format!("{status} for {}", request.path), || {
-        let answer = kms.request(request);
-        (answer.status == status).then_some(answer)
+    let response = poll_until_some(&format!("{status} for {}", request.path), || {
+        let response = kms.request(request);
+        (response.status == status).then_some(response)
     });
-    answer.json()["errorName"].as_str().unwrap_or_default().to_owned()
+    response.json()["errorName"].as_str().unwrap_or_default().to_owned()
 }
 
 fn assert_decrypts(kms: &mut Connection, store: &ExternalKeyStore, encrypted: &Value) {
@@ -22,7 +22,7 @@ fn assert_decrypts(kms: &mut Connection, store: &ExternalKeyStore, encrypted: &V
 }
 
 #[test]
-fn two_pairs_of_credentials_are_valid() {
+fn current_and_previous_credentials_are_both_valid() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let mut kms = proxy.connect();
@@ -61,7 +61,10 @@ fn added_and_removed_keys_take_effect_without_restart() {
     assert_eq!(wait_for_status(&mut kms, &store.metadata("again"), 404), "KeyNotFoundException");
     vault.checked_output(&["kms", "delete-store", "pay"]);
     assert_eq!(wait_for_status(&mut kms, &store.health(), 404), "InvalidUriPathException");
-    assert!(vault.keys().iter().any(|key| key["label"] == "orders"), "deleting a key store should keep its keys");
+    assert!(
+        vault.keys().iter().any(|key| key["label"] == "orders"),
+        "deleting a key store should keep its keys"
+    );
     vault.checked_output(&["kms", "create-store", "new", "--region", REGION]);
     wait_for_status(&mut kms, &ExternalKeyStore::read(&vault.path("new.json"), REGION).health(), 200);
 }
@@ -142,7 +145,7 @@ fn rotated_keys_decrypt_earlier_ciphertexts() {
 
 /// Bob's rotation leaves a pending version, because he cannot see the key store that lists his key.
 #[test]
-fn a_pending_version_encrypts_nothing() {
+fn pending_key_version_is_not_used_for_encryption() {
     let fixture = KeyStore::new();
     let bob = |line: &str| {
         fixture.vault.checked_output(&line.split(' ').chain(["--user", "bob"]).collect::<Vec<_>>())
@@ -174,7 +177,7 @@ fn a_pending_version_encrypts_nothing() {
 
 /// A pending key version must decrypt, because earlier builds encrypted with the newest version even if it was pending.
 #[test]
-fn a_pending_version_decrypts() {
+fn pending_key_version_can_decrypt() {
     let fixture = KeyStore::new();
     let vault = &fixture.vault;
     vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
@@ -195,7 +198,7 @@ fn a_pending_version_decrypts() {
 
 /// The backup predates the first rotation, when the key had no version information.
 #[test]
-fn a_first_version_from_a_backup_decrypts() {
+fn first_key_version_restored_from_backup_can_decrypt() {
     let fixture = KeyStore::new();
     let vault = &fixture.vault;
     let passphrase = |words: &[&str]| {
@@ -221,7 +224,7 @@ fn a_first_version_from_a_backup_decrypts() {
 
 /// Behind a load balancer, a ciphertext from one service may reach another a moment later.
 #[test]
-fn a_rotation_interrupts_no_service() {
+fn all_proxies_decrypt_immediately_after_key_rotation() {
     let fixture = KeyStore::new();
     let proxies = [fixture.serve(), fixture.serve()];
     let mut services = proxies.each_ref().map(pkcs11_tests::kms::Proxy::connect);
@@ -242,7 +245,7 @@ fn concurrent_requests_succeed_during_changes() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
     let is_over = AtomicBool::new(false);
-    let go_on = |number: u8| {
+    let run_client = |number: u8| {
         let mut kms = proxy.connect();
         while !is_over.load(Ordering::Relaxed) {
             let plaintext = [number; 32];
@@ -262,8 +265,8 @@ fn concurrent_requests_succeed_during_changes() {
         fixture.vault.checked_output(&["kms", "rotate-credentials", "pay"]);
     };
     std::thread::scope(|scope| {
-        let go_on = &go_on;
-        (0..8).for_each(|number| drop(scope.spawn(move || go_on(number))));
+        let run_client = &run_client;
+        (0..8).for_each(|number| drop(scope.spawn(move || run_client(number))));
         let changed = scope.spawn(change).join();
         is_over.store(true, Ordering::Relaxed);
         changed.expect("the configuration changes should succeed");

@@ -20,7 +20,7 @@ impl LatestMetrics {
         *self.0.lock() = now;
     }
 
-    fn now(&self) -> ReplicationMetrics {
+    fn snapshot(&self) -> ReplicationMetrics {
         *self.0.lock()
     }
 }
@@ -35,7 +35,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let local = strongroom_replication::current_host_status(self.token)
             .map_err(|error| error.cause().to_owned())?;
-        let replication = self.replication.now();
+        let replication = self.replication.snapshot();
         let cluster = registry.sub_registry_with_prefix("cluster");
         self.register_gauges(cluster, &replication, &local);
         register_counters(cluster, &replication);

@@ -4,15 +4,15 @@
 use super::restore::MAX_LISTED_OBJECTS;
 use crate::output::Output;
 use serde_json::json;
-use strongroom_token::backup::{RestoreNotices, RestoredKey};
+use strongroom_token::backup::{RestoreNotices, RestoredKeyNotice};
 
-pub fn add_fields(output: Output, notices: &RestoreNotices) -> Output {
+pub fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
     output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
 }
 
-pub fn notice_lines(notices: &RestoreNotices) -> Vec<String> {
+pub fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     // Keys that are unusable after the restore are always listed, even beyond `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
@@ -52,7 +52,7 @@ fn format_id_list(ids: &[String]) -> String {
     }
 }
 
-fn describe_key(RestoredKey { key, label, active, previous, suspended }: &RestoredKey) -> String {
+fn describe_key(RestoredKeyNotice { key, label, active, previous, suspended }: &RestoredKeyNotice) -> String {
     let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
     let Some(active) = active else {
         return format!(

@@ -2,7 +2,7 @@
 
 use super::notices;
 use super::secrets::BackupSecretOptions;
-use super::{NO_LOGIN, resolve_backup_path, unusable_backup_failure};
+use super::{ANONYMOUS_ACCESS, build_unusable_backup_error, resolve_backup_path};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, quoted};
@@ -75,7 +75,7 @@ impl Run for Restore {
                 Error::ActionProhibited,
                 RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
             ) => Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display())),
-            _ => unusable_backup_failure(file, error, "nothing was restored, and nothing changed."),
+            _ => build_unusable_backup_error(file, error, "nothing was restored, and nothing changed."),
         };
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let cluster = match (self.merge, self.new_cluster) {
@@ -89,7 +89,7 @@ impl Run for Restore {
         // Check for a token mismatch before reading a password. The user would probably enter the officer password of
         // the backup's token, which would count as a failed login on the existing token.
         if is_backup_of_another_token(token, &header.token) {
-            return Err(token_mismatch_failure(file, token.path()));
+            return Err(build_token_mismatch_error(file, token.path()));
         }
         let made = header.made;
         let secret = self.secret.read()?;
@@ -98,22 +98,22 @@ impl Run for Restore {
                 token
                     .check_ready()
                     .and_then(|()| token.users().map(drop))
-                    .map_err(|_| unusable_token_failure(token.path()))?;
-                Some(context.officer(false)?)
+                    .map_err(|_| build_unusable_token_error(token.path()))?;
+                Some(context.log_in_officer(false)?)
             }
             false => None,
         };
-        let access = officer.as_ref().map_or(NO_LOGIN, |officer| officer.access());
+        let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, |officer| officer.access());
         let mut progress = Progress::new("bytes");
         let on_progress = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
-        progress.end();
+        progress.finish();
         let restored = restored.map_err(failed)?;
         let named = !restored.created_token && !matches!(scope, RestoreScope::Whole);
         Ok(match (named, self.merge) {
             (true, _) => returned(&restored, scope, &made, token.path()),
             (false, true) => merged(restored),
-            (false, false) => restore_output(restored, token.path().display()),
+            (false, false) => build_full_restore_output(restored, token.path().display()),
         })
     }
 }
@@ -124,7 +124,7 @@ fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
     token.file_exists() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
 
-fn token_mismatch_failure(backup: &Path, token: &Path) -> Failure {
+fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
     let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
     Failure::new(format!(
         "{} is a backup of a different token than {}, and an existing token is never overwritten by another; \
@@ -141,7 +141,7 @@ fn token_mismatch_failure(backup: &Path, token: &Path) -> Failure {
 
 /// Builds the error for an existing token that cannot be opened. No officer can log in to such a token, so it cannot be
 /// restored over.
-fn unusable_token_failure(path: &Path) -> Failure {
+fn build_unusable_token_error(path: &Path) -> Failure {
     Failure::new(format!("The existing token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
          no login is needed then. `strongroom doctor` may suggest an alternative.",
@@ -155,7 +155,7 @@ fn format_count(count: impl std::fmt::Display, noun: &str) -> String {
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
-fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {
+fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {
     let RestoreOutcome { created_token: new, users, objects, skipped: left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
     let mut sentence = format!(
@@ -168,12 +168,12 @@ fn restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Out
             "\n{left_out} objects were skipped: they now have a different owner or different data keys."
         );
     }
-    for line in notices::notice_lines(&notices) {
+    for line in notices::format_notice_lines(&notices) {
         sentence += &format!("\n{line}");
     }
     sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
     let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
-    notices::add_fields(Output::message(sentence, data), &notices)
+    notices::add_notice_fields(Output::message(sentence, data), &notices)
 }
 
 /// The maximum number of objects listed in a message. Unusable keys are listed in addition.
@@ -213,7 +213,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
             "{left_out} objects were skipped: they now have a different owner or different data keys."
         ));
     }
-    lines.extend(notices::notice_lines(notices));
+    lines.extend(notices::format_notice_lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
         lines.push(format!(
@@ -247,7 +247,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
         "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
         "merged": merged,
     });
-    notices::add_fields(Output::message(lines.join("\n"), data), notices)
+    notices::add_notice_fields(Output::message(lines.join("\n"), data), notices)
 }
 
 fn describe_object(object: &RestoredObject) -> String {

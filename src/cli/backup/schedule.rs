@@ -1,11 +1,14 @@
 //! `strongroom backup schedule` and `backup prune`: periodic backups through systemd or cron, and their retention.
 
 use super::secrets::parse_recovery_keys;
-use super::{backup_directory, pruned_message};
+use super::{backup_directory, format_pruned_message};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use crate::systemd::{HARDENING, UnitCommand, exec_start, seal_credentials, token_directories, user_line};
+use crate::systemd::{
+    HARDENING_LINES, UnitCommand, format_exec_start, format_seal_credential_lines, format_token_directories,
+    format_user_line,
+};
 use serde_json::json;
 use std::fmt::Write;
 use std::fs;
@@ -27,7 +30,7 @@ pub struct ScheduleArgs {
     #[arg(long, value_parser = hours, default_value = "24h")]
     every: u32,
     /// How long backups are kept, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = keep_days_parser())]
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = build_keep_days_parser())]
     keep_days: u32,
     /// The destination directory [default: `backups` beside the token's file].
     #[arg(long)]
@@ -51,14 +54,14 @@ enum Subcommand {
 #[derive(clap::Args)]
 pub struct Prune {
     /// Remove backups that are older than this, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = keep_days_parser())]
+    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = build_keep_days_parser())]
     keep_days: u32,
     /// The folder [default: the schedule's, or `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
 }
 
-fn keep_days_parser() -> clap::builder::RangedI64ValueParser<u32> {
+fn build_keep_days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(i64::from(*KEEP_DAYS_RANGE.start())..=i64::from(*KEEP_DAYS_RANGE.end()))
 }
 
@@ -73,10 +76,10 @@ fn hours(text: &str) -> Result<u32, String> {
 impl Run for ScheduleArgs {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self.command {
-            Some(Subcommand::Show) => show(context),
+            Some(Subcommand::Show) => show_schedule(context),
             Some(Subcommand::Off) => {
-                let officer = context.officer(false)?;
-                context.ready_token()?.set_schedule(officer.access(), None)?;
+                let officer = context.log_in_officer(false)?;
+                context.require_ready_token()?.set_backup_schedule(officer.access(), None)?;
                 Ok(Output::message(
                     format!(
                         "The backup schedule was removed. Stop the timer: `systemctl disable --now {UNIT_NAME}.timer`."
@@ -84,23 +87,23 @@ impl Run for ScheduleArgs {
                     json!({ "scheduled": false }),
                 ))
             }
-            None => self.set(context),
+            None => self.set_schedule(context),
         }
     }
 }
 
-fn show(context: &mut Context) -> CommandResult {
-    match context.ready_token()?.schedule()? {
+fn show_schedule(context: &mut Context) -> CommandResult {
+    match context.require_ready_token()?.backup_schedule()? {
         Some(schedule) => Ok(Output::record(schedule)),
         None => Ok(Output::message("No backups are scheduled.", json!({ "scheduled": false }))),
     }
 }
 
 impl ScheduleArgs {
-    fn set(&self, context: &mut Context) -> CommandResult {
+    fn set_schedule(&self, context: &mut Context) -> CommandResult {
         parse_recovery_keys(&self.recipient)?;
-        let officer = context.officer(false)?;
-        let token = context.ready_token()?;
+        let officer = context.log_in_officer(false)?;
+        let token = context.require_ready_token()?;
         let folder = match &self.folder {
             Some(folder) => folder.clone(),
             None => token.path().with_file_name("backups"),
@@ -114,13 +117,14 @@ impl ScheduleArgs {
             folder,
             recipients: self.recipient.clone(),
         };
-        let folders = token_directories(context, "")?;
+        let folders = format_token_directories(context, "")?;
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
-        let account = user_line(token.path())? + &seal_credentials(&[context.slot()?]);
-        token.set_schedule(officer.access(), Some(&schedule))?;
-        let start = exec_start(command.words());
-        let name = self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| unit_name(folder, &start));
-        let units = units(&name, self.every, &start, &account, &folders);
+        let account = format_user_line(token.path())? + &format_seal_credential_lines(&[context.slot()?]);
+        token.set_backup_schedule(officer.access(), Some(&schedule))?;
+        let start = format_exec_start(command.words());
+        let name =
+            self.systemd.as_deref().map_or(UNIT_NAME.to_owned(), |folder| choose_unit_name(folder, &start));
+        let units = render_units(&name, self.every, &start, &account, &folders);
         let mut message = format!(
             "Scheduled a backup every {} hours into {}, kept for {} days. The schedule is stored in the token, \
              but backups run only if you install a timer.\n",
@@ -134,7 +138,7 @@ impl ScheduleArgs {
                 let _ = write!(message, "\n# {name}\n{text}");
             }),
         }
-        if let Some(line) = crontab_line(self.every, command.words()) {
+        if let Some(line) = format_crontab_line(self.every, command.words()) {
             let _ = write!(message, "\n# or in a crontab\n{line}\n");
         }
         Ok(Output::message(message, schedule))
@@ -142,7 +146,7 @@ impl ScheduleArgs {
 }
 
 /// Chooses a name for the token's systemd units that does not overwrite those of another token or configuration.
-fn unit_name(folder: &Path, command: &str) -> String {
+fn choose_unit_name(folder: &Path, command: &str) -> String {
     // Ignore the executable's path and `--durability`: neither identifies the token.
     let words = |command: &str| {
         let (_, words) = command.split_once(' ')?;
@@ -156,11 +160,17 @@ fn unit_name(folder: &Path, command: &str) -> String {
     std::iter::once(UNIT_NAME.to_owned()).chain(others).find(is_free).unwrap_or_default()
 }
 
-fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str) -> [(String, String); 2] {
+fn render_units(
+    name: &str,
+    every_hours: u32,
+    command: &str,
+    user: &str,
+    folders: &str,
+) -> [(String, String); 2] {
     let service = format!(
         "[Unit]\nDescription=Backup of a Strongroom token\nRequiresMountsFor={folders}\n\n\
          [Service]\nType=oneshot\n{user}UMask=0077\nNice=10\nIOSchedulingClass=idle\nExecStart={command}\n\
-         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING}"
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING_LINES}"
     );
     // Prefer `OnCalendar`, which also counts the time that the machine is suspended. Fall back to `OnUnitActiveSec`,
     // which ignores that time, for intervals that `OnCalendar` cannot express.
@@ -179,7 +189,7 @@ fn units(name: &str, every_hours: u32, command: &str, user: &str, folders: &str)
 }
 
 /// The line for a crontab; `None` if cron cannot express the interval.
-fn crontab_line(every_hours: u32, command: &[String]) -> Option<String> {
+fn format_crontab_line(every_hours: u32, command: &[String]) -> Option<String> {
     let command = shlex::try_join(command.iter().map(String::as_str)).ok()?.replace('%', "\\%");
     match every_hours {
         1 => Some(format!("0 * * * * {command}")),
@@ -212,10 +222,10 @@ fn write_units(
 
 impl Run for Prune {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let officer = context.officer(false)?;
-        let token = context.ready_token()?;
+        let officer = context.log_in_officer(false)?;
+        let token = context.require_ready_token()?;
         let folder = backup_directory(token, self.folder.as_deref());
-        let pruned = token.prune(officer.access(), &folder, self.keep_days, SystemTime::now());
+        let pruned = token.prune_backups(officer.access(), &folder, self.keep_days, SystemTime::now());
         let pruned = pruned.map_err(|error| match error {
             Error::UserNotLoggedIn => Failure::from(error),
             other => Failure::new(format!("{}: not all old backups were removed.", folder.display()))
@@ -229,7 +239,7 @@ impl Run for Prune {
                 folder.display(),
                 self.keep_days
             ),
-            false => pruned_message(&pruned),
+            false => format_pruned_message(&pruned),
         };
         Ok(Output::message(message, json!({ "removed": names })))
     }

@@ -5,14 +5,14 @@ use crate::Run;
 use crate::context::Context;
 use crate::identity::{password_from_file, prompt_new_password, prompt_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{Contents, write_new};
+use crate::output_file::{FileSensitivity, write_new};
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
 use strongroom_model::config::parse_password_file;
 use strongroom_token::backup::{
-    BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, new_recovery_key,
+    BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, generate_recovery_key,
 };
 
 const PASSPHRASE_VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
@@ -40,7 +40,7 @@ impl RecipientOptions {
                 Some(passphrase_bytes) => Some(passphrase_bytes),
                 None => Some(prompt_new_password(
                     PASSPHRASE_PROMPT,
-                    &prompt_alternatives("--recipient"),
+                    &describe_prompt_alternatives("--recipient"),
                     MIN_PASSPHRASE_LENGTH..=usize::MAX,
                 )?),
             },
@@ -59,7 +59,7 @@ impl RecipientOptions {
     }
 }
 
-fn prompt_alternatives(option: &str) -> String {
+fn describe_prompt_alternatives(option: &str) -> String {
     format!("{PASSPHRASE_VARIABLE}, or use --passphrase-file or {option}")
 }
 
@@ -100,7 +100,7 @@ impl BackupSecretOptions {
             (None, Some(path)) => Ok(BackupSecret::Passphrase(password_from_file(path)?)),
             (None, None) => match secret_from_env(PASSPHRASE_VARIABLE) {
                 Some(passphrase_bytes) => Ok(BackupSecret::Passphrase(passphrase_bytes)),
-                None => prompt_password(PASSPHRASE_PROMPT, &prompt_alternatives("--recovery-key"))
+                None => prompt_password(PASSPHRASE_PROMPT, &describe_prompt_alternatives("--recovery-key"))
                     .map(BackupSecret::Passphrase),
             },
         }
@@ -121,10 +121,10 @@ pub enum RecoveryKeys {
 impl Run for RecoveryKeys {
     fn run(&self, _: &mut Context) -> CommandResult {
         let RecoveryKeys::Generate { out } = self;
-        let (public, private) = new_recovery_key()?;
+        let (public, private) = generate_recovery_key()?;
         let comment = format!("# Strongroom recovery key. It opens the backups made for\n# {public}\n");
         let text = Secret::from([comment.as_bytes(), &private[..], b"\n"].concat());
-        write_new(out, Contents::Secret, &text)
+        write_new(out, FileSensitivity::Secret, &text)
             .map_err(|failure| failure.because("No key was generated."))?;
         let data = json!({ "file": out, "public_key": public.to_string() });
         Ok(Output::message(

@@ -21,7 +21,7 @@ struct PssParameters {
     salt_length: u8,
 }
 
-fn pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
+fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
     // CAs accept only SHA-2, so the call to `rsa_signature_oid` rejects other hashes. The hash's AlgorithmIdentifier is
     // then taken from its DigestInfo prefix, which has the form `SEQUENCE { identifier, OCTET STRING }`.
     rsa_signature_oid(hash)?;
@@ -61,11 +61,11 @@ pub fn can_sign(info: &[u8]) -> bool {
 
 /// Returns the signature algorithm for this mechanism and SubjectPublicKeyInfo, or `None` if X.509 has no such
 /// combination.
-pub fn identifier(usage: &MechanismChoice, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
+pub fn build_signature_identifier(usage: &MechanismChoice, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
     let hash = usage.signed_hash();
     let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
     match pkcs8::decode_public(info)? {
-        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => pss_identifier(hash?),
+        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => build_pss_identifier(hash?),
         PublicKey::Rsa(_) => {
             Some(AlgorithmIdentifierOwned { oid: rsa_signature_oid(hash?)?, parameters: Some(Null.into()) })
         }

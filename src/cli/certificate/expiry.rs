@@ -2,7 +2,7 @@
 //! `certificate list`.
 
 use super::file;
-use super::names::rfc4514;
+use super::names::format_rfc4514;
 use super::validity::{EXPIRED, EXPIRES_SOON, EXPIRY_WARNING_SECONDS};
 use crate::output::{Failure, format_timestamp};
 use cryptoki_sys::*;
@@ -13,26 +13,26 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
-use strongroom_keyfile::x509::can_replace;
+use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::validity;
+use strongroom_model::object::certificate::parse_validity_period;
 
-const MINUTE: u64 = 60;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
+const SECONDS_PER_MINUTE: u64 = 60;
+const SECONDS_PER_HOUR: u64 = 60 * SECONDS_PER_MINUTE;
+const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
 
 /// The minimum warning period before expiry, however short the lifetime is.
-const MIN_WARNING_SECONDS: u64 = 7 * DAY;
+const MIN_WARNING_SECONDS: u64 = 7 * SECONDS_PER_DAY;
 
 /// How many names a warning lists.
 const MAX_NAMES_IN_WARNING: usize = 10;
 
-pub const RENEW_CERTIFICATE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
+pub const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
  (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
  replacement.";
-pub const RENEW_CLIENT: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
+pub const RENEW_CLIENT_ADVICE: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
  the client. Then revoke the old name (`strongroom serve revoke`).";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.
@@ -56,13 +56,13 @@ fn parse_time(digits: &[u8]) -> Option<u64> {
 }
 
 impl Lifetime {
-    pub fn of_certificate(der: &[u8]) -> Option<Lifetime> {
-        let [start, end] = validity(der)?;
+    pub fn from_certificate(der: &[u8]) -> Option<Lifetime> {
+        let [start, end] = parse_validity_period(der)?;
         Some(Lifetime { start: parse_time(&start)?, end: parse_time(&end)? })
     }
 
     /// Returns a lifetime that lasts through a key's end date, a `CK_DATE` in UTC.
-    pub fn until_day(day: &[u8; 8]) -> Option<Lifetime> {
+    pub fn from_end_date(day: &[u8; 8]) -> Option<Lifetime> {
         Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
     }
 
@@ -82,11 +82,11 @@ impl Lifetime {
     }
 
     /// Formats the expiry relative to `now`: `in 3 days`, or `5 hours ago`.
-    pub fn relative_end(self, now: SystemTime) -> String {
+    pub fn format_relative_expiry(self, now: SystemTime) -> String {
         let distance = self.end.abs_diff(unix_seconds(now));
-        let units = [(DAY, "day"), (HOUR, "hour")];
+        let units = [(SECONDS_PER_DAY, "day"), (SECONDS_PER_HOUR, "hour")];
         let (unit, name) =
-            units.into_iter().find(|(unit, _)| distance >= *unit).unwrap_or((MINUTE, "minute"));
+            units.into_iter().find(|(unit, _)| distance >= *unit).unwrap_or((SECONDS_PER_MINUTE, "minute"));
         let count = ((distance + unit / 2) / unit).max(1);
         let span = format!("{count} {name}{}", if count == 1 { "" } else { "s" });
         if self.has_expired(now) { format!("{span} ago") } else { format!("in {span}") }
@@ -95,7 +95,7 @@ impl Lifetime {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum ExpiringKind {
     Certificate,
     Key,
     /// A client that is enrolled at this host.
@@ -109,7 +109,7 @@ pub enum Kind {
 
 /// A certificate, key or enrolment with an expiry date.
 pub struct ExpiringItem {
-    pub kind: Kind,
+    pub kind: ExpiringKind,
     pub name: String,
     /// CKA_UNIQUE_ID; empty for clients.
     pub id: String,
@@ -118,62 +118,69 @@ pub struct ExpiringItem {
     pub is_replaced: bool,
 }
 
-/// The attributes that [`certificates`] needs.
+/// The attributes that [`build_certificate_items`] needs.
 pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
     [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_SUBJECT, CKA_PUBLIC_KEY_INFO];
 
 /// Returns the bytes of the attribute at index `at` in a row of an object listing. The result is empty if the object
 /// does not have the attribute.
-pub fn field(row: &[Result<Value, Error>], at: usize) -> &[u8] {
+pub fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u8] {
     row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
 }
 
 /// Builds an expiry item for each certificate in `rows`, whose columns are [`CERTIFICATE_ATTRIBUTES`].
 ///
 /// A certificate is marked as replaced in two cases: its SubjectPublicKeyInfo is in `retired_keys`, or a valid
-/// certificate with the same key and subject expires later and [`can_replace`] it.
-pub fn certificates(
+/// certificate with the same key and subject expires later and [`can_replace_certificate`] it.
+pub fn build_certificate_items(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
     now: SystemTime,
 ) -> Vec<ExpiringItem> {
     let dated = rows.iter().filter_map(|row| {
-        Some((row, (rfc4514(field(row, 3)), field(row, 4)), Lifetime::of_certificate(field(row, 2))?))
+        Some((
+            row,
+            (format_rfc4514(attribute_bytes_at(row, 3)), attribute_bytes_at(row, 4)),
+            Lifetime::from_certificate(attribute_bytes_at(row, 2))?,
+        ))
     });
     let dated: Vec<_> = dated.collect();
     let mut current: HashMap<_, Vec<_>> = HashMap::new();
     for (row, identity, lifetime) in dated.iter().filter(|(.., lifetime)| lifetime.is_current(now)) {
-        current.entry(identity).or_default().push((field(row, 2), lifetime.end));
+        current.entry(identity).or_default().push((attribute_bytes_at(row, 2), lifetime.end));
     }
     let items = dated.iter().map(|(row, identity @ (subject, key), lifetime)| {
-        let [label, id] = [0, 1].map(|at| String::from_utf8_lossy(field(row, at)).into_owned());
-        let is_renewed = current
-            .get(identity)
-            .into_iter()
-            .flatten()
-            .any(|(der, end)| *end > lifetime.end && can_replace(field(row, 2), der));
+        let [label, id] = [0, 1].map(|at| String::from_utf8_lossy(attribute_bytes_at(row, at)).into_owned());
+        let is_renewed = current.get(identity).into_iter().flatten().any(|(der, end)| {
+            *end > lifetime.end && can_replace_certificate(attribute_bytes_at(row, 2), der)
+        });
         let is_replaced = is_renewed || retired_keys.iter().any(|retired| retired == key);
         let name = if label.is_empty() { subject.clone() } else { label };
-        ExpiringItem { kind: Kind::Certificate, name, id, lifetime: *lifetime, is_replaced }
+        ExpiringItem { kind: ExpiringKind::Certificate, name, id, lifetime: *lifetime, is_replaced }
     });
     items.collect()
 }
 
-/// Lists the [`certificates`] visible to a session.
+/// Lists the [`build_certificate_items`] visible to a session.
 pub fn list_certificates(
     session: &Session,
     retired_keys: &[Vec<u8>],
     now: SystemTime,
 ) -> Result<Vec<ExpiringItem>, Error> {
     let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-    Ok(certificates(&session.list(template, CERTIFICATE_ATTRIBUTES, usize::MAX)?.0, retired_keys, now))
+    Ok(build_certificate_items(
+        &session.list(template, CERTIFICATE_ATTRIBUTES, usize::MAX)?.0,
+        retired_keys,
+        now,
+    ))
 }
 
 /// Returns expiry items for the token's invitations, and for the clients that were enrolled for a limited time.
 #[cfg(unix)]
-pub fn clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
+pub fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
-        let kind = if client.invited_until.is_some() { Kind::Invitation } else { Kind::Client };
+        let kind =
+            if client.invited_until.is_some() { ExpiringKind::Invitation } else { ExpiringKind::Client };
         let lifetime = Lifetime { start: 0, end: client.invited_until.or(client.valid_until)? };
         Some(ExpiringItem { kind, name: client.name, id: String::new(), lifetime, is_replaced: false })
     });
@@ -182,14 +189,14 @@ pub fn clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Err
 
 /// Returns the expiry of this machine's enrolment for a remote slot, read from the certificate in the slot's identity
 /// file. Returns `None` if there is no identity file, or if the certificate never expires.
-pub fn enrolment(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
+pub fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;
-    let certificate =
-        Certificate::parse(&der).ok_or_else(|| file::malformed(path, file::Kind::Certificate))?;
+    let certificate = Certificate::parse(&der)
+        .ok_or_else(|| file::build_malformed_error(path, file::DocumentKind::Certificate))?;
     let end = certificate.not_after.try_into().unwrap_or_default();
     Ok((end != x509_cert::time::Time::INFINITY.to_unix_duration().as_secs()).then(|| ExpiringItem {
-        kind: Kind::Enrolment,
+        kind: ExpiringKind::Enrolment,
         name: certificate.common_names().next().flatten().unwrap_or_default().to_owned(),
         id: String::new(),
         lifetime: Lifetime { start: 0, end },
@@ -198,11 +205,15 @@ pub fn enrolment(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
 }
 
 /// Names the items that have expired or soon will, for `doctor`. `None` if there are none.
-pub fn warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
+pub fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
     let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
         let names = items.iter().filter(|item| applies(item.lifetime, now)).map(
             |ExpiringItem { name, lifetime, .. }| {
-                format!("{name} ({:.10}, {})", format_timestamp(lifetime.end), lifetime.relative_end(now))
+                format!(
+                    "{name} ({:.10}, {})",
+                    format_timestamp(lifetime.end),
+                    lifetime.format_relative_expiry(now)
+                )
             },
         );
         let names = abridge_names(names.collect());

@@ -2,9 +2,9 @@
 //! `--out` file.
 
 use crate::context::Context;
-use crate::key::write_public;
+use crate::key::write_public_data;
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{Contents, PendingFile, check_output, write_failure};
+use crate::output_file::{FileSensitivity, PendingFile, build_write_error, reject_protected_output_path};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
@@ -14,49 +14,50 @@ use std::path::{Path, PathBuf};
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
 use strongroom_keyfile::pem;
 use strongroom_model::config;
-use strongroom_model::object::certificate::validity;
+use strongroom_model::object::certificate::parse_validity_period;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DocumentKind {
     Certificate,
     Request,
 }
 
-impl Kind {
-    fn noun(self) -> &'static str {
+impl DocumentKind {
+    fn display_name(self) -> &'static str {
         match self {
-            Kind::Certificate => "certificate",
-            Kind::Request => "certificate request (PKCS#10)",
+            DocumentKind::Certificate => "certificate",
+            DocumentKind::Request => "certificate request (PKCS#10)",
         }
     }
 
     /// Returns the kind of document that a PEM label denotes. Only the end of the label is compared, because legacy
     /// labels have a prefix, such as `NEW CERTIFICATE REQUEST` (RFC 7468 §5.1, §7).
-    fn of_label(label: &str) -> Option<Kind> {
-        let kinds = [("CERTIFICATE", Kind::Certificate), ("CERTIFICATE REQUEST", Kind::Request)];
+    fn from_pem_label(label: &str) -> Option<DocumentKind> {
+        let kinds =
+            [("CERTIFICATE", DocumentKind::Certificate), ("CERTIFICATE REQUEST", DocumentKind::Request)];
         kinds.into_iter().find(|(end, _)| label.ends_with(end)).map(|(_, kind)| kind)
     }
 
-    fn of_der(der: &[u8]) -> Option<Kind> {
-        if validity(der).is_some() {
-            return Some(Kind::Certificate);
+    fn detect_from_der(der: &[u8]) -> Option<DocumentKind> {
+        if parse_validity_period(der).is_some() {
+            return Some(DocumentKind::Certificate);
         }
         let mut info = Reader::new(der).sequence()?.sequence()?;
-        info.take(INTEGER).and(info.take(SEQUENCE)).and(info.take(SEQUENCE)).map(|_| Kind::Request)
+        info.take(INTEGER).and(info.take(SEQUENCE)).and(info.take(SEQUENCE)).map(|_| DocumentKind::Request)
     }
 }
 
 /// Reads a file in PEM, DER or plain base64, and returns the DER of the first document whose kind is in `wanted`.
-pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
+pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKind, Vec<u8>), Failure> {
     let name = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
     let incomplete =
         |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again.");
     let unexpected = |found: &str| {
-        let nouns = wanted.iter().map(|kind| kind.noun()).collect::<Vec<_>>().join(" or ");
+        let nouns = wanted.iter().map(|kind| kind.display_name()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
-            [Kind::Request] => "`strongroom certificate request` creates a certificate request.",
+            [DocumentKind::Request] => "`strongroom certificate request` creates a certificate request.",
             _ => "specify a file in PEM or DER format.",
         };
         Failure::new(format!("{name} contains {found}, not a {nouns}.")).next(next)
@@ -64,13 +65,14 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
     if bytes.trim_ascii().is_empty() {
         return Err(incomplete("is empty"));
     }
-    let documents = match pem::text(&bytes).filter(|_| Kind::of_der(&bytes).is_none()) {
+    let documents = match pem::text(&bytes).filter(|_| DocumentKind::detect_from_der(&bytes).is_none()) {
         Some(_) => {
             let blocks = pem::blocks(&bytes).ok_or_else(|| {
                 incomplete("is truncated or damaged: a PEM block has no END line, or is not base64")
             })?;
-            let document =
-                |block: &::pem::Pem| Some((Kind::of_label(block.tag())?, block.contents().to_vec()));
+            let document = |block: &::pem::Pem| {
+                Some((DocumentKind::from_pem_label(block.tag())?, block.contents().to_vec()))
+            };
             let documents: Vec<_> = blocks.iter().filter_map(document).collect();
             if let Some(other) = blocks.first().filter(|_| documents.is_empty()) {
                 return Err(unexpected(&format!("a PEM block \"{}\"", other.tag())));
@@ -83,10 +85,11 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
             if is_truncated(&der) {
                 return Err(incomplete("is truncated"));
             }
-            Kind::of_der(&der).map(|kind| (kind, der)).into_iter().collect()
+            DocumentKind::detect_from_der(&der).map(|kind| (kind, der)).into_iter().collect()
         }
     };
-    let found = documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.noun()));
+    let found =
+        documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.display_name()));
     match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
         Some((_, der)) if is_truncated(&der) => Err(incomplete("is truncated: lines are missing")),
         Some(document) => Ok(document),
@@ -95,8 +98,8 @@ pub fn read(path: &Path, wanted: &[Kind]) -> Result<(Kind, Vec<u8>), Failure> {
 }
 
 /// The failure for a file whose document is complete, but cannot be parsed.
-pub fn malformed(path: &Path, kind: Kind) -> Failure {
-    Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.noun()))
+pub fn build_malformed_error(path: &Path, kind: DocumentKind) -> Failure {
+    Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.display_name()))
         .next("ask the sender for a new file.")
 }
 
@@ -137,8 +140,8 @@ impl Destination {
 
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
     /// issued and then lost.
-    pub fn check(&self, context: &mut Context) -> Result<(), Failure> {
-        self.path.iter().try_for_each(|path| check_output(context, path))?;
+    pub fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
+        self.path.iter().try_for_each(|path| reject_protected_output_path(context, path))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
                 Err(Failure::new(format!("{} already exists, and was not overwritten.", path.display()))
@@ -150,15 +153,15 @@ impl Destination {
 
     /// Writes PEM. `what` names the document in messages; `data` is the JSON output if there is no file.
     pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
-        self.check(context)?;
+        self.check_can_write(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
-            return write_public(what, self.path.as_deref(), text.into(), |_| data.clone());
+            return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
-        let mut draft = PendingFile::for_output(context, path, Contents::Public)?;
+        let mut draft = PendingFile::for_output(context, path, FileSensitivity::Public)?;
         draft
             .write_all(text.as_bytes())
             .and_then(|()| draft.commit())
-            .map_err(|error| write_failure(path, &error))?;
+            .map_err(|error| build_write_error(path, &error))?;
         let path = path.display().to_string();
         Ok(Output::message(
             format!("The {what} was written to {path}."),

@@ -5,7 +5,7 @@ use super::names::format_name;
 use super::validity::preference;
 use super::verify::is_signed_by;
 use crate::key::find::find_by_name;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use cryptoki_sys::*;
 use der::Decode;
 use der::asn1::OctetString;
@@ -44,7 +44,7 @@ impl StoredCertificate {
     }
 
     /// Returns all certificates that are visible to the session and can be parsed.
-    fn all(session: &Session) -> Result<Vec<StoredCertificate>, Failure> {
+    fn load_all(session: &Session) -> Result<Vec<StoredCertificate>, Failure> {
         let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
         let stored = rows.iter().filter_map(|row| {
@@ -96,7 +96,7 @@ impl StoredCertificate {
 }
 
 /// Finds the certificate with this label or ID. Fails unless exactly one matches.
-fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
+fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
     match find_by_name(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
@@ -108,32 +108,32 @@ fn by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
 
 /// Finds a certificate by its label or ID. If no certificate has this name, finds the key with this name and returns
 /// that key's preferred certificate.
-pub fn by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
-    find(session, name, false)
+pub fn find_by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    find_certificate(session, name, false)
 }
 
 /// Like [`find_by_name_or_key`], but fails if the key has several certificates.
-pub fn by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
-    find(session, name, true)
+pub fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    find_certificate(session, name, true)
 }
 
-fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
+fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
     if !find_by_name(session, name, &[CKO_CERTIFICATE])?.is_empty() {
-        return by_name(session, name);
+        return find_certificate_by_name(session, name);
     }
     let mut keys = Vec::new();
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
-        keys.extend(public_key_info(session, key)?.filter(|info| !keys.contains(info)));
+        keys.extend(read_public_key_info(session, key)?.filter(|info| !keys.contains(info)));
     }
-    let all = StoredCertificate::all(session)?;
+    let all = StoredCertificate::load_all(session)?;
     match &keys[..] {
-        [] => by_name(session, name),
+        [] => find_certificate_by_name(session, name),
         [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
             Err(Failure::new(format!("The key {name} has several certificates."))
                 .next("select one certificate by its label or ID: `strongroom certificate list`."))
         }
-        [key] => match preferred_certificate(&all, key) {
-            Some(found) => by_name(session, &String::from_utf8_lossy(&found.unique_id)),
+        [key] => match find_preferred_certificate(&all, key) {
+            Some(found) => find_certificate_by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => Err(Failure::new(format!(
                 "There is no certificate named {name}, and the key {name} has no certificate."
             ))
@@ -144,11 +144,14 @@ fn find(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Fai
     }
 }
 
-fn public_key_info(session: &Session, key: Handle) -> Result<Option<SubjectPublicKeyInfoOwned>, Failure> {
+fn read_public_key_info(
+    session: &Session,
+    key: Handle,
+) -> Result<Option<SubjectPublicKeyInfoOwned>, Failure> {
     Ok(SubjectPublicKeyInfoOwned::from_der(&bytes(session, key, CKA_PUBLIC_KEY_INFO)?).ok())
 }
 
-fn preferred_certificate<'a>(
+fn find_preferred_certificate<'a>(
     all: &'a [StoredCertificate],
     key: &SubjectPublicKeyInfoOwned,
 ) -> Option<&'a StoredCertificate> {
@@ -158,9 +161,14 @@ fn preferred_certificate<'a>(
 
 /// Returns the certificate to renew for this private key. If the key has no certificate, as after a rotation, returns
 /// the certificate of the newest key version that has one.
-pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificate>, Failure> {
-    let all = StoredCertificate::all(session)?;
-    if let Some(own) = public_key_info(session, key)?.and_then(|key| preferred_certificate(&all, &key)) {
+pub fn find_certificate_to_renew(
+    session: &Session,
+    key: Handle,
+) -> Result<Option<StoredCertificate>, Failure> {
+    let all = StoredCertificate::load_all(session)?;
+    if let Some(own) =
+        read_public_key_info(session, key)?.and_then(|key| find_preferred_certificate(&all, &key))
+    {
         return Ok(Some(own.clone()));
     }
     let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
@@ -176,13 +184,13 @@ pub fn current(session: &Session, key: Handle) -> Result<Option<StoredCertificat
         }
     }
     versions.sort_by_key(|(number, _)| Reverse(*number));
-    Ok(versions.iter().find_map(|(_, key)| preferred_certificate(&all, key)).cloned())
+    Ok(versions.iter().find_map(|(_, key)| find_preferred_certificate(&all, key)).cloned())
 }
 
 /// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's
 /// certificate is missing from the token.
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
-    let (all, now) = (StoredCertificate::all(session)?, SystemTime::now());
+    let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
     let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new()).ok_or_else(|| {
         Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("omit --chain.")
     })?;
@@ -211,7 +219,7 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
             (is_valid(one), is_ca(&one.der), extends_chain(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
-            notice(format!(
+            queue_notice(format!(
                 "The certificate chain is incomplete: the token has no certificate for the issuer {}.",
                 format_name(&last.issuer)
             ));

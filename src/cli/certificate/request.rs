@@ -1,10 +1,10 @@
 //! Parses a certificate request (PKCS#10, RFC 2986). Tolerates the harmless encoding mistakes that common tools make.
 
-use super::file::{self, Kind};
+use super::file::{self, DocumentKind};
 use super::names::format_alternative_name;
-use super::signer::encoding_failure;
+use super::signer::map_encoding_error;
 use super::verify;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use der::asn1::Any;
 use der::oid::{AssociatedOid, ObjectIdentifier};
 use der::{Decode, Encode};
@@ -32,8 +32,8 @@ pub struct Request {
 
 impl Request {
     pub fn read(path: &Path) -> Result<Request, Failure> {
-        let (kind, der) = file::read(path, &[Kind::Request])?;
-        Request::parse(&der).ok_or_else(|| file::malformed(path, kind))
+        let (kind, der) = file::read_document(path, &[DocumentKind::Request])?;
+        Request::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))
     }
 
     pub fn parse(der: &[u8]) -> Option<Request> {
@@ -63,7 +63,9 @@ impl Request {
         let lists = self.extensions.iter().filter_map(|list| list.decode_as::<Extensions>().ok());
         let names = lists.flatten().find(|one| one.extn_id == SubjectAltName::OID)?;
         if SubjectAltName::from_der(names.extn_value.as_bytes()).is_err() {
-            notice("Warning: the alternative names in the request are malformed, and are left out.".into());
+            queue_notice(
+                "Warning: the alternative names in the request are malformed, and are left out.".into(),
+            );
             return None;
         }
         Some(names)
@@ -78,7 +80,7 @@ impl Request {
         match verify::is_signed_by(
             session,
             &self.signed,
-            &self.public_key.to_der().map_err(encoding_failure)?,
+            &self.public_key.to_der().map_err(map_encoding_error)?,
         )? {
             true => Ok(()),
             false => Err(Failure::new("The request's signature is invalid.")

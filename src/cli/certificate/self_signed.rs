@@ -4,13 +4,16 @@
 use super::Context;
 use super::file::Destination;
 use super::lookup::{self, StoredCertificate};
-use super::names::{MAX_COMMON_NAME_LENGTH, common_name, format_name, host, host_subject, subject};
+use super::names::{
+    MAX_COMMON_NAME_LENGTH, build_host_subject, common_name, format_name, parse_subject, validate_host,
+};
 use super::request::list_names;
 use super::signer::{
-    Signer, alternative_names, encoding_failure, extension, key_identifier, mark_critical_if_subject_empty,
+    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    mark_critical_if_subject_empty,
 };
 use crate::key::names;
-use crate::output::{CommandResult, Failure, notice};
+use crate::output::{CommandResult, Failure, queue_notice};
 use der::asn1::SetOfVec;
 use serde_json::json;
 use std::time::Duration;
@@ -31,10 +34,10 @@ pub struct SubjectOptions {
     key: String,
     /// The subject, such as "CN=www.example.org,O=Example" [default: that of the key's certificate in the token, else
     /// CN=LABEL with the key's label; in a request with --host, CN=HOST,OU=LABEL].
-    #[arg(long, value_name = "NAME", value_parser = subject)]
+    #[arg(long, value_name = "NAME", value_parser = parse_subject)]
     subject: Option<Name>,
     /// Host names and addresses that the certificate is for [default: those of the key's certificate in the token].
-    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
+    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = validate_host)]
     hosts: Vec<String>,
     /// The signing mechanism, such as ecdsa-sha384 or sha256-rsa-pkcs-pss [default: depends on the key].
     #[arg(long, short, value_name = "NAME")]
@@ -58,7 +61,7 @@ enum DocumentKind {
 impl SubjectOptions {
     /// Checks that the output file can be written, and opens the key for signing.
     fn open_signer(&self, context: &mut Context) -> Result<Signer, Failure> {
-        self.out.check(context)?;
+        self.out.check_can_write(context)?;
         Signer::new(context, &self.key, self.mechanism.as_deref())
     }
 
@@ -83,7 +86,7 @@ impl SubjectOptions {
             (None, Some(subject), _) => subject.clone(),
             (None, None, Some(host)) => {
                 let label = self.subject_from_label(signer).ok().as_ref().and_then(common_name);
-                host_subject(host, label.as_deref()).map_err(Failure::usage)?
+                build_host_subject(host, label.as_deref()).map_err(Failure::usage)?
             }
             (None, None, None) => self.subject_from_label(signer)?,
         };
@@ -91,14 +94,14 @@ impl SubjectOptions {
             renewed.filter(|_| self.hosts.is_empty()).and_then(StoredCertificate::alternative_names);
         match (renewed, current) {
             (Some(renewed), _) => self.report_inherited(renewed, inherited.as_ref()),
-            (None, Some(current)) => notice(format!(
+            (None, Some(current)) => queue_notice(format!(
                 "The subject differs from that of the key's certificate {}, which is {}.",
                 current.label,
                 format_name(current.subject())
             )),
             (None, None) => {}
         }
-        let alternative_extension = alternative_names(&self.hosts)?.or(inherited);
+        let alternative_extension = build_alternative_names(&self.hosts)?.or(inherited);
         Ok(SubjectNames {
             alternative_extension: alternative_extension
                 .map(|names| mark_critical_if_subject_empty(names, &subject)),
@@ -114,7 +117,11 @@ impl SubjectOptions {
             alternative_extension.map(|names| format!("the names {}", list_names(names).join(", ")));
         let inherited: Vec<_> = [subject, alternative_extension].into_iter().flatten().collect();
         if !inherited.is_empty() {
-            notice(format!("Taken from the certificate {}: {}.", renewed.label, inherited.join(", and ")));
+            queue_notice(format!(
+                "Taken from the certificate {}: {}.",
+                renewed.label,
+                inherited.join(", and ")
+            ));
         }
     }
 
@@ -122,7 +129,7 @@ impl SubjectOptions {
     fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
         let label = names::display_name_when_active(session, *key)?;
         let name = if label.is_empty() { &self.key } else { &label };
-        subject(&name.chars().take(MAX_COMMON_NAME_LENGTH).collect::<String>()).map_err(Failure::usage)
+        parse_subject(&name.chars().take(MAX_COMMON_NAME_LENGTH).collect::<String>()).map_err(Failure::usage)
     }
 
     fn write_pem(&self, context: &mut Context, tag: &str, der: Vec<u8>) -> CommandResult {
@@ -133,16 +140,16 @@ impl SubjectOptions {
 
 pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
     let signer = options.open_signer(context)?;
-    let current = lookup::current(&signer.session, signer.key)?;
+    let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
         options.choose_names(&signer, current.as_ref(), DocumentKind::Request)?;
     let attributes = alternative_extension.map(|names| Attribute::try_from(ExtensionReq(vec![names])));
-    let attributes: Vec<_> = attributes.transpose().map_err(encoding_failure)?.into_iter().collect();
+    let attributes: Vec<_> = attributes.transpose().map_err(map_encoding_error)?.into_iter().collect();
     let request_info = CertReqInfo {
         version: request::Version::V1,
         subject,
         public_key: signer.info.clone(),
-        attributes: SetOfVec::try_from(attributes).map_err(encoding_failure)?,
+        attributes: SetOfVec::try_from(attributes).map_err(map_encoding_error)?,
     };
     let der = signer.sign_der(context, &request_info)?;
     options.write_pem(context, "CERTIFICATE REQUEST", der)
@@ -150,34 +157,34 @@ pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult
 
 pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca: bool) -> CommandResult {
     let signer = options.open_signer(context)?;
-    let current = lookup::current(&signer.session, signer.key)?;
+    let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
         options.choose_names(&signer, current.as_ref(), DocumentKind::Certificate)?;
     if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
-        notice(format!(
+        queue_notice(format!(
             "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
             current.label
         ));
     }
-    let mut extensions = vec![extension(true, &BasicConstraints { ca, path_len_constraint: None })?];
+    let mut extensions = vec![build_extension(true, &BasicConstraints { ca, path_len_constraint: None })?];
     if ca {
-        extensions.push(extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
+        extensions.push(build_extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
     // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
     // differently.
     let existing_identifier = current
         .filter(|current| current.is_for_key(&signer.info))
         .and_then(|current| current.key_identifier());
-    let identifier = existing_identifier.map_or_else(|| key_identifier(&signer.info), Ok)?;
-    extensions.push(extension(false, &SubjectKeyIdentifier(identifier))?);
+    let identifier = existing_identifier.map_or_else(|| compute_key_identifier(&signer.info), Ok)?;
+    extensions.push(build_extension(false, &SubjectKeyIdentifier(identifier))?);
     extensions.extend(alternative_extension);
     let content = CertificateFields {
         issuer: subject.clone(),
         subject,
         key: signer.info.clone(),
-        validity: Validity::from_now(Duration::from_secs(days * 24 * 3600)).map_err(encoding_failure)?,
+        validity: Validity::from_now(Duration::from_secs(days * 24 * 3600)).map_err(map_encoding_error)?,
         extensions,
     };
-    let der = signer.certificate(context, content)?;
+    let der = signer.sign_certificate(context, content)?;
     options.write_pem(context, "CERTIFICATE", der)
 }

@@ -1,8 +1,8 @@
 //! `certificate show`: prints the contents of a certificate or request. Also has the summary that `certificate sign`
 //! prints.
 
-use super::file::{self, Kind};
-use super::names::{format_name, rfc4514};
+use super::file::{self, DocumentKind};
+use super::names::{format_name, format_rfc4514};
 use super::request::{Request, list_names};
 use super::{Context, bytes, lookup, validity, verify};
 use crate::output::{CommandResult, Failure, Output};
@@ -101,8 +101,8 @@ fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
     let algorithm = certificate.signature_algorithm.as_str();
     let known_algorithm = SIGNATURE_ALGORITHM_NAMES.iter().find(|(oid, _)| *oid == algorithm);
     Some(CertificateDetails {
-        subject: rfc4514(&certificate.subject),
-        issuer: rfc4514(&certificate.issuer),
+        subject: format_rfc4514(&certificate.subject),
+        issuer: format_rfc4514(&certificate.issuer),
         names: certificate.format_alternative_names(),
         valid_from: validity::format_time(certificate.not_before),
         valid_until: validity::format_time(certificate.not_after),
@@ -130,11 +130,13 @@ struct RequestDetails {
 }
 
 fn show_file(path: &Path) -> CommandResult {
-    let (kind, der) = file::read(path, &[Kind::Certificate, Kind::Request])?;
-    if kind == Kind::Certificate {
-        return describe_certificate(&der).map(Output::record).ok_or_else(|| file::malformed(path, kind));
+    let (kind, der) = file::read_document(path, &[DocumentKind::Certificate, DocumentKind::Request])?;
+    if kind == DocumentKind::Certificate {
+        return describe_certificate(&der)
+            .map(Output::record)
+            .ok_or_else(|| file::build_malformed_error(path, kind));
     }
-    let request = Request::parse(&der).ok_or_else(|| file::malformed(path, kind))?;
+    let request = Request::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))?;
     Ok(Output::record(RequestDetails {
         kind: "certificate request",
         subject: format_name(&request.subject),
@@ -157,13 +159,13 @@ pub fn show(context: &mut Context, name: &str) -> CommandResult {
         // A failed lookup is turned into `Ok(None)`, because `find` would otherwise prompt for a password and retry
         // when the real problem is a bad file.
         let Ok((session, Some(found))) =
-            context.find(|session| Ok(lookup::by_name_or_key(session, name).ok()))
+            context.find(|session| Ok(lookup::find_by_name_or_key(session, name).ok()))
         else {
             return Err(failure);
         };
         (session, found)
     } else {
-        context.find(|session| lookup::by_name_or_key(session, name))?
+        context.find(|session| lookup::find_by_name_or_key(session, name))?
     };
     let der = bytes(&session, found, CKA_VALUE)?;
     describe_certificate(&der).map(Output::record).ok_or_else(|| {
@@ -184,7 +186,7 @@ impl IssuedSummary {
     pub fn of(der: &[u8]) -> der::Result<IssuedSummary> {
         let certificate = Certificate::parse(der).ok_or(der::ErrorKind::Failed)?;
         Ok(IssuedSummary {
-            subject: rfc4514(&certificate.subject),
+            subject: format_rfc4514(&certificate.subject),
             names: certificate
                 .copy_extension(SubjectAltName::OID)
                 .as_ref()

@@ -1,16 +1,17 @@
 //! `certificate sign`: issues a certificate (RFC 5280) for a request (PKCS#10) with a CA key in the token.
 
-use super::file::{self, Destination, Kind};
-use super::names::{host, subject};
+use super::file::{self, Destination, DocumentKind};
+use super::names::{parse_subject, validate_host};
 use super::request::Request;
 use super::show;
 use super::signer::{
-    Signer, alternative_names, encoding_failure, extension, key_identifier, mark_critical_if_subject_empty,
+    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    mark_critical_if_subject_empty,
 };
 use super::validity::preference;
 use crate::context::Context;
 use crate::key::names::argument;
-use crate::output::{CommandResult, Failure, format_timestamp, notice};
+use crate::output::{CommandResult, Failure, format_timestamp, queue_notice};
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
@@ -43,10 +44,10 @@ pub struct Sign {
     #[arg(long, value_name = "FILE")]
     ca_certificate: Option<PathBuf>,
     /// The subject, such as "CN=www.example.org,O=Example" [default: the request's].
-    #[arg(long, value_name = "NAME", value_parser = subject)]
+    #[arg(long, value_name = "NAME", value_parser = parse_subject)]
     subject: Option<Name>,
     /// Host names and addresses that the certificate is for [default: the request's].
-    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = host)]
+    #[arg(long = "host", num_args = 1.., value_name = "NAME", value_parser = validate_host)]
     hosts: Vec<String>,
     /// What the certificate may be used for.
     #[arg(long = "use", num_args = 1.., value_enum, value_name = "USE", default_values = ["server", "client"])]
@@ -79,7 +80,7 @@ pub enum Use {
 }
 
 impl Use {
-    fn identifier(self) -> ObjectIdentifier {
+    fn extended_key_usage_oid(self) -> ObjectIdentifier {
         match self {
             Use::Server => ID_KP_SERVER_AUTH,
             Use::Client => ID_KP_CLIENT_AUTH,
@@ -100,9 +101,9 @@ fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
 
 /// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
 /// token.
-pub fn candidates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
+pub fn load_candidate_certificates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
     if let Some(path) = file {
-        return Ok(vec![file::read(path, &[Kind::Certificate])?.1]);
+        return Ok(vec![file::read_document(path, &[DocumentKind::Certificate])?.1]);
     }
     let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
@@ -117,8 +118,8 @@ fn not_after(certificate: &Certificate) -> Duration {
 impl Sign {
     /// Returns the CA's certificate: the file named by `--ca-certificate`, or else the matching certificate in the
     /// token that [`preference`] ranks highest.
-    fn issuer(&self, signer: &Signer) -> Result<Certificate, Failure> {
-        let found = candidates(&signer.session, self.ca_certificate.as_deref())?;
+    fn find_issuer_certificate(&self, signer: &Signer) -> Result<Certificate, Failure> {
+        let found = load_candidate_certificates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();
         let certificates = found.iter().filter_map(|der| Certificate::parse(der));
         let best = certificates
@@ -138,7 +139,7 @@ impl Sign {
     }
 
     /// Returns a validity of `--days` from now, capped at the CA certificate's expiry.
-    fn validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
+    fn compute_validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let begin = Duration::from_secs(issuer.not_before.try_into().unwrap_or_default());
         if now < begin {
@@ -152,12 +153,12 @@ impl Sign {
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
-            notice(format!(
+            queue_notice(format!(
                 "The certificate's validity is limited to that of the CA certificate, which expires on {}.",
                 format_date(not_after(issuer))
             ));
         }
-        Validity::from_now(wanted.min(left)).map_err(encoding_failure)
+        Validity::from_now(wanted.min(left)).map_err(map_encoding_error)
     }
 
     fn extensions(
@@ -177,23 +178,24 @@ impl Sign {
             usage |= KeyUsages::KeyEncipherment;
         }
         let of_issuer = issuer.decode_extension::<SubjectKeyIdentifier>().ok().flatten();
-        let of_issuer = of_issuer.map_or_else(|| key_identifier(&signer.info), |found| Ok(found.0))?;
+        let of_issuer =
+            of_issuer.map_or_else(|| compute_key_identifier(&signer.info), |found| Ok(found.0))?;
         let authority = AuthorityKeyIdentifier {
             key_identifier: Some(of_issuer),
             authority_cert_issuer: None,
             authority_cert_serial_number: None,
         };
         let mut extensions = vec![
-            extension(true, &basic)?,
-            extension(true, &KeyUsage(usage))?,
-            extension(false, &SubjectKeyIdentifier(key_identifier(&request.public_key)?))?,
-            extension(false, &authority)?,
+            build_extension(true, &basic)?,
+            build_extension(true, &KeyUsage(usage))?,
+            build_extension(false, &SubjectKeyIdentifier(compute_key_identifier(&request.public_key)?))?,
+            build_extension(false, &authority)?,
         ];
         if !self.ca {
-            let uses = self.uses.iter().map(|one| one.identifier()).collect();
-            extensions.push(extension(false, &ExtendedKeyUsage(uses))?);
+            let uses = self.uses.iter().map(|one| one.extended_key_usage_oid()).collect();
+            extensions.push(build_extension(false, &ExtendedKeyUsage(uses))?);
         }
-        let names = alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
+        let names = build_alternative_names(&self.hosts)?.or_else(|| request.alternative_names());
         // RFC 5280 §4.1.2.6 requires a CA certificate to have a subject.
         if subject.is_empty() && self.ca {
             return Err(Failure::new("The request has an empty subject, but a CA's certificate needs one.")
@@ -206,7 +208,7 @@ impl Sign {
                 .next("add --subject NAME or --host NAME."));
         }
         if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
-            notice(
+            queue_notice(
                 "The certificate names no host, so clients will reject a server that presents it: add --host \
                  NAME."
                     .into(),
@@ -223,9 +225,9 @@ fn format_date(time: Duration) -> String {
 
 pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let request = Request::read(&args.request)?;
-    args.out.check(context)?;
+    args.out.check_can_write(context)?;
     let signer = Signer::new(context, &args.key, args.mechanism.as_deref())?;
-    let issuer = args.issuer(&signer)?;
+    let issuer = args.find_issuer_certificate(&signer)?;
     let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
     if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {
         return Err(Failure::new(format!(
@@ -242,17 +244,17 @@ pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
                 .next("give the CA a new certificate first.")
         })?,
         key: request.public_key.clone(),
-        validity: args.validity(&issuer)?,
+        validity: args.compute_validity(&issuer)?,
         extensions: args.extensions(&request, &subject, &signer, &issuer)?,
         subject,
     };
-    let der = signer.certificate(context, content)?;
-    let issued = show::IssuedSummary::of(&der).map_err(encoding_failure)?;
+    let der = signer.sign_certificate(context, content)?;
+    let issued = show::IssuedSummary::of(&der).map_err(map_encoding_error)?;
     let text = pem::encode("CERTIFICATE", der);
     let output = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;
     // Without `--out`, standard output must contain only the PEM, so the summary goes to standard error.
     if args.out.is_standard_output() && !context.options.json {
-        notice(format!("Issued a certificate.\n{issued}"));
+        queue_notice(format!("Issued a certificate.\n{issued}"));
     }
     Ok(issued.append_to(output))
 }

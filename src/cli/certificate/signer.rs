@@ -49,51 +49,55 @@ impl Signer {
             return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));
         }
         let usage = match mechanism {
-            Some(name) => default_mechanism::with_mechanism(&session, key, find_mechanism(name)?)?,
-            None => default_mechanism::for_key(&session, key, Purpose::Sign)?,
+            Some(name) => default_mechanism::choose_prehash_for(&session, key, find_mechanism(name)?)?,
+            None => default_mechanism::choose_for_key(&session, key, Purpose::Sign)?,
         };
-        let algorithm = algorithm::identifier(&usage, &info).ok_or_else(|| {
+        let algorithm = algorithm::build_signature_identifier(&usage, &info).ok_or_else(|| {
             Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
                 .next("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
         })?;
-        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(encoding_failure)?;
+        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(map_encoding_error)?;
         Ok(Signer { session, key, info, usage, algorithm })
     }
 
     /// Signs a to-be-signed structure and returns the signed document as DER.
     pub fn sign_der(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
-        let what = what.to_der().map_err(encoding_failure)?;
+        let what = what.to_der().map_err(map_encoding_error)?;
         let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
-        SignedStructure::der(&what, self.algorithm.clone(), &signature).map_err(encoding_failure)
+        SignedStructure::encode_der(&what, self.algorithm.clone(), &signature).map_err(map_encoding_error)
     }
 
     /// Signs a certificate and returns its DER.
-    pub fn certificate(&self, context: &mut Context, content: CertificateFields) -> Result<Vec<u8>, Failure> {
+    pub fn sign_certificate(
+        &self,
+        context: &mut Context,
+        content: CertificateFields,
+    ) -> Result<Vec<u8>, Failure> {
         let statement = content.into_tbs_der(self.algorithm.clone())?;
-        self.sign_der(context, &Any::from_der(&statement).map_err(encoding_failure)?)
+        self.sign_der(context, &Any::from_der(&statement).map_err(map_encoding_error)?)
     }
 }
 
 /// Maps a DER encoding error, which should never occur here, to a general error.
-pub fn encoding_failure(_: der::Error) -> Failure {
+pub fn map_encoding_error(_: der::Error) -> Failure {
     Error::GeneralError.into()
 }
 
-pub fn extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
+pub fn build_extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
 where
     for<'a> (bool, &'a T): ToExtension<Error = der::Error>,
 {
-    (is_critical, value).to_extension(&Name::default(), &[]).map_err(encoding_failure)
+    (is_critical, value).to_extension(&Name::default(), &[]).map_err(map_encoding_error)
 }
 
 /// The subject alternative names for these host names and addresses, if there are any.
-pub fn alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
+pub fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
     let name = |host: &String| match IpAddr::from_str(host) {
         Ok(address) => Ok(GeneralName::from(address)),
-        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(encoding_failure),
+        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(map_encoding_error),
     };
     let names: Vec<_> = hosts.iter().map(name).collect::<Result<_, _>>()?;
-    if names.is_empty() { Ok(None) } else { extension(false, &SubjectAltName(names)).map(Some) }
+    if names.is_empty() { Ok(None) } else { build_extension(false, &SubjectAltName(names)).map(Some) }
 }
 
 /// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
@@ -102,7 +106,7 @@ pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Exten
 }
 
 /// Computes the standard key identifier: SHA-1 of the public key bits (RFC 5280 §4.2.1.2).
-pub fn key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
+pub fn compute_key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
     OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec())
-        .map_err(encoding_failure)
+        .map_err(map_encoding_error)
 }

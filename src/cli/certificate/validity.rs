@@ -4,7 +4,7 @@ use crate::output::format_timestamp;
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_keyfile::certificate::Certificate;
-use strongroom_model::object::certificate::{CertificateStatus, validity};
+use strongroom_model::object::certificate::{CertificateStatus, parse_validity_period};
 
 /// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
@@ -34,7 +34,7 @@ pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
 /// preference is: the valid certificate that expires last, then the future certificate that becomes valid first, then
 /// the most recently expired certificate.
 pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
-    let [start, end] = validity(der).unwrap_or_default();
+    let [start, end] = parse_validity_period(der).unwrap_or_default();
     let status = CertificateStatus::of(der, now);
     let future_start = (status == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));
     (status == Some(CertificateStatus::Valid), future_start, end)

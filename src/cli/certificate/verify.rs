@@ -1,7 +1,7 @@
 //! Verifies the signature of a request or a certificate. The AlgorithmIdentifier is parsed rather than compared byte by
 //! byte, because tools encode the same algorithm in several ways.
 
-use super::signer::encoding_failure;
+use super::signer::map_encoding_error;
 use crate::crypto::default_mechanism::MechanismChoice;
 use crate::crypto::signature;
 use crate::output::Failure;
@@ -14,7 +14,9 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_keyfile::validation::{ValidatedPublicKey, certifiable_public_key, public_key};
+use strongroom_keyfile::validation::{
+    ValidatedPublicKey, validate_public_key, validate_public_key_for_certificate,
+};
 use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
@@ -37,7 +39,7 @@ enum Algorithm {
 
 /// The signature algorithms that are fully identified by their OID (RFC 4055 §5, RFC 5758 §3.2, RFC 8017 §A.2.4, RFC
 /// 9688 §3).
-const ALGORITHMS: &[(&str, Algorithm)] = &[
+const SIGNATURE_ALGORITHMS_BY_OID: &[(&str, Algorithm)] = &[
     ("1.2.840.113549.1.1.11", Algorithm::Pkcs1(Hash::Sha256)),
     ("1.2.840.113549.1.1.12", Algorithm::Pkcs1(Hash::Sha384)),
     ("1.2.840.113549.1.1.13", Algorithm::Pkcs1(Hash::Sha512)),
@@ -84,11 +86,11 @@ struct PssParameters {
 
 const USE_SHA_2_ADVICE: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
 
-fn insecure_hash_failure(hash: &str) -> Failure {
+fn build_insecure_hash_error(hash: &str) -> Failure {
     Failure::new(format!("The signature uses {hash}, which is no longer secure.")).next(USE_SHA_2_ADVICE)
 }
 
-fn unsupported_algorithm_failure(oid: &ObjectIdentifier) -> Failure {
+fn build_unsupported_algorithm_error(oid: &ObjectIdentifier) -> Failure {
     Failure::new(format!(
         "The signature uses {}, which is not supported for this key type.",
         algorithm_name(oid)
@@ -104,7 +106,7 @@ pub fn algorithm_name(oid: &ObjectIdentifier) -> String {
 fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Failure> {
     let oid = identifier.map_or(ID_SHA_1, |identifier| identifier.oid);
     let nist = Hash::ALL.into_iter().find(|hash| hash.is_nist() && hash.oid_der()[2..] == *oid.as_bytes());
-    nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| unsupported_algorithm_failure(&oid))
+    nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| build_unsupported_algorithm_error(&oid))
 }
 
 fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
@@ -113,13 +115,13 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
     let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
-        Some(mask) if mask.oid != ID_MGF_1 => return Err(unsupported_algorithm_failure(&mask.oid)),
+        Some(mask) if mask.oid != ID_MGF_1 => return Err(build_unsupported_algorithm_error(&mask.oid)),
         Some(mask) => Some(mask.parameters.and_then(|any| any.decode_as().ok()).ok_or_else(malformed)?),
         None => None,
     };
     let salt_length = parameters.salt_length.unwrap_or(20).into();
     match parse_hash(parameters.hash)? {
-        Hash::Sha1 => Err(insecure_hash_failure("SHA-1")),
+        Hash::Sha1 => Err(build_insecure_hash_error("SHA-1")),
         _ if parameters.trailer.is_some_and(|trailer| trailer != 1) => Err(malformed()),
         // MGF1 does not need collision resistance, so SHA-1 is acceptable there.
         hash => Ok(Algorithm::Pss { hash, mgf: parse_hash(mgf)?, salt_length }),
@@ -128,16 +130,19 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
 
 /// Parses a signature AlgorithmIdentifier. Only PSS has meaningful parameters. For other algorithms the parameters,
 /// normally NULL or absent, are ignored.
-fn parse(identifier: &AlgorithmIdentifierOwned, key: &ObjectIdentifier) -> Result<Algorithm, Failure> {
+fn parse_signature_algorithm(
+    identifier: &AlgorithmIdentifierOwned,
+    key: &ObjectIdentifier,
+) -> Result<Algorithm, Failure> {
     let oid = identifier.oid.to_string();
     if let Some((_, hash)) = INSECURE_ALGORITHMS.iter().find(|(known, _)| *known == oid) {
-        return Err(insecure_hash_failure(hash));
+        return Err(build_insecure_hash_error(hash));
     }
-    match ALGORITHMS.iter().find(|(known, _)| *known == oid) {
+    match SIGNATURE_ALGORITHMS_BY_OID.iter().find(|(known, _)| *known == oid) {
         Some((_, algorithm)) => Ok(*algorithm),
         None if identifier.oid == ID_RSASSA_PSS => parse_pss(identifier),
         None if identifier.oid == *key => Ok(Algorithm::Pure),
-        None => Err(unsupported_algorithm_failure(&identifier.oid)),
+        None => Err(build_unsupported_algorithm_error(&identifier.oid)),
     }
 }
 
@@ -167,9 +172,9 @@ impl Algorithm {
 }
 
 /// Parses the public key that will verify a signature, and rejects it if its type or parameters are not acceptable.
-fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey, Failure> {
-    let der = info.to_der().map_err(encoding_failure)?;
-    certifiable_public_key(&der).map_err(|failure| {
+fn validate_verifying_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey, Failure> {
+    let der = info.to_der().map_err(map_encoding_error)?;
+    validate_public_key_for_certificate(&der).map_err(|failure| {
         let curve = info.algorithm.parameters.as_ref().and_then(|any| any.decode_as().ok());
         let what = match (info.algorithm.oid, curve) {
             (oid, _)
@@ -191,23 +196,23 @@ fn acceptable_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedPublicKey
 
 /// The type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
 pub fn describe_key(info: &[u8]) -> String {
-    public_key(info).map_or_else(|_| "unknown".into(), |key| key.description)
+    validate_public_key(info).map_or_else(|_| "unknown".into(), |key| key.description)
 }
 
 /// Whether the key with this SubjectPublicKeyInfo signed the document. Fails, naming the reason, if the algorithm or the key
 /// is not acceptable.
 pub fn is_signed_by(session: &Session, document: &SignedStructure, info: &[u8]) -> Result<bool, Failure> {
-    let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(encoding_failure)?;
-    let key = acceptable_key(&info)?;
-    let algorithm = parse(&document.algorithm, &info.algorithm.oid)?;
+    let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(map_encoding_error)?;
+    let key = validate_verifying_key(&info)?;
+    let algorithm = parse_signature_algorithm(&document.algorithm, &info.algorithm.oid)?;
     let usage = algorithm
         .usage(key.key_type)
-        .ok_or_else(|| unsupported_algorithm_failure(&document.algorithm.oid))?;
+        .ok_or_else(|| build_unsupported_algorithm_error(&document.algorithm.oid))?;
     let params = match algorithm {
         Algorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
         _ => Params::None,
     };
-    let mut data = document.to_be_signed.to_der().map_err(encoding_failure)?;
+    let mut data = document.to_be_signed.to_der().map_err(map_encoding_error)?;
     if let Some(hash) = usage.hash {
         let prefix = if usage.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
         data = [prefix, &hash.digest(&data)].concat();

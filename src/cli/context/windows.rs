@@ -7,9 +7,9 @@ use std::rc::Rc;
 use strongroom_client::admin::Session;
 
 #[derive(Default)]
-pub(super) struct Near {}
+pub(super) struct LocalState {}
 
-impl Near {
+impl LocalState {
     pub(super) fn close(&mut self) {}
 }
 
@@ -20,7 +20,7 @@ impl Context {
 
     pub fn end_terminal_login(&mut self) {}
 
-    pub(super) fn near_session(&mut self) -> Result<Session, Failure> {
+    pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
         Err(self.not_enrolled())
     }
 

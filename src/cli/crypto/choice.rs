@@ -32,7 +32,7 @@ fn key_classes(purpose: Purpose) -> [u64; 2] {
     }
 }
 
-fn verb(purpose: Purpose) -> &'static str {
+fn operation_verb(purpose: Purpose) -> &'static str {
     match purpose {
         Purpose::Sign => "sign",
         Purpose::Encrypt => "encrypt",
@@ -42,7 +42,7 @@ fn verb(purpose: Purpose) -> &'static str {
 }
 
 /// Returns the key of this class from the same key pair, if it exists and is visible to the user.
-pub fn paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
+pub fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
     let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
     let Some(Ok(info)) =
         info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
@@ -82,15 +82,15 @@ impl KeyChoice {
         }
         if matching.is_empty() && key_classes.contains(&CKO_PUBLIC_KEY) {
             for private in of_class(&CKO_PRIVATE_KEY)? {
-                matching.extend(paired_key(session, private, CKO_PUBLIC_KEY)?);
+                matching.extend(find_paired_key(session, private, CKO_PUBLIC_KEY)?);
             }
         }
         match matching[..] {
             [key] => Ok(key),
-            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), verb(purpose)))
+            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), operation_verb(purpose)))
                 .next("`strongroom key list` shows the keys that you own or that are shared with you; an officer (CO) \
                  cannot see private keys.")),
-            _ => Err(find::ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
+            _ => Err(find::build_ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
         }
     }
 

@@ -2,7 +2,7 @@
 //! memory.
 
 use crate::output::{Failure, print_stderr};
-use crate::system::{self, END_OF_INPUT, FileExt, TEMPORARY_FOLDER};
+use crate::system::{self, END_OF_INPUT, FileExt, TEMP_DIR_VARIABLE};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::fs::File;
@@ -26,16 +26,16 @@ pub struct InputOptions {
 }
 
 /// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
-const MAX_BUFFERED_INPUT: usize = 8 << 20;
+const MAX_BUFFERED_INPUT_BYTES: usize = 8 << 20;
 
 /// The remaining input of an operation, after any prefix removed with `take`.
 pub struct InputSource {
-    from: From,
+    from: InputData,
     /// The input's name in error messages.
     name: String,
 }
 
-enum From {
+enum InputData {
     Memory(Vec<u8>),
     /// A file with the start and end offsets of the input.
     File(File, u64, u64),
@@ -43,22 +43,22 @@ enum From {
     Pipe(Vec<u8>, File),
 }
 
-pub fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
+pub fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
     STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("The input is not valid base64: {e}.")))
 }
 
-pub fn file(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|error| read_failure(&path.display().to_string(), &error))
+pub fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
 }
 
-fn read_failure(name: &str, error: &io::Error) -> Failure {
+fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{name}: {error}.")).next("specify a readable file.")
 }
 
 impl InputOptions {
     pub fn open(&self) -> Result<InputSource, Failure> {
         let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
-            (Some(text), _) if self.base64 => return from_base64(text).map(InputSource::from),
+            (Some(text), _) if self.base64 => return decode_base64_argument(text).map(InputSource::from),
             (Some(text), _) => return Ok(InputSource::from(text.clone().into_bytes())),
             (None, Some(path)) => (path.display().to_string(), File::open(path)),
             (None, None) => {
@@ -70,28 +70,32 @@ impl InputOptions {
                 ("Standard input".into(), system::standard_input())
             }
         };
-        let from = file.and_then(open).map_err(|error| read_failure(&name, &error))?;
+        let from = file.and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
         Ok(InputSource { from, name })
     }
 }
 
-fn open(mut file: File) -> io::Result<From> {
+fn open(mut file: File) -> io::Result<InputData> {
     if let Some(end) = system::length(&file)? {
         let start = file.stream_position()?;
         // Files in kernel pseudo-filesystems report a length of zero although they have content, so a file that appears
         // empty is read like a pipe.
         if end > start {
-            return Ok(From::File(file, start, end));
+            return Ok(InputData::File(file, start, end));
         }
     }
     let mut head = Vec::new();
-    (&file).take(MAX_BUFFERED_INPUT as u64 + 1).read_to_end(&mut head)?;
-    Ok(if head.len() > MAX_BUFFERED_INPUT { From::Pipe(head, file) } else { From::Memory(head) })
+    (&file).take(MAX_BUFFERED_INPUT_BYTES as u64 + 1).read_to_end(&mut head)?;
+    Ok(if head.len() > MAX_BUFFERED_INPUT_BYTES {
+        InputData::Pipe(head, file)
+    } else {
+        InputData::Memory(head)
+    })
 }
 
 impl std::convert::From<Vec<u8>> for InputSource {
     fn from(data: Vec<u8>) -> InputSource {
-        InputSource { from: From::Memory(data), name: String::new() }
+        InputSource { from: InputData::Memory(data), name: String::new() }
     }
 }
 
@@ -99,22 +103,23 @@ impl InputSource {
     /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
     pub fn length(&self) -> Option<u64> {
         match &self.from {
-            From::Memory(data) => Some(data.len() as u64),
-            From::File(_, start, end) => Some(end - start),
-            From::Pipe(..) => None,
+            InputData::Memory(data) => Some(data.len() as u64),
+            InputData::File(_, start, end) => Some(end - start),
+            InputData::Pipe(..) => None,
         }
     }
 
     /// Removes and returns the first `length` bytes, or `None` if there are fewer.
-    pub fn take(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
+    pub fn take_prefix(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
         let data = match &mut self.from {
-            From::Memory(data) | From::Pipe(data, _) => data,
-            From::File(file, start, end) => {
+            InputData::Memory(data) | InputData::Pipe(data, _) => data,
+            InputData::File(file, start, end) => {
                 if end.saturating_sub(*start) < length as u64 {
                     return Ok(None);
                 }
                 let mut taken = vec![0; length];
-                file.read_exact_at(&mut taken, *start).map_err(|error| read_failure(&self.name, &error))?;
+                file.read_exact_at(&mut taken, *start)
+                    .map_err(|error| build_input_read_error(&self.name, &error))?;
                 *start += length as u64;
                 return Ok(Some(taken));
             }
@@ -139,10 +144,10 @@ impl InputSource {
     pub fn last(&self, length: usize) -> Result<Vec<u8>, Failure> {
         let mut last = vec![0; length];
         match &self.from {
-            From::File(file, _, end) => file
+            InputData::File(file, _, end) => file
                 .read_exact_at(&mut last, end.saturating_sub(length as u64))
-                .map_err(|error| read_failure(&self.name, &error))?,
-            From::Memory(data) | From::Pipe(data, _) => {
+                .map_err(|error| build_input_read_error(&self.name, &error))?,
+            InputData::Memory(data) | InputData::Pipe(data, _) => {
                 last.copy_from_slice(&data[data.len().saturating_sub(length)..]);
             }
         }
@@ -150,24 +155,24 @@ impl InputSource {
     }
 
     /// Spools a pipe to an anonymous temporary file, so that it can be read more than once.
-    pub fn spool(&mut self) -> Result<(), Failure> {
-        if !matches!(self.from, From::Pipe(..)) {
+    pub fn spool_to_temporary_file(&mut self) -> Result<(), Failure> {
+        if !matches!(self.from, InputData::Pipe(..)) {
             return Ok(());
         }
         let directory = std::env::temp_dir();
         let failed = |error: io::Error| {
             Failure::new(format!("{}: {error}.", directory.display()))
-                .next(format!("give the data as a file (--data-path), or set {TEMPORARY_FOLDER} to a directory with enough free \
+                .next(format!("give the data as a file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
                  space."))
         };
         let copy = tempfile::tempfile_in(&directory).map_err(failed)?;
         let mut length = 0;
-        self.for_each_chunk(MAX_BUFFERED_INPUT, u64::MAX, |part| {
+        self.for_each_chunk(MAX_BUFFERED_INPUT_BYTES, u64::MAX, |part| {
             copy.write_all_at(part, length).map_err(failed)?;
             length += part.len() as u64;
             Ok::<_, Failure>(())
         })?;
-        self.from = From::File(copy, 0, length);
+        self.from = InputData::File(copy, 0, length);
         Ok(())
     }
 
@@ -181,14 +186,15 @@ impl InputSource {
     ) -> Result<(), E> {
         let once;
         let all: Box<dyn Read + '_> = match &mut self.from {
-            From::Memory(data) => Box::new(&data[..]),
-            From::File(file, start, end) => {
-                file.seek(SeekFrom::Start(*start)).map_err(|error| read_failure(&self.name, &error))?;
+            InputData::Memory(data) => Box::new(&data[..]),
+            InputData::File(file, start, end) => {
+                file.seek(SeekFrom::Start(*start))
+                    .map_err(|error| build_input_read_error(&self.name, &error))?;
                 Box::new(file.take(*end - *start))
             }
             pipe => {
-                once = std::mem::replace(pipe, From::Memory(Vec::new()));
-                let From::Pipe(head, rest) = &once else { return Ok(()) };
+                once = std::mem::replace(pipe, InputData::Memory(Vec::new()));
+                let InputData::Pipe(head, rest) = &once else { return Ok(()) };
                 Box::new(head.chain(rest))
             }
         };
@@ -198,7 +204,7 @@ impl InputSource {
             (&mut all)
                 .take(limit as u64)
                 .read_to_end(&mut part)
-                .map_err(|error| read_failure(&self.name, &error))?;
+                .map_err(|error| build_input_read_error(&self.name, &error))?;
             if part.is_empty() {
                 return Ok(());
             }

@@ -28,7 +28,7 @@ impl MechanismChoice {
     }
 
     /// Returns the mechanism's input: the data itself, or its digest.
-    pub fn input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
+    pub fn prehash_input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
         let Some(hash) = self.hash else { return Ok(data) };
         let mut context = Context::new(hash);
         data.for_each_chunk(1 << 20, u64::MAX, |part| {
@@ -57,7 +57,7 @@ impl MechanismChoice {
 }
 
 /// Returns a hash function whose security strength matches the curve's.
-fn hash_for(curve: Curve) -> Hash {
+fn hash_for_curve(curve: Curve) -> Hash {
     match curve.bits() {
         ..384 => Hash::Sha256,
         384..512 => Hash::Sha384,
@@ -66,7 +66,7 @@ fn hash_for(curve: Curve) -> Hash {
 }
 
 /// Returns the candidate mechanisms for a key type, in order of preference.
-fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static [&'static str] {
+fn candidate_mechanisms(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static [&'static str] {
     let signs = matches!(purpose, Purpose::Sign | Purpose::Verify);
     match key_type {
         CKK_RSA if signs => &[
@@ -78,7 +78,7 @@ fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static
             "sha512-rsa-pkcs-pss",
         ],
         CKK_RSA => &["rsa-pkcs-oaep", "rsa-pkcs"],
-        CKK_EC if signs => match curve.map(hash_for) {
+        CKK_EC if signs => match curve.map(hash_for_curve) {
             Some(Hash::Sha384) => &["ecdsa-sha384", "ecdsa-sha512", "ecdsa-sha256"],
             Some(Hash::Sha512) => &["ecdsa-sha512", "ecdsa-sha384", "ecdsa-sha256"],
             _ => &["ecdsa-sha256", "ecdsa-sha384", "ecdsa-sha512"],
@@ -98,7 +98,7 @@ fn candidates(key_type: u64, curve: Option<Curve>, purpose: Purpose) -> &'static
 fn prehash_candidates(key_type: u64, curve: Option<Curve>) -> &'static [(&'static str, Hash)] {
     match key_type {
         CKK_RSA => &[("rsa-pkcs", Hash::Sha256), ("rsa-pkcs-pss", Hash::Sha256)],
-        CKK_EC => match curve.map(hash_for) {
+        CKK_EC => match curve.map(hash_for_curve) {
             Some(Hash::Sha384) => &[("ecdsa", Hash::Sha384)],
             Some(Hash::Sha512) => &[("ecdsa", Hash::Sha512)],
             _ => &[("ecdsa", Hash::Sha256)],
@@ -115,7 +115,7 @@ struct KeyProfile {
     allowed: Vec<u64>,
 }
 
-fn key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
+fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
     let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS];
     let mut values = session.attributes(key, kinds)?.into_iter().map(Result::ok);
     let mut next = || values.next().flatten();
@@ -133,17 +133,17 @@ fn key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
 }
 
 /// Returns the preferred mechanism among those that the key allows.
-pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<MechanismChoice, Failure> {
-    let KeyProfile { key_type, curve, mut allowed } = key_profile(session, key)?;
+pub fn choose_for_key(session: &Session, key: u64, purpose: Purpose) -> Result<MechanismChoice, Failure> {
+    let KeyProfile { key_type, curve, mut allowed } = read_key_profile(session, key)?;
     if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
         // If a public key has no list of allowed mechanisms, use the list of its private key.
-        let private = super::choice::paired_key(session, key, CKO_PRIVATE_KEY)?;
+        let private = super::choice::find_paired_key(session, key, CKO_PRIVATE_KEY)?;
         allowed = private
-            .map(|private| key_profile(session, private))
+            .map(|private| read_key_profile(session, private))
             .transpose()?
             .map_or(allowed, |of| of.allowed);
     }
-    let without_prehash = candidates(key_type, curve, purpose).iter().map(|name| (*name, None));
+    let without_prehash = candidate_mechanisms(key_type, curve, purpose).iter().map(|name| (*name, None));
     let with_prehash = match purpose {
         Purpose::Sign | Purpose::Verify => prehash_candidates(key_type, curve),
         _ => &[],
@@ -158,12 +158,12 @@ pub fn for_key(session: &Session, key: u64, purpose: Purpose) -> Result<Mechanis
 }
 
 /// Pairs an explicit mechanism with the hash that the command must compute first, if any.
-pub fn with_mechanism(
+pub fn choose_prehash_for(
     session: &Session,
     key: u64,
     mechanism: &'static Mechanism,
 ) -> Result<MechanismChoice, Failure> {
-    let KeyProfile { key_type, curve, .. } = key_profile(session, key)?;
+    let KeyProfile { key_type, curve, .. } = read_key_profile(session, key)?;
     let mut with_prehash = prehash_candidates(key_type, curve).iter();
     let hash = with_prehash.find(|(name, _)| find_mechanism(name).is_ok_and(|row| row.id == mechanism.id));
     Ok(MechanismChoice { mechanism, hash: hash.map(|(_, hash)| *hash) })

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
-use crate::output_file::{Contents, PendingFile, write_failure};
+use crate::output_file::{FileSensitivity, PendingFile, build_write_error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::Path;
 
 /// The maximum number of bytes buffered before output is streamed.
-const MAX_BUFFERED_OUTPUT: usize = 12 << 20;
+const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
 
 pub struct OutputSink<'a> {
     file: Option<(&'a Path, PendingFile)>,
@@ -28,13 +28,13 @@ pub struct OutputSink<'a> {
 impl<'a> OutputSink<'a> {
     pub fn new(
         out: Option<&'a Path>,
-        contents: Contents,
+        contents: FileSensitivity,
         context: &mut Context,
     ) -> Result<OutputSink<'a>, Failure> {
         let as_json = context.options.json;
         let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
         // Plaintexts are printed as they are, signatures and ciphertexts in base64.
-        let as_text = matches!(contents, Contents::Public);
+        let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let before = out.and_then(|path| path.metadata().ok());
         let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
@@ -45,10 +45,10 @@ impl<'a> OutputSink<'a> {
     pub fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
         self.length += part.len() as u64;
         if let Some((path, file)) = &mut self.file {
-            return file.write_all(part).map_err(|error| write_failure(path, &error));
+            return file.write_all(part).map_err(|error| build_write_error(path, &error));
         }
         self.buffer.extend_from_slice(part);
-        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT {
+        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT_BYTES {
             return Ok(());
         }
         // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
@@ -63,7 +63,7 @@ impl<'a> OutputSink<'a> {
     pub fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
         let length = self.length;
         if let Some((path, file)) = self.file {
-            file.commit().map_err(|error| write_failure(path, &error))?;
+            file.commit().map_err(|error| build_write_error(path, &error))?;
             let path = path.display().to_string();
             let sentence = format!("The {name} was written to {path}{remark}.");
             let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));

@@ -34,7 +34,7 @@ pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result
 
 impl Format {
     /// Rejects the DER format for any mechanism other than ECDSA, whose signatures alone have two encodings.
-    pub fn check(self, mechanism: &Mechanism) -> Result<(), Failure> {
+    pub fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == Format::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(
                 "--signature-format der applies only to ECDSA; {} has only one format.",

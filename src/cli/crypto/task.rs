@@ -5,7 +5,7 @@ use super::versions;
 use crate::context::{Context, LoggedIn};
 use crate::key::names::argument;
 use crate::key::state;
-use crate::output::{Failure, notice, reasons};
+use crate::output::{Failure, queue_notice, reasons};
 use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
@@ -50,11 +50,11 @@ impl From<OperationError> for Failure {
 pub type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
-pub fn start_failure(session: &Session, key: u64, error: Error) -> Failure {
+pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
-    let next = match (error, state::state_of(&values, state::date_in_days(0))) {
+    let next = match (error, state::compute_key_state(&values, state::date_days_from_now(0))) {
         (Error::KeyFunctionNotPermitted, "suspended") => {
-            return Failure::from(error).next(state::suspension_advice("KEY"));
+            return Failure::from(error).next(state::format_suspension_advice("KEY"));
         }
         (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
             "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
@@ -82,7 +82,7 @@ pub fn reauthenticate(
         return Ok(());
     }
     let LoggedIn { user, password, .. } = context.log_in(Some(Role::User))?;
-    let password = context.options.identity.password_again(&password, user.role, &user.name)?;
+    let password = context.options.identity.reuse_or_read_password(&password, user.role, &user.name)?;
     session.confirm(password).map_err(|error| match error {
         Error::FunctionNotSupported => {
             Failure::new("This key requires the password for each use, which the service does not support.")
@@ -144,7 +144,7 @@ impl CryptoTask {
         let (session, started) = (&self.session, &self.started);
         let iv = session
             .start(self.purpose, self.mechanism, started.params.clone(), Some(key))
-            .map_err(|error| start_failure(session, key, error))?;
+            .map_err(|error| build_start_error(session, key, error))?;
         reauthenticate(context, session, key, self.purpose)?;
         Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
     }
@@ -180,16 +180,16 @@ impl CryptoTask {
     ) -> Result<Option<String>, Failure> {
         let detects_wrong_key = versions::detects_wrong_key(self.mechanism);
         if detects_wrong_key {
-            self.source.spool()?;
+            self.source.spool_to_temporary_file()?;
         }
         self.start(context, self.key)?;
         let error = match self.decrypt(emit) {
             Ok(()) if detects_wrong_key => return Ok(None),
             Ok(()) => {
-                if let Some(earlier) = versions::other_versions(&self.session, self.key)?.first() {
+                if let Some(earlier) = versions::list_other_versions(&self.session, self.key)?.first() {
                     let (mechanism, earlier) =
-                        (self.mechanism.name, versions::name(&self.session, *earlier)?);
-                    notice(format!(
+                        (self.mechanism.name, versions::version_label_or_id(&self.session, *earlier)?);
+                    queue_notice(format!(
                         "{mechanism} cannot detect a wrong key. If the output looks wrong, the data was encrypted \
                          with an earlier key version: `strongroom crypto decrypt {} FILE`.",
                         argument(&earlier)
@@ -203,8 +203,8 @@ impl CryptoTask {
             Err(ended) => return Err(ended.into()),
         };
         let mut untried = Vec::new();
-        for other in versions::other_versions(&self.session, self.key)? {
-            let name = versions::name(&self.session, other)?;
+        for other in versions::list_other_versions(&self.session, self.key)? {
+            let name = versions::version_label_or_id(&self.session, other)?;
             if !detects_wrong_key || self.start(context, other).is_err() {
                 untried.push(name);
                 continue;
@@ -213,7 +213,7 @@ impl CryptoTask {
                 Ok(()) => {
                     // Discard the errors that the library logged for the other versions.
                     reasons();
-                    notice(format!("The data was decrypted with {name}, another version of this key."));
+                    queue_notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
                 }
                 Err(OperationError::Refused(_)) => {}

@@ -1,6 +1,6 @@
 //! Looks up the other versions of a rotated key, which may have produced older ciphertexts and signatures.
 
-use crate::key::state::{read, text};
+use crate::key::state::{read_attribute, read_text_attribute};
 use crate::output::Failure;
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
 use strongroom_client::admin::Session;
@@ -11,8 +11,8 @@ use strongroom_model::token::Handle;
 
 /// Returns the other versions of a key, newest first. Returns an empty list unless `key` is the active version: a user
 /// who names a retired or pending version wants only that version.
-pub fn other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
-    let is_retired = read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+pub fn list_other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
+    let is_retired = read_attribute(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
     if is_retired || session.predecessor(key)?.is_some() {
         return Ok(Vec::new());
     }
@@ -23,9 +23,9 @@ pub fn other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Fai
 }
 
 /// The label of a version, or its id if it has none.
-pub fn name(session: &Session, version: Handle) -> Result<String, Failure> {
-    let label = text(session, version, CKA_LABEL)?;
-    if label.is_empty() { text(session, version, CKA_UNIQUE_ID) } else { Ok(label) }
+pub fn version_label_or_id(session: &Session, version: Handle) -> Result<String, Failure> {
+    let label = read_text_attribute(session, version, CKA_LABEL)?;
+    if label.is_empty() { read_text_attribute(session, version, CKA_UNIQUE_ID) } else { Ok(label) }
 }
 
 /// Returns whether decryption with this mechanism fails for a wrong key.

@@ -12,12 +12,12 @@ use strongroom_token::{Access, Token};
 pub use expiry::abridge_names;
 
 /// Checks for certificates that have expired, will expire soon, or do not match their key.
-pub fn expiring(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
-    let mismatched = mismatched(format!("{check} and keys"), token);
+pub fn check_certificates(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
+    let mismatched = check_mismatched_certificates(format!("{check} and keys"), token);
     check_expiry(check, token, now).into_iter().chain(mismatched)
 }
 
-fn mismatched(check: String, token: &Token) -> Option<Finding> {
+fn check_mismatched_certificates(check: String, token: &Token) -> Option<Finding> {
     let names = token.mismatched_certificates().ok()?.into_iter().map(|certificate| {
         let shared = if certificate.shared_attribute == CKA_ID { "CKA_ID" } else { "label" };
         format!("{} ({}, by {shared})", certificate.label, certificate.id)
@@ -32,16 +32,17 @@ fn mismatched(check: String, token: &Token) -> Option<Finding> {
 fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let anonymous = Access { login: None, write: false, session: 0 };
     let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-    let found =
-        token.list(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, (Id::NONE, usize::MAX)).ok()?;
-    let found = expiry::warning(&expiry::certificates(&found.rows, &[], now), now)?;
-    Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE))
+    let found = token
+        .list_objects(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, (Id::NONE, usize::MAX))
+        .ok()?;
+    let found = expiry::format_expiry_warning(&expiry::build_certificate_items(&found.rows, &[], now), now)?;
+    Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE_ADVICE))
 }
 
 /// Warns about enrolled clients whose certificates have expired or will expire soon. Invitations are skipped, because
 /// they are valid for only an hour.
-pub fn expiring_clients(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
-    let mut clients = expiry::clients(token).ok()?;
-    clients.retain(|client| client.kind == expiry::Kind::Client);
-    Some(Finding::warning(check, expiry::warning(&clients, now)?, expiry::RENEW_CLIENT))
+pub fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+    let mut clients = expiry::list_expiring_clients(token).ok()?;
+    clients.retain(|client| client.kind == expiry::ExpiringKind::Client);
+    Some(Finding::warning(check, expiry::format_expiry_warning(&clients, now)?, expiry::RENEW_CLIENT_ADVICE))
 }

@@ -3,14 +3,14 @@
 use super::Finding;
 use std::path::{Path, PathBuf};
 
-const MODULE_NAME_PART: &str = "strongroom";
+const MODULE_NAME_SUBSTRING: &str = "strongroom";
 
-pub fn all() -> Vec<Finding> {
+pub fn check_client_programs() -> Vec<Finding> {
     vec![check_p11_kit(), check_openssl(), check_openssh(), check_java(), check_nss()]
 }
 
-fn home(rest: &str) -> Option<PathBuf> {
-    std::env::var_os("HOME").map(|home| Path::new(&home).join(rest))
+fn path_in_home(rest: &str) -> Option<PathBuf> {
+    std::env::var_os("HOME").map(|path_in_home| Path::new(&path_in_home).join(rest))
 }
 
 /// Reads the files of a directory, and returns each path with its text.
@@ -20,17 +20,20 @@ fn read_directory(directory: &Path) -> Vec<(PathBuf, String)> {
 }
 
 /// The paths of Strongroom's modules that a configuration names.
-fn module_paths(text: &str) -> Vec<PathBuf> {
+fn extract_module_paths(text: &str) -> Vec<PathBuf> {
     let separators = |c: char| c.is_whitespace() || "=\"',;".contains(c);
     let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let words = code.flat_map(|line| line.split(separators).collect::<Vec<_>>());
-    words.filter(|word| word.contains(MODULE_NAME_PART) && word.ends_with(".so")).map(PathBuf::from).collect()
+    words
+        .filter(|word| word.contains(MODULE_NAME_SUBSTRING) && word.ends_with(".so"))
+        .map(PathBuf::from)
+        .collect()
 }
 
 /// Checks whether any of these configuration files refers to the Strongroom module, and whether that module file
 /// exists. `setup_hint` is the setup hint shown if none does.
-fn module_finding(check: &str, files: Vec<(PathBuf, String)>, setup_hint: &str) -> Finding {
-    let mut named = files.into_iter().map(|(path, text)| (path, module_paths(&text)));
+fn check_module_reference(check: &str, files: Vec<(PathBuf, String)>, setup_hint: &str) -> Finding {
+    let mut named = files.into_iter().map(|(path, text)| (path, extract_module_paths(&text)));
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {
         return Finding::none(check, format!("not set up ({setup_hint})"));
     };
@@ -45,19 +48,19 @@ fn module_finding(check: &str, files: Vec<(PathBuf, String)>, setup_hint: &str) 
     }
 }
 
-fn read(path: PathBuf) -> Option<(PathBuf, String)> {
+fn read_text_with_path(path: PathBuf) -> Option<(PathBuf, String)> {
     let text = std::fs::read_to_string(&path).ok()?;
     Some((path, text))
 }
 
 fn check_p11_kit() -> Finding {
     let directories = [
-        home(".config/pkcs11/modules"),
+        path_in_home(".config/pkcs11/modules"),
         Some("/etc/pkcs11/modules".into()),
         Some("/usr/share/p11-kit/modules".into()),
     ];
     let files = directories.into_iter().flatten().flat_map(|directory| read_directory(&directory)).collect();
-    module_finding(
+    check_module_reference(
         "p11-kit",
         files,
         "add a file strongroom.module to ~/.config/pkcs11/modules; see docs/installation.md",
@@ -66,8 +69,12 @@ fn check_p11_kit() -> Finding {
 
 fn check_openssl() -> Finding {
     let named = std::env::var_os("OPENSSL_CONF").map(PathBuf::from);
-    let files = [named, Some("/etc/ssl/openssl.cnf".into())].into_iter().flatten().filter_map(read).collect();
-    module_finding(
+    let files = [named, Some("/etc/ssl/openssl.cnf".into())]
+        .into_iter()
+        .flatten()
+        .filter_map(read_text_with_path)
+        .collect();
+    check_module_reference(
         "OpenSSL",
         files,
         "set OPENSSL_CONF to a configuration that loads the module; see examples/openssl",
@@ -75,10 +82,10 @@ fn check_openssl() -> Finding {
 }
 
 fn check_openssh() -> Finding {
-    let files = [home(".ssh/config"), Some("/etc/ssh/ssh_config".into())];
-    module_finding(
+    let files = [path_in_home(".ssh/config"), Some("/etc/ssh/ssh_config".into())];
+    check_module_reference(
         "OpenSSH",
-        files.into_iter().flatten().filter_map(read).collect(),
+        files.into_iter().flatten().filter_map(read_text_with_path).collect(),
         "PKCS11Provider; examples/openssh",
     )
 }
@@ -91,13 +98,17 @@ fn check_java() -> Finding {
     // `java.security` refers to a SunPKCS11 configuration file, which in turn contains the module's path.
     let mut files = Vec::new();
     for directory in directories {
-        let Some((_, text)) = read(directory.join("java.security")) else { continue };
+        let Some((_, text)) = read_text_with_path(directory.join("java.security")) else { continue };
         let providers = text.lines().filter(|line| line.trim_start().starts_with("security.provider."));
         let configurations =
             providers.filter_map(|line| line.split_once("SunPKCS11")).map(|(_, path)| path.trim());
-        files.extend(configurations.filter(|path| !path.is_empty()).filter_map(|path| read(path.into())));
+        files.extend(
+            configurations
+                .filter(|path| !path.is_empty())
+                .filter_map(|path| read_text_with_path(path.into())),
+        );
     }
-    module_finding(
+    check_module_reference(
         "Java",
         files,
         "set security.provider.N = SunPKCS11 FILE in java.security, or use -addprovider; see examples/java",
@@ -105,11 +116,14 @@ fn check_java() -> Finding {
 }
 
 fn check_nss() -> Finding {
-    let mut directories: Vec<PathBuf> = home(".pki/nssdb").into_iter().collect();
-    let profiles = home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
+    let mut directories: Vec<PathBuf> = path_in_home(".pki/nssdb").into_iter().collect();
+    let profiles = path_in_home(".mozilla/firefox").and_then(|directory| std::fs::read_dir(directory).ok());
     directories.extend(profiles.into_iter().flatten().flatten().map(|entry| entry.path()));
-    let files = directories.into_iter().filter_map(|directory| read(directory.join("pkcs11.txt"))).collect();
-    module_finding(
+    let files = directories
+        .into_iter()
+        .filter_map(|directory| read_text_with_path(directory.join("pkcs11.txt")))
+        .collect();
+    check_module_reference(
         "Firefox, NSS",
         files,
         "use modutil -add, or Security Devices in Firefox; see examples/nss",
@@ -129,9 +143,9 @@ mod tests {
             format!("library=\"{path}\"\nname=Strongroom"),
             format!("    PKCS11Provider {path}"),
         ] {
-            assert_eq!(module_paths(&text), [PathBuf::from(path)], "{text}");
+            assert_eq!(extract_module_paths(&text), [PathBuf::from(path)], "{text}");
         }
-        assert!(module_paths(&format!("# module: {path}")).is_empty());
-        assert!(module_paths("module: /usr/lib/softhsm/libsofthsm2.so").is_empty());
+        assert!(extract_module_paths(&format!("# module: {path}")).is_empty());
+        assert!(extract_module_paths("module: /usr/lib/softhsm/libsofthsm2.so").is_empty());
     }
 }

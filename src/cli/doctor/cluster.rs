@@ -2,29 +2,29 @@
 //! opens no connection itself; `strongroom cluster status` does.
 
 use super::Finding;
-use crate::members::versions::REMEDY;
+use crate::members::versions::OUTDATED_MEMBER_ADVICE;
 use strongroom_replication::versions;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
 
 /// Checks this host's connection to its cluster, and reports members that run outdated versions.
-pub fn replication(check: String, token: &Token) -> Vec<Finding> {
-    let outdated = outdated_members(format!("{check} versions"), token);
+pub fn check_replication(check: String, token: &Token) -> Vec<Finding> {
+    let outdated = check_outdated_members(format!("{check} versions"), token);
     check_connection(check, token).into_iter().chain(outdated).collect()
 }
 
-fn outdated_members(check: String, token: &Token) -> Option<Finding> {
+fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
     let older = versions::outdated(token).ok()?.older;
     let found =
         format!("these members are too old to enforce all restrictions and locks: {}", older.join(", "));
-    (!older.is_empty()).then(|| Finding::warning(check, found, REMEDY))
+    (!older.is_empty()).then(|| Finding::warning(check, found, OUTDATED_MEMBER_ADVICE))
 }
 
 fn check_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let status = "`strongroom cluster status` shows all members.";
     Some(match sync_lock::read_status(token.path()) {
-        _ if token.was_removed().unwrap_or(false) => Finding::warning(
+        _ if token.was_removed_from_cluster().unwrap_or(false) => Finding::warning(
             check,
             "this host was removed from its cluster, and continues to serve as a standalone host",
             "Disable this host's agent.",
@@ -47,7 +47,7 @@ fn check_connection(check: String, token: &Token) -> Option<Finding> {
 }
 
 /// Reports warnings that etcd is running out of space.
-pub fn etcd(check: String, token: &Token) -> Option<Finding> {
+pub fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
     let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";
     (!warnings.is_empty()).then(|| Finding::warning(check, warnings.join("; "), next))

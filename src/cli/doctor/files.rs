@@ -42,7 +42,7 @@ fn module_search_paths() -> Vec<PathBuf> {
     paths
 }
 
-pub fn module() -> Finding {
+pub fn check_module_installed() -> Finding {
     match module_search_paths().into_iter().find(|path| path.is_file()) {
         Some(path) => {
             let path = real_path(&path).unwrap_or(path);
@@ -57,14 +57,14 @@ pub fn module() -> Finding {
 }
 
 /// Checks each slot's files and token. `quick` leaves out reading every record.
-pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) -> Result<(), Failure> {
+pub fn check_slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) -> Result<(), Failure> {
     let library = context.library()?;
     for slot in context.config()?.slots.clone() {
         let name = |what: &str| format!("slot {}: {what}", slot.id);
         let token = library.token(slot.id)?;
-        findings.extend(disabled_rules(name("rules"), &slot));
-        findings.extend(mode(name("mode"), &slot));
-        findings.extend(defaults(name, &slot));
+        findings.extend(check_disabled_rules(name("rules"), &slot));
+        findings.extend(report_slot_mode(name("mode"), &slot));
+        findings.extend(report_template_defaults(name, &slot));
         if !token.file_exists() {
             findings.push(Finding::none(
                 name("token"),
@@ -78,35 +78,39 @@ pub fn slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) ->
         }
         findings.extend(check_disk_space(name("disk"), &slot.path));
         findings.push(directory(name("folder"), &slot.path));
-        findings.push(file_permissions(name("token file"), &slot.path));
+        findings.push(check_file_permissions(name("token file"), &slot.path));
         findings.extend(report_one_host_only(name("file system"), &slot));
-        findings.push(copy_advice(name("copies"), &slot.path));
-        findings.push(seal(name("seal key"), &slot));
-        let opened = state(name("token"), token);
+        findings.push(report_copy_advice(name("copies"), &slot.path));
+        findings.push(check_seal_key(name("seal key"), &slot));
+        let opened = check_token_state(name("token"), token);
         let opens = !opened.is_error();
         findings.push(opened);
         if opens {
             findings.extend(check_seals(name("seals"), token));
-            findings.extend(super::reset_policy::describe(name("reset policy"), token));
+            findings.extend(super::reset_policy::describe_reset_policy(name("reset policy"), token));
             if !quick {
-                findings.push(records::records(name("records"), token));
+                findings.push(records::check_record_integrity(name("records"), token));
             }
-            findings.extend(records::key_findings(name("keys"), token));
-            findings.extend(super::cluster::replication(name("cluster"), token));
-            findings.extend(super::cluster::etcd(name("etcd"), token));
-            findings.extend(records::hidden_from_java(name("Java"), token));
-            findings.extend(certificates::expiring(name("certificates"), token, SystemTime::now()));
+            findings.extend(records::check_keys(name("keys"), token));
+            findings.extend(super::cluster::check_replication(name("cluster"), token));
+            findings.extend(super::cluster::check_etcd_space(name("etcd"), token));
+            findings.extend(records::check_keys_hidden_from_java(name("Java"), token));
+            findings.extend(certificates::check_certificates(name("certificates"), token, SystemTime::now()));
             findings.extend(check_near_lockout(name("passwords"), token, slot.max_failures));
             findings.extend(super::enrolled::unrestricted(name("clients"), token));
-            findings.extend(certificates::expiring_clients(name("client expiry"), token, SystemTime::now()));
-            findings.push(records::backups(name("backups"), token, SystemTime::now()));
+            findings.extend(certificates::check_client_expiry(
+                name("client expiry"),
+                token,
+                SystemTime::now(),
+            ));
+            findings.push(records::check_backups(name("backups"), token, SystemTime::now()));
         }
     }
     Ok(())
 }
 
 /// Warns about key protection rules that the slot's configuration disables.
-fn disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
+fn check_disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
     let switches = slot.allow.switches().map(|switch| format!("{} ({})", switch.name(), switch.attack()));
     let found = switches.collect::<Vec<_>>().join("; ");
     let next = "Remove the [slot.allow] settings that no program needs.";
@@ -114,7 +118,7 @@ fn disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
 }
 
 /// Reports settings that change the slot's behaviour in ways visible to programs.
-fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
+fn report_slot_mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = match (slot.allow.is_approved_only(), slot.token_ivs) {
         (true, _) => {
             "approved_only: only what FIPS 140-3 approves is allowed, and the token generates AES-GCM IVs"
@@ -127,7 +131,7 @@ fn mode(check: String, slot: &SlotConfig) -> Option<Finding> {
 
 /// Reports the default attribute values that the slot adds to templates, and the defaults that it skips because a key
 /// protection rule forbids them.
-fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
+fn report_template_defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
     let found = format!(
         "{}: attributes omitted from templates have the same defaults as in {}, except for",
@@ -135,7 +139,7 @@ fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
         token.product_name()
     );
     let left_out = skipped_defaults(token, slot.allow).map(|row| {
-        let (attributes, switch) = (row.attributes(token), row.switch.name());
+        let (attributes, switch) = (row.format_attribute_names(token), row.switch.name());
         Finding::ok(
             name("left out"),
             format!("{attributes} of {}: {} (without {switch})", row.applies_to, row.reason),
@@ -144,7 +148,7 @@ fn defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     std::iter::once(Finding::ok(name("defaults"), found)).chain(left_out).collect()
 }
 
-fn unreadable_path_finding(check: String, path: &Path, error: &std::io::Error) -> Finding {
+fn report_unreadable_path(check: String, path: &Path, error: &std::io::Error) -> Finding {
     let found = format!("{}: {error}", path.display());
     Finding::error(check, found, "Restore the missing path, or run this command as the user who owns it.")
 }
@@ -155,7 +159,7 @@ fn directory(check: String, path: &Path) -> Finding {
     let directory =
         path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
     match std::fs::metadata(directory) {
-        Err(error) => unreadable_path_finding(check, directory, &error),
+        Err(error) => report_unreadable_path(check, directory, &error),
         Ok(found) if found.mode() & 0o2022 == 0o2020 && is_group_shared(path, &found) => {
             Finding::ok(check, format!("{}, shared by group {}", directory.display(), found.gid()))
         }
@@ -192,10 +196,10 @@ fn is_group_shared(token: &Path, folder: &Metadata) -> bool {
 }
 
 /// Checks that a file grants no permissions to users other than its owner and group.
-fn file_permissions(check: String, path: &Path) -> Finding {
+fn check_file_permissions(check: String, path: &Path) -> Finding {
     match std::fs::metadata(path) {
-        Err(error) => unreadable_path_finding(check, path, &error),
-        Ok(file) if file.permissions().mode() & 0o007 != 0 => open_permissions_finding(check, path, &file),
+        Err(error) => report_unreadable_path(check, path, &error),
+        Ok(file) if file.permissions().mode() & 0o007 != 0 => report_open_permissions(check, path, &file),
         Ok(_) => Finding::ok(check, path.display().to_string()),
     }
 }
@@ -208,7 +212,7 @@ fn report_one_host_only(check: String, slot: &SlotConfig) -> Option<Finding> {
 }
 
 /// Explains which files make up a copy of the token.
-fn copy_advice(check: String, path: &Path) -> Finding {
+fn report_copy_advice(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
         "run `strongroom backup create` at any time; or, while no program is running, copy {name} together with \
@@ -217,13 +221,13 @@ fn copy_advice(check: String, path: &Path) -> Finding {
     Finding::ok(check, found)
 }
 
-fn open_permissions_finding(check: String, path: &Path, file: &Metadata) -> Finding {
+fn report_open_permissions(check: String, path: &Path, file: &Metadata) -> Finding {
     let mode = file.permissions().mode() & 0o7777;
     let found = format!("{} is accessible to other users ({mode:o})", path.display());
     Finding::error(check, found, format!("chmod o-rwx {}", path.display()))
 }
 
-fn seal(check: String, slot: &SlotConfig) -> Finding {
+fn check_seal_key(check: String, slot: &SlotConfig) -> Finding {
     let (path, forbidden): (_, fn(&Metadata) -> u32) = match &slot.seal {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => {
             (path, forbidden_mode_bits)
@@ -293,7 +297,7 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 
 /// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
 /// the end of its output.
-fn unusable_token_finding(check: String, error: Error) -> Finding {
+fn report_unusable_token(check: String, error: Error) -> Finding {
     let next = match error {
         Error::DeviceError => error.remedy(),
         _ => "See the error below for the cause.",
@@ -301,10 +305,10 @@ fn unusable_token_finding(check: String, error: Error) -> Finding {
     Finding::error(check, format!("the token cannot be opened ({})", error.name()), next)
 }
 
-fn state(check: String, token: &Token) -> Finding {
+fn check_token_state(check: String, token: &Token) -> Finding {
     let info = match token.info() {
         Ok(info) => info,
-        Err(error) => return unusable_token_finding(check, error),
+        Err(error) => return report_unusable_token(check, error),
     };
     if info.flags & cryptoki_sys::CKF_WRITE_PROTECTED != 0 {
         let found = format!("{} is read-only for this user", info.label);
@@ -314,7 +318,7 @@ fn state(check: String, token: &Token) -> Finding {
     }
     let users = match token.users() {
         Ok(users) => users,
-        Err(error) => return unusable_token_finding(check, error),
+        Err(error) => return report_unusable_token(check, error),
     };
     let locked: Vec<&str> = users.iter().filter(|user| user.locked).map(|user| user.name.as_str()).collect();
     let found = format!("{}, users: {}", info.label, users.len());

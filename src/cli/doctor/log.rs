@@ -10,12 +10,12 @@ use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 /// How many bytes are read from the end of the log.
-const TAIL_BYTES: u64 = 256 * 1024;
+const LOG_TAIL_BYTES: u64 = 256 * 1024;
 
-fn tail(path: &Path) -> std::io::Result<String> {
+fn read_log_tail(path: &Path) -> std::io::Result<String> {
     let mut file = std::fs::File::open(path)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -40,7 +40,7 @@ fn summarize_errors(text: &str) -> Vec<Finding> {
         let entry = seen.entry(code).or_default();
         *entry = (entry.0 + 1, reason.trim());
     }
-    let known = seen.into_iter().filter_map(|(code, found)| Some((explain::find(code)?, found)));
+    let known = seen.into_iter().filter_map(|(code, found)| Some((explain::find_error_code(code)?, found)));
     let finding = |(error, (times, reason)): (strongroom_base::error::Error, (usize, &str))| {
         Finding::warning(
             format!("log: {}", error.name()),
@@ -51,7 +51,7 @@ fn summarize_errors(text: &str) -> Vec<Finding> {
     known.map(finding).collect()
 }
 
-pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
+pub fn check_recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
     let Some(path) = context.config()?.log.clone().filter(|path| path != "stderr") else {
         return Ok(vec![Finding::none(
             "log",
@@ -65,7 +65,7 @@ pub fn recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
             "Give this user write access to the log file, or set `log` in the configuration to another file.",
         )]);
     }
-    let mut findings = match tail(Path::new(&path)) {
+    let mut findings = match read_log_tail(Path::new(&path)) {
         Ok(text) => summarize_errors(&text),
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => {

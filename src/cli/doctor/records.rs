@@ -8,14 +8,14 @@ use cryptoki_sys::*;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_model::object::Value;
-use strongroom_token::audit::time;
+use strongroom_token::audit::format_audit_timestamp;
 use strongroom_token::{Access, Token};
 
 /// Reads every record of the file, as `strongroom verify` does.
-pub fn records(check: String, token: &Token) -> Finding {
+pub fn check_record_integrity(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.update(done, all));
-    progress.end();
+    progress.finish();
     let next = "`strongroom verify` lists all faults; restore the token from a backup.";
     match report {
         Ok(report) if report.faults.is_empty() => Finding::ok(
@@ -34,15 +34,15 @@ pub fn records(check: String, token: &Token) -> Finding {
 }
 
 /// Checks for keys that are usable without a login, and for rotations that were never finished.
-pub fn key_findings(check: String, token: &Token) -> impl Iterator<Item = Finding> {
+pub fn check_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = check_unfinished_rotations(format!("{check} in rotation"), token, SystemTime::now());
-    usable_without_login(check, token).into_iter().chain(pending)
+    check_keys_usable_without_login(check, token).into_iter().chain(pending)
 }
 
 /// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.
 fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
-    let week_ago = time(now.checked_sub(WEEK)?);
+    let week_ago = format_audit_timestamp(now.checked_sub(WEEK)?);
     let mut pending = token.pending_versions().ok()?;
     pending.retain(|version| version.since.as_ref().is_none_or(|since| *since < week_ago));
     let names = pending.iter().map(|version| {
@@ -58,7 +58,7 @@ fn check_unfinished_rotations(check: String, token: &Token, now: SystemTime) -> 
 }
 
 /// Warns about keys that anyone can use without a login. pkcs11-tool creates such keys unless `--private` is passed.
-fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
+fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Finding> {
     let anonymous = Access { login: None, write: false, session: 0 };
     let of_class =
         |class| token.find(anonymous, &vec![(CKA_CLASS, Value::Ulong(class))]).map_or(0, |found| found.len());
@@ -72,11 +72,11 @@ fn usable_without_login(check: String, token: &Token) -> Option<Finding> {
 
 /// Reports private keys that Java does not list because they have no certificate. The check runs only on tokens in
 /// which Java has generated keys, recognisable by private keys that have no public key object.
-pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
+pub fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     if token.meets_public_certificates_profile().unwrap_or(true) {
         return None;
     }
-    let hidden = token.keys_without_certificate().unwrap_or_default();
+    let hidden = token.find_keys_without_certificate().unwrap_or_default();
     let ids: Vec<String> = hidden.iter().map(ToString::to_string).collect();
     let found = format!(
         "private keys that Java does not show, because no certificate has their CKA_ID: {}",
@@ -87,12 +87,12 @@ pub fn hidden_from_java(check: String, token: &Token) -> Option<Finding> {
 }
 
 /// Checks that the newest backup is intact and as recent as the schedule requires.
-pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
+pub fn check_backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let folder = backup_directory(token, None);
-    let (schedule, newest) = match (token.schedule(), token.newest_backup(&folder, now)) {
+    let (schedule, newest) = match (token.backup_schedule(), token.find_newest_backups(&folder, now)) {
         (Ok(schedule), Ok(newest)) => (schedule, newest),
         (Err(error), _) | (_, Err(error)) => {
-            return unreadable_directory_finding(check, &folder.display().to_string(), error);
+            return report_unreadable_directory(check, &folder.display().to_string(), error);
         }
     };
     let ahead = newest.future_dated.map(|file| file.path.display().to_string());
@@ -101,7 +101,7 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
             return Finding::warning(
                 check,
                 format!("all backups are dated in the future, such as {ahead}"),
-                CLOCK_ADVICE,
+                WRONG_CLOCK_ADVICE,
             );
         }
         let found = format!("none in {}", folder.display());
@@ -139,9 +139,11 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
             let every = schedule.map(|schedule| format!("every {} hours", schedule.every_hours));
             let found = format!("{}, {made}", every.as_deref().unwrap_or("not scheduled"));
             match ahead {
-                Some(ahead) => {
-                    Finding::warning(check, format!("{found}; dated in the future: {ahead}"), CLOCK_ADVICE)
-                }
+                Some(ahead) => Finding::warning(
+                    check,
+                    format!("{found}; dated in the future: {ahead}"),
+                    WRONG_CLOCK_ADVICE,
+                ),
                 None => Finding::ok(check, found),
             }
         }
@@ -149,10 +151,10 @@ pub fn backups(check: String, token: &Token, now: SystemTime) -> Finding {
 }
 
 /// The remedy for a backup dated in the future.
-const CLOCK_ADVICE: &str = "The system clock was wrong when the backup was created, or is wrong now (check `timedatectl`). A future-dated \
+const WRONG_CLOCK_ADVICE: &str = "The system clock was wrong when the backup was created, or is wrong now (check `timedatectl`). A future-dated \
  backup is never removed automatically.";
 
-fn unreadable_directory_finding(check: String, folder: &str, error: Error) -> Finding {
+fn report_unreadable_directory(check: String, folder: &str, error: Error) -> Finding {
     let next = "Run this as the user who creates the backups.";
     Finding::warning(check, format!("{folder} cannot be read ({})", error.name()), next)
 }

@@ -2,44 +2,45 @@
 
 use super::Finding;
 use crate::certificate::expiry;
-use crate::context::connection_failure;
+use crate::context::build_connection_error;
 use crate::hosts;
 use crate::output::Failure;
 use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
 
-pub fn service(slot: &RemoteSlot) -> Vec<Finding> {
+pub fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
     if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
 }
 
 /// Warns if this client's enrolment is about to expire. After expiry the hosts reject the client, which is reported as
 /// an error.
-fn expiring_enrolment(slot: &RemoteSlot) -> Option<Finding> {
-    let found = expiry::warning(&[expiry::enrolment(slot).ok()??], SystemTime::now())?;
-    Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT))
+fn check_enrolment_expiry(slot: &RemoteSlot) -> Option<Finding> {
+    let found =
+        expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot).ok()??], SystemTime::now())?;
+    Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT_ADVICE))
 }
 
 /// Warns about public certificates in the token that have expired or will expire soon.
-fn expiring_certificates(slot: &RemoteSlot, session: &Session) -> Option<Finding> {
+fn check_certificate_expiry(slot: &RemoteSlot, session: &Session) -> Option<Finding> {
     let now = SystemTime::now();
-    let found = expiry::warning(&expiry::list_certificates(session, &[], now).ok()?, now)?;
-    Some(Finding::warning(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE))
+    let found = expiry::format_expiry_warning(&expiry::list_certificates(session, &[], now).ok()?, now)?;
+    Some(Finding::warning(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE_ADVICE))
 }
 
 /// Checks each host. An unreachable host is only a warning while another responds, because programs fail over.
 fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
-    let answers = hosts::probe_all(slot);
-    let answering = answers
+    let answers = hosts::probe_all_hosts(slot);
+    let responding_host = answers
         .iter()
-        .find(|(_, answer)| answer.is_ok())
+        .find(|(_, response)| response.is_ok())
         .map(|(address, _)| slot.with_single_address(address));
-    let any_responds = answering.is_some();
-    let session = answering.and_then(|host| Session::connect(&host).ok());
-    let certificates = session.and_then(|session| expiring_certificates(slot, &session));
-    let finding = |(address, answer): (_, Result<hosts::HostHealth, Failure>)| {
+    let any_responds = responding_host.is_some();
+    let session = responding_host.and_then(|host| Session::connect(&host).ok());
+    let certificates = session.and_then(|session| check_certificate_expiry(slot, &session));
+    let finding = |(address, response): (_, Result<hosts::HostHealth, Failure>)| {
         let name = format!("slot {}: {address}", slot.id);
-        match answer
+        match response
             .and_then(|host| host.problem().map_or(Ok(host), Err))
             .map_err(|cause| cause.message_and_advice())
         {
@@ -48,19 +49,19 @@ fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
             Err((found, next)) => Finding::error(name, found, next),
         }
     };
-    answers.into_iter().map(finding).chain(expiring_enrolment(slot)).chain(certificates).collect()
+    answers.into_iter().map(finding).chain(check_enrolment_expiry(slot)).chain(certificates).collect()
 }
 
 fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
     let name = format!("slot {}: service", slot.id);
     let answers = Finding::ok(&name, format!("answers at {}", slot.display_addresses()));
     match Session::connect(slot) {
-        Ok(session) => [answers].into_iter().chain(expiring_certificates(slot, &session)).collect(),
+        Ok(session) => [answers].into_iter().chain(check_certificate_expiry(slot, &session)).collect(),
         // Report success: a service that is too old for this command's administration protocol still works for PKCS#11
         // applications.
         Err(ConnectError::UnsupportedProtocol) => vec![answers],
         Err(cause) => {
-            let (found, next) = connection_failure(slot, &cause).message_and_advice();
+            let (found, next) = build_connection_error(slot, &cause).message_and_advice();
             vec![Finding::error(name, found, next)]
         }
     }
@@ -69,7 +70,7 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
 /// Reports isolation breaches: programs that may connect to this host's service and can also write to its tokens'
 /// files.
 #[cfg(unix)]
-pub fn isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
+pub fn check_isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::isolation::{self, IsolationViolation};
     let breaches = isolation::find_violations(config).into_iter();
     let found = |breach: &IsolationViolation| {

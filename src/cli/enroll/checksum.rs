@@ -38,31 +38,31 @@ pub enum ChecksumVerdict {
     AddressesChanged(usize),
 }
 
-fn hash(parts: &[&[u8]]) -> [u8; CHECKSUM_LENGTH] {
+fn compute_truncated_hash(parts: &[&[u8]]) -> [u8; CHECKSUM_LENGTH] {
     let digest = Hash::Sha256.digest(&parts.concat());
     [digest[0], digest[1], digest[2]]
 }
 
 fn address_checksum(hosts: &[Address]) -> [u8; CHECKSUM_LENGTH] {
     let list: Vec<String> = hosts.iter().map(Address::to_string).collect();
-    let [first, second, third] = hash(&[b"addresses ", list.join(",").as_bytes()]);
+    let [first, second, third] = compute_truncated_hash(&[b"addresses ", list.join(",").as_bytes()]);
     [(hosts.len().saturating_sub(1) as u8) << 4 | first & 0xf, second, third]
 }
 
 fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; CHECKSUM_LENGTH] {
-    hash(&[b"secret ", &code[..SECRET_CHECKSUM_OFFSET], &slot.to_be_bytes(), host])
+    compute_truncated_hash(&[b"secret ", &code[..SECRET_CHECKSUM_OFFSET], &slot.to_be_bytes(), host])
 }
 
 /// Overwrites a part of a random code with the checksums.
 #[cfg(unix)]
-pub fn add(invitation: &mut Invitation) {
+pub fn embed_checksums(invitation: &mut Invitation) {
     invitation.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let checksum = secret_checksum(invitation);
     invitation.code[SECRET_CHECKSUM_OFFSET..].copy_from_slice(&checksum);
 }
 
 /// Whether the address checksum and the secret checksum are valid.
-fn validity(invitation: &Invitation) -> (bool, bool) {
+fn verify_both_checksums(invitation: &Invitation) -> (bool, bool) {
     (
         invitation.code[..CHECKSUM_LENGTH] == address_checksum(&invitation.hosts),
         invitation.code[SECRET_CHECKSUM_OFFSET..] == secret_checksum(invitation),
@@ -70,7 +70,7 @@ fn validity(invitation: &Invitation) -> (bool, bool) {
 }
 
 pub fn verify(invitation: &Invitation) -> ChecksumVerdict {
-    match validity(invitation) {
+    match verify_both_checksums(invitation) {
         (true, true) => ChecksumVerdict::Intact,
         (true, false) => ChecksumVerdict::Mistyped,
         (false, true) => ChecksumVerdict::AddressesChanged(usize::from(invitation.code[0] >> 4) + 1),
@@ -92,17 +92,17 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
         characters.swap(border - 1, border);
         Invitation::parse(&String::from_iter(characters))
     });
-    exchanged.chain([corrected]).any(|invitation| validity(&invitation) == (true, true))
+    exchanged.chain([corrected]).any(|invitation| verify_both_checksums(&invitation) == (true, true))
 }
 
 /// Formats host keys as a `--trust` line, `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that it survives if the
 /// line is truncated.
 #[cfg(unix)]
-pub fn trust_line(keys: &[PublicKey]) -> String {
+pub fn format_trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))
 }
 
 pub fn keys_checksum(keys: &[PublicKey]) -> String {
-    hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
+    compute_truncated_hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
 }

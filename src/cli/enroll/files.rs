@@ -16,7 +16,7 @@ use strongroom_model::config::{Config, RemoteSlot, read_small};
 use tempfile::NamedTempFile;
 
 /// The disk space reserved for the key file, more than a large cluster needs.
-const RESERVED_BYTES: usize = 8 << 10;
+const RESERVED_KEY_FILE_BYTES: usize = 8 << 10;
 
 /// An enrolment that is ready to be written. Dropping it leaves the files as they were.
 pub struct EnrolmentPlan {
@@ -48,7 +48,7 @@ pub struct WrittenFiles {
     pub previous_key: Option<PathBuf>,
 }
 
-pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
@@ -68,9 +68,9 @@ impl EnrolmentPlan {
         wanted: Option<u64>,
         invitation: &Invitation,
     ) -> Result<EnrolmentPlan, Failure> {
-        std::fs::create_dir_all(parent_directory(file)).map_err(write_error(file))?;
-        let _lock = lock(parent_directory(file));
-        let exists = file.try_exists().map_err(write_error(file))?;
+        std::fs::create_dir_all(parent_directory(file)).map_err(map_write_error(file))?;
+        let _lock = lock_directory(parent_directory(file));
+        let exists = file.try_exists().map_err(map_write_error(file))?;
         let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|_| {
             Failure::new("The configuration cannot be used.")
                 .next("correct the configuration, or specify another with --config.")
@@ -80,11 +80,14 @@ impl EnrolmentPlan {
             has_host && slot.service_slot == invitation.slot && wanted.is_none_or(|id| id == slot.id)
         };
         let (slot, change) = match config.remote.iter().find(is_same) {
-            Some(slot @ RemoteSlot { identity: Some(path), .. }) => (slot.clone(), replace_key(path)?),
-            _ => add_slot(file, &config, wanted, invitation)?,
+            Some(slot @ RemoteSlot { identity: Some(path), .. }) => {
+                (slot.clone(), plan_key_replacement(path)?)
+            }
+            _ => plan_new_slot(file, &config, wanted, invitation)?,
         };
         let path = slot.identity.as_deref().unwrap_or(file);
-        let key = create_temporary_file(path, &[b'\n'; RESERVED_BYTES]).map_err(write_error(path))?;
+        let key =
+            create_temporary_file(path, &[b'\n'; RESERVED_KEY_FILE_BYTES]).map_err(map_write_error(path))?;
         Ok(EnrolmentPlan { file: file.to_owned(), slot, key, change, _lock })
     }
 
@@ -97,20 +100,21 @@ impl EnrolmentPlan {
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
                 let previous_key =
                     backup.map(|backup| persist_under_free_name(backup, key_file_names(&path, &stem)));
-                let previous_key = previous_key.transpose().map_err(write_error(&path))?;
+                let previous_key = previous_key.transpose().map_err(map_write_error(&path))?;
                 write_key(&path, identity)?;
                 Ok(WrittenFiles { key: path, previous_key })
             }
             ConfigChange::AddSlot { before, keeps_default_slot, trial } => {
                 let planned = slot.identity.take().unwrap_or_default();
-                overwrite(key.as_file_mut(), identity.pem().as_bytes()).map_err(write_error(&planned))?;
+                overwrite_and_sync(key.as_file_mut(), identity.pem().as_bytes())
+                    .map_err(map_write_error(&planned))?;
                 let stem = planned.file_stem().unwrap_or_default().to_string_lossy();
                 let key = persist_under_free_name(key, key_file_names(&file, &stem))
-                    .map_err(write_error(&planned))?;
+                    .map_err(map_write_error(&planned))?;
                 slot.identity = Some(key.clone());
-                let addition = slot_text(&slot, keeps_default_slot);
+                let addition = format_slot_section(&slot, keeps_default_slot);
                 drop(trial);
-                append(&file, &encode_like_file(&before, &addition)).map_err(|error| {
+                append_and_sync(&file, &encode_like_file(&before, &addition)).map_err(|error| {
                     Failure::new(format!(
                         "This machine is enrolled, but {} cannot be written: {error}.",
                         file.display()
@@ -125,7 +129,7 @@ impl EnrolmentPlan {
 
 /// Serialises enrolments in one directory, so that they choose different slots. Returns `None` if locking is
 /// unsupported.
-fn lock(folder: &Path) -> Option<File> {
+fn lock_directory(folder: &Path) -> Option<File> {
     let file = match cfg!(windows) {
         // Windows cannot lock directories.
         true => OpenOptions::new().write(true).create(true).truncate(false).open(folder.join("enroll.lock")),
@@ -139,15 +143,15 @@ fn lock(folder: &Path) -> Option<File> {
     Some(file)
 }
 
-fn replace_key(path: &Path) -> Result<ConfigChange, Failure> {
+fn plan_key_replacement(path: &Path) -> Result<ConfigChange, Failure> {
     let backup = match OpenOptions::new().write(true).open(path).and_then(|_| read_small(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        read => Some(read.and_then(|key| create_temporary_file(path, &key)).map_err(write_error(path))?),
+        read => Some(read.and_then(|key| create_temporary_file(path, &key)).map_err(map_write_error(path))?),
     };
     Ok(ConfigChange::ReplaceKey { path: path.to_owned(), backup })
 }
 
-fn add_slot(
+fn plan_new_slot(
     file: &Path,
     config: &Config,
     wanted: Option<u64>,
@@ -190,9 +194,10 @@ fn add_slot(
         }
         read => read,
     };
-    let before = before.map_err(write_error(file))?;
-    let after = [&before[..], &encode_like_file(&before, &slot_text(&slot, keeps_default_slot))].concat();
-    let trial = create_temporary_file(file, &after).map_err(write_error(file))?;
+    let before = before.map_err(map_write_error(file))?;
+    let after =
+        [&before[..], &encode_like_file(&before, &format_slot_section(&slot, keeps_default_slot))].concat();
+    let trial = create_temporary_file(file, &after).map_err(map_write_error(file))?;
     if Config::read(trial.path()).is_err() {
         return Err(Failure::new(format!(
             "{} would be invalid if another [[slot]] were appended.",
@@ -214,10 +219,10 @@ fn key_file_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
 /// Creates an owner-only temporary file with this content in the directory of `beside`.
 fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
     let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
-    overwrite(file.as_file_mut(), content).map(|()| file)
+    overwrite_and_sync(file.as_file_mut(), content).map(|()| file)
 }
 
-fn overwrite(file: &mut File, content: &[u8]) -> io::Result<()> {
+fn overwrite_and_sync(file: &mut File, content: &[u8]) -> io::Result<()> {
     file.rewind()?;
     file.write_all(content)?;
     file.set_len(content.len() as u64)?;
@@ -239,12 +244,12 @@ fn persist_under_free_name(
     Err(ErrorKind::AlreadyExists.into())
 }
 
-fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().append(true).create(true).open(path)?;
     file.write_all(bytes).and_then(|()| file.sync_all())
 }
 
-fn slot_text(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
+fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
     let listed: Vec<String> = slot.service.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
     let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
     let mut text = if keeps_default_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
@@ -271,6 +276,6 @@ fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
 
 /// Replaces a key file, which keeps its owner and permissions.
 pub fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
-    let mut draft = PendingFile::new(path).map_err(write_error(path))?;
-    draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(write_error(path))
+    let mut draft = PendingFile::new(path).map_err(map_write_error(path))?;
+    draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(map_write_error(path))
 }

@@ -28,7 +28,7 @@ const MAX_ADDRESS_LIST_BYTES: usize = MAX_HOSTS * 260;
 const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
 
 /// The text of these arguments, or of standard input for `-`.
-pub fn text(arguments: &[String]) -> Result<String, Failure> {
+pub fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
     if arguments != ["-"] {
         return Ok(arguments.join(" "));
     }
@@ -56,15 +56,15 @@ fn is_base64(c: char) -> bool {
 }
 
 /// The words of a text without their separators. All of it is ASCII.
-struct Words {
+struct JoinedWords {
     joined: String,
     /// Where each word starts in `joined`, in ascending order.
     starts: Vec<usize>,
 }
 
-impl Words {
-    fn of(text: &str) -> Words {
-        let mut words = Words { joined: String::new(), starts: Vec::new() };
+impl JoinedWords {
+    fn from_text(text: &str) -> JoinedWords {
+        let mut words = JoinedWords { joined: String::new(), starts: Vec::new() };
         for word in text.split(|c| !is_base64(c) && !".:,/[]%".contains(c)).filter(|word| !word.is_empty()) {
             words.starts.push(words.joined.len());
             words.joined += word;
@@ -72,7 +72,7 @@ impl Words {
         words
     }
 
-    fn is_start(&self, position: usize) -> bool {
+    fn is_word_start(&self, position: usize) -> bool {
         self.starts.binary_search(&position).is_ok()
     }
 
@@ -81,11 +81,11 @@ impl Words {
     fn base64_at(&self, start: usize, length: usize) -> Option<&str> {
         let text = self.joined.get(start..start + length).filter(|text| text.chars().all(is_base64))?;
         let end = start + length;
-        (self.is_start(end) || !self.joined[end..].starts_with(is_base64)).then_some(text)
+        (self.is_word_start(end) || !self.joined[end..].starts_with(is_base64)).then_some(text)
     }
 
     /// Returns the `/SLOT/SECRET` suffix of an enrolment line, if one begins at `start`.
-    fn tail_at(&self, start: usize) -> Option<&str> {
+    fn slot_and_secret_at(&self, start: usize) -> Option<&str> {
         let (slot, _) = self.joined[start + 1..].split_once('/')?;
         slot.parse::<u32>().ok()?;
         let secret = start + slot.len() + 2;
@@ -95,7 +95,7 @@ impl Words {
 
     /// Joins the words that begin at `starts` into an address list. A comma is inserted between adjacent addresses,
     /// because some shells split arguments at commas.
-    fn address_list(&self, starts: &[usize], end: usize) -> String {
+    fn join_address_list(&self, starts: &[usize], end: usize) -> String {
         let mut list = String::new();
         for (index, start) in starts.iter().enumerate() {
             let word = &self.joined[*start..starts.get(index + 1).copied().unwrap_or(end)];
@@ -111,11 +111,11 @@ impl Words {
 
     /// Returns every invitation that can be parsed from the words before the `/SLOT/SECRET` suffix `tail`, shortest
     /// first. Each comes with the text that precedes it.
-    fn candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
+    fn parse_candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
         let reading = |first: usize| {
-            let invitation = Invitation::parse(&(self.address_list(&starts[first..], end) + tail))?;
+            let invitation = Invitation::parse(&(self.join_address_list(&starts[first..], end) + tail))?;
             Some((&self.joined[..starts[first]], invitation))
         };
         firsts
@@ -174,13 +174,16 @@ fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<Enrolment
     })
 }
 
-pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
-    let words = Words::of(text);
-    let tails = words.joined.match_indices('/').filter_map(|(start, _)| Some((start, words.tail_at(start)?)));
+pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
+    let words = JoinedWords::from_text(text);
+    let tails = words
+        .joined
+        .match_indices('/')
+        .filter_map(|(start, _)| Some((start, words.slot_and_secret_at(start)?)));
     let mut lines: Vec<EnrolmentLine> =
-        tails.filter_map(|(start, tail)| choose_candidate(words.candidates(start, tail))).collect();
+        tails.filter_map(|(start, tail)| choose_candidate(words.parse_candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
-        if host_keys(text).is_ok() {
+        if parse_host_keys(text).is_ok() {
             return Err(Failure::usage("This line is from `strongroom serve host-key`.")
                 .next("pass this line to --trust."));
         }
@@ -195,12 +198,12 @@ pub fn invitation(text: &str) -> Result<EnrolmentLine, Failure> {
             .next("pass only the enrolment line for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
-        return Err(checksum_failure("serve enroll"));
+        return Err(build_checksum_error("serve enroll"));
     }
     Ok(last)
 }
 
-fn checksum_failure(command: &str) -> Failure {
+fn build_checksum_error(command: &str) -> Failure {
     Failure::usage(format!(
         "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
@@ -208,14 +211,14 @@ fn checksum_failure(command: &str) -> Failure {
 }
 
 /// The keys in `keys:CHECKSUM:KEY,KEY`, or in the older `keys:KEY,KEY`.
-pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
-    let words = Words::of(text);
+pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
+    let words = JoinedWords::from_text(text);
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
     let mut failure =
         Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
             .next("copy the whole line again.");
     for (start, prefix) in words.joined.match_indices("keys:") {
-        match keys_at(&words, start + prefix.len()) {
+        match parse_host_keys_at(&words, start + prefix.len()) {
             Ok(keys) => found.extend(keys),
             Err(damage) => failure = damage,
         }
@@ -230,7 +233,7 @@ pub fn host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
-fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
+fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);
@@ -250,11 +253,15 @@ fn keys_at(words: &Words, mut position: usize) -> Result<Option<Vec<PublicKey>>,
             _ => position += usize::from(rest.starts_with(',')),
         }
     }
-    if checksum.is_some() && !keys.is_empty() { Err(checksum_failure("serve host-key")) } else { Ok(None) }
+    if checksum.is_some() && !keys.is_empty() {
+        Err(build_checksum_error("serve host-key"))
+    } else {
+        Ok(None)
+    }
 }
 
 /// Whether one whole word at this position has the form of a key.
-fn is_encoded_key_at(words: &Words, start: usize) -> bool {
+fn is_encoded_key_at(words: &JoinedWords, start: usize) -> bool {
     words.base64_at(start, KEY_BASE64_LENGTH).is_some()
-        && !(start + 1..start + KEY_BASE64_LENGTH).any(|at| words.is_start(at))
+        && !(start + 1..start + KEY_BASE64_LENGTH).any(|at| words.is_word_start(at))
 }

@@ -8,7 +8,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 
 /// The length of the secret that `key create --type HMAC` makes.
-pub const HMAC_BYTES: u64 = 32;
+pub const HMAC_KEY_BYTES: u64 = 32;
 
 /// Returns the algorithm name of a key with these attributes, such as `RSA-3072`. Returns `None` if there is no name
 /// more specific than its `CKA_KEY_TYPE`.
@@ -43,12 +43,14 @@ pub fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Optio
                 .into()
         }
         CKK_SLH_DSA => {
-            let set = slh_dsa::Set::ALL.into_iter().find(|set| is_set(mechanism::slh_dsa::number(*set)))?;
+            let set = slh_dsa::Set::ALL
+                .into_iter()
+                .find(|set| is_set(mechanism::slh_dsa::parameter_set_constant(*set)))?;
             format!("SLH-DSA-{}", slh_dsa_name(set).replace("sha2", "SHA2").replace("shake", "SHAKE"))
         }
         CKK_AES => format!("AES-{}", number(CKA_VALUE_LEN)? * 8),
         CKK_GENERIC_SECRET => match number(CKA_VALUE_LEN)? {
-            HMAC_BYTES => "HMAC".into(),
+            HMAC_KEY_BYTES => "HMAC".into(),
             length => format!("generic-secret-{}", length * 8),
         },
         _ => return None,

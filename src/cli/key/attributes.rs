@@ -1,14 +1,14 @@
 //! Parses and formats key attributes as text: `NAME=VALUE` as in the CloudHSM CLI, `key set-attribute`, and filters.
 
-pub use strongroom_model::object::Assignment;
+pub use strongroom_model::object::AttributeEntry;
 
-use super::find::{KEY_CLASSES, find_by_name, find_one, warn_duplicate_label};
+use super::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
 use super::names;
 use super::versions::VersionScope;
 use crate::Run;
 use crate::context::{Context, LoggedIn};
-use crate::mechanism::{find_mechanism as mechanism, key_type};
-use crate::output::{CommandResult, Failure, Output, notice};
+use crate::mechanism::{find_mechanism as mechanism, parse_key_type_name};
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use crate::parameters::hex;
 use cryptoki_sys::*;
 use serde_json::json;
@@ -26,7 +26,7 @@ use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::Role;
 
 /// The DER tag of PrintableString (X.680 §8.6).
-const PRINTABLE_STRING: u8 = 0x13;
+const PRINTABLE_STRING_TAG: u8 = 0x13;
 
 #[derive(clap::Args)]
 pub struct SetAttribute {
@@ -65,7 +65,7 @@ fn attribute_by_name(name: &str) -> Result<(AttributeType, AttributeShape), Stri
     found.map(|(kind, _, shape)| (*kind, *shape)).ok_or_else(|| format!("there is no attribute {name}"))
 }
 
-fn flag(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "true" | "yes" | "1" => Some(true),
         "false" | "no" | "0" => Some(false),
@@ -86,23 +86,23 @@ fn parse_date(text: &str) -> Option<Value> {
     Some(Value::Date(Some(whole)))
 }
 
-fn number(kind: AttributeType, text: &str) -> Option<u64> {
+fn parse_numeric_attribute(kind: AttributeType, text: &str) -> Option<u64> {
     match kind {
         CKA_CLASS => class(text).ok(),
-        CKA_KEY_TYPE => key_type(text),
+        CKA_KEY_TYPE => parse_key_type_name(text),
         _ => text.parse().ok(),
     }
 }
 
 /// Parses an attribute's name and textual value.
-pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
+pub fn parse(name: &str, text: &str) -> Result<AttributeEntry, String> {
     let (kind, shape) = attribute_by_name(name)?;
     let wrong = |wanted: &str| format!("{name} must be {wanted}, not {text:?}");
     let value = match shape {
-        AttributeShape::Bool => flag(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
-        AttributeShape::Ulong => {
-            number(kind, text).map(Value::Ulong).ok_or_else(|| wrong("a number or its name"))?
-        }
+        AttributeShape::Bool => parse_bool(text).map(Value::Bool).ok_or_else(|| wrong("true or false"))?,
+        AttributeShape::Ulong => parse_numeric_attribute(kind, text)
+            .map(Value::Ulong)
+            .ok_or_else(|| wrong("a number or its name"))?,
         AttributeShape::Date => parse_date(text).ok_or_else(|| wrong("a date such as 2030-12-31"))?,
         AttributeShape::Bytes => match text.strip_prefix("0x") {
             Some(digits) => Value::Bytes(hex(digits).map_err(|_| wrong("text, or hex after 0x"))?.0),
@@ -123,14 +123,14 @@ pub fn parse(name: &str, text: &str) -> Result<Assignment, String> {
     Ok((kind, value))
 }
 
-fn parse_name_value(text: &str) -> Result<Assignment, String> {
+fn parse_name_value(text: &str) -> Result<AttributeEntry, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     parse(name, value)
 }
 
 /// Parses a `NAME=VALUE` attribute for a new key. Rejects `token=false`, because a session key would be destroyed when
 /// the command exits.
-pub fn assignment(text: &str) -> Result<Assignment, String> {
+pub fn assignment(text: &str) -> Result<AttributeEntry, String> {
     match parse_name_value(text)? {
         (CKA_TOKEN, Value::Bool(false)) => {
             Err("a session key would be destroyed when the command exits".into())
@@ -140,7 +140,7 @@ pub fn assignment(text: &str) -> Result<Assignment, String> {
 }
 
 /// A filter as in CloudHSM's command: `attr.NAME=VALUE` or `key-reference=ID`.
-pub fn filter(text: &str) -> Result<Assignment, String> {
+pub fn parse_filter(text: &str) -> Result<AttributeEntry, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
         None => {
@@ -152,18 +152,18 @@ pub fn filter(text: &str) -> Result<Assignment, String> {
 }
 
 /// Parses the filter `curve=NAME` or `key-type=NAME`, where NAME is a curve name as printed by `key info`.
-fn parse_curve_filter(term: &str) -> Option<Assignment> {
+fn parse_curve_filter(term: &str) -> Option<AttributeEntry> {
     let (name, value) = term.split_once('=')?;
     let names_curve = name == "curve" || attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_KEY_TYPE);
     // Look up the curve by encoding its name as a PrintableString. That is a valid form of `CKA_EC_PARAMS`, so the
     // library's parser knows the curve names.
-    let curve = Curve::from_params(&der::element(PRINTABLE_STRING, &[value.as_bytes()]));
+    let curve = Curve::from_params(&der::element(PRINTABLE_STRING_TAG, &[value.as_bytes()]));
     curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
 }
 
 /// Decodes a value that is written as hex without the `0x` prefix. This applies only to `CKA_ID` and `CKA_CHECK_VALUE`,
 /// which commands print in that form.
-fn decode_unprefixed_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
+fn decode_unprefixed_hex((kind, value): &AttributeEntry) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(value.bytes()?).ok()?;
     let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
     hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
@@ -171,7 +171,10 @@ fn decode_unprefixed_hex((kind, value): &Assignment) -> Option<Vec<u8>> {
 
 /// Converts filter values that were copied from command output to their stored form: a `CKA_ID` or check value in hex
 /// without `0x`, or a label with escape sequences. A value is left unchanged if an object matches it literally.
-pub fn resolve_printed_values(session: &Session, filter: &[Assignment]) -> Result<Vec<Assignment>, Failure> {
+pub fn resolve_printed_values(
+    session: &Session,
+    filter: &[AttributeEntry],
+) -> Result<Vec<AttributeEntry>, Failure> {
     let mut resolved = filter.to_vec();
     for term in &mut resolved {
         let is_escaped = term.0 == CKA_LABEL && term.1.bytes().is_some_and(|label| label.contains(&b'\\'));
@@ -213,7 +216,7 @@ impl Run for SetAttribute {
         let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
         if !self.value.starts_with("0x") && decode_unprefixed_hex(&wanted).is_some() {
             let value = &self.value;
-            notice(format!(
+            queue_notice(format!(
                 "{value} is taken as text. For the bytes that `key info` shows in hex, write 0x{value}."
             ));
         }
@@ -231,7 +234,7 @@ impl Run for SetAttribute {
             (None, Role::Officer) => vec![CKO_PUBLIC_KEY, CKO_SECRET_KEY],
             (None, Role::User | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         };
-        let key = find_one(&session, &self.key, &classes)?;
+        let key = find_unique_key(&session, &self.key, &classes)?;
         let for_all =
             is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
         let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;
@@ -259,7 +262,7 @@ impl Run for SetAttribute {
             json!({ "key": self.key, "name": name, "value": value }),
         );
         Ok(match selection {
-            Some(selection) => selection.with_versions(output),
+            Some(selection) => selection.add_versions_to_output(output),
             None => output,
         })
     }
@@ -295,8 +298,8 @@ mod tests {
         assert_eq!(assignment("id=0x0aff"), Ok((CKA_ID, Value::Bytes(vec![10, 255]))));
         assert_eq!(assignment("end-date=2030-12-31"), Ok((CKA_END_DATE, Value::Date(Some(*b"20301231")))));
         assert_eq!(assignment("end-date="), Ok((CKA_END_DATE, Value::Date(None))));
-        assert_eq!(filter("attr.key-type=ec"), Ok((CKA_KEY_TYPE, Value::Ulong(CKK_EC))));
-        assert_eq!(filter("attr.class=private-key"), Ok((CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))));
+        assert_eq!(parse_filter("attr.key-type=ec"), Ok((CKA_KEY_TYPE, Value::Ulong(CKK_EC))));
+        assert_eq!(parse_filter("attr.class=private-key"), Ok((CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))));
         assert!(
             matches!(assignment("allowed-mechanisms=aes-gcm,aes-cbc"), Ok((_, Value::Mechanisms(list))) if list.len() == 2)
         );
@@ -312,6 +315,6 @@ mod tests {
         ] {
             assert!(assignment(wrong).is_err(), "{wrong}");
         }
-        assert!(filter("label=x").is_err());
+        assert!(parse_filter("label=x").is_err());
     }
 }

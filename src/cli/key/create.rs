@@ -1,14 +1,16 @@
 //! `key create`: generates a key from just a label and a type.
 
-use super::algorithm::HMAC_BYTES;
-use super::find::{ambiguous_name_error, find_by_name};
-use super::generate::{CurveName, KeyPairOptions, MlDsaSet, MlKemSet, Pair, SecretKeyOptions, Symmetric};
+use super::algorithm::HMAC_KEY_BYTES;
+use super::find::{build_ambiguous_name_error, find_by_name};
+use super::generate::{
+    CurveName, KeyPairCommand, KeyPairOptions, MlDsaSet, MlKemSet, SecretKeyOptions, SymmetricKeyCommand,
+};
 use super::list::describe_key;
 use super::names::argument;
 use crate::context::{Context, LoggedIn};
 use crate::output::{CommandResult, Failure, Output};
 use crate::parameters::{Bytes, hex};
-use crate::{Run, ask};
+use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::json;
@@ -23,7 +25,7 @@ pub struct Create {
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     label: String,
     /// The key type, such as P-256, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC.
-    #[arg(long = "type", short, value_name = "TYPE", default_value = "P-256", value_parser = key_type)]
+    #[arg(long = "type", short, value_name = "TYPE", default_value = "P-256", value_parser = parse_key_type)]
     kind: KeyType,
     /// CKA_ID in hex [default: a random one for a pair].
     #[arg(long, value_name = "HEX", value_parser = hex)]
@@ -80,7 +82,7 @@ fn normalize_type_name(text: &str) -> String {
     .to_owned()
 }
 
-fn kind(name: &str) -> Option<KeyAlgorithm> {
+fn parse_key_algorithm(name: &str) -> Option<KeyAlgorithm> {
     let bits = |prefix| name.strip_prefix(prefix)?.parse::<u64>().ok();
     if let Some(bits) = bits("rsa") {
         return (2048..=8192).contains(&bits).then_some(KeyAlgorithm::Rsa(bits));
@@ -106,7 +108,7 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
         "aes256" => KeyAlgorithm::Aes(32),
         "aes192" => KeyAlgorithm::Aes(24),
         "aes128" => KeyAlgorithm::Aes(16),
-        "hmac" => KeyAlgorithm::GenericSecret(HMAC_BYTES),
+        "hmac" => KeyAlgorithm::GenericSecret(HMAC_KEY_BYTES),
         _ => {
             let is_named = |curve: &&CurveName| {
                 let value = curve.to_possible_value();
@@ -119,9 +121,9 @@ fn kind(name: &str) -> Option<KeyAlgorithm> {
     })
 }
 
-fn key_type(text: &str) -> Result<KeyType, &'static str> {
+fn parse_key_type(text: &str) -> Result<KeyType, &'static str> {
     let name = normalize_type_name(text);
-    let kind = kind(&name).ok_or(
+    let kind = parse_key_algorithm(&name).ok_or(
         "expected a key type such as P-256, P-384, RSA-3072, Ed25519, ML-DSA-65, AES-256 or HMAC; `key \
          generate-asymmetric-pair` supports more",
     )?;
@@ -136,7 +138,7 @@ impl Create {
         let key = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
             [] => return Ok(None),
             [key] => describe_key(&session, key)?,
-            ref keys => return Err(ambiguous_name_error(&session, "keys", label, keys)),
+            ref keys => return Err(build_ambiguous_name_error(&session, "keys", label, keys)),
         };
         let other_id = self.id.as_ref().is_some_and(|Bytes(id)| key.key_id != Some(format::hex(id)));
         let difference = if key.owner != user.name {
@@ -160,7 +162,7 @@ impl Create {
     /// Asks for confirmation if the label is in use, because a duplicate label is ambiguous and rarely intended.
     /// Without a terminal, a warning is printed after the key is generated instead.
     fn confirm_duplicate_label(&self, context: &mut Context) -> Result<(), Failure> {
-        if !ask::is_interactive() {
+        if !prompt::is_interactive() {
             return Ok(());
         }
         let (session, label) = (context.user_session()?, &self.label);
@@ -172,7 +174,7 @@ impl Create {
              key with the same name? [yes/no] ",
             argument(label)
         );
-        match ask::confirm(question) {
+        match prompt::confirm(question) {
             true => Ok(()),
             false => Err(Failure::new("No key was created.")),
         }
@@ -190,25 +192,26 @@ impl Run for Create {
         let secret = || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with);
         match self.kind.kind {
             KeyAlgorithm::Rsa(modulus_size_bits) => {
-                Pair::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }.run(context)
+                KeyPairCommand::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }
+                    .run(context)
             }
-            KeyAlgorithm::Curve(curve) => Pair::Ec { curve, halves: halves() }.run(context),
-            KeyAlgorithm::Ed25519 => Pair::Ed25519 { halves: halves() }.run(context),
-            KeyAlgorithm::Ed448 => Pair::Ed448 { halves: halves() }.run(context),
+            KeyAlgorithm::Curve(curve) => KeyPairCommand::Ec { curve, halves: halves() }.run(context),
+            KeyAlgorithm::Ed25519 => KeyPairCommand::Ed25519 { halves: halves() }.run(context),
+            KeyAlgorithm::Ed448 => KeyPairCommand::Ed448 { halves: halves() }.run(context),
             KeyAlgorithm::MlDsa(parameter_set) => {
-                Pair::MlDsa { parameter_set, halves: halves() }.run(context)
+                KeyPairCommand::MlDsa { parameter_set, halves: halves() }.run(context)
             }
             KeyAlgorithm::MlKem(parameter_set) => {
-                Pair::MlKem { parameter_set, halves: halves() }.run(context)
+                KeyPairCommand::MlKem { parameter_set, halves: halves() }.run(context)
             }
             KeyAlgorithm::Aes(key_length_bytes) => {
-                Symmetric::Aes { key_length_bytes, secret: secret() }.run(context)
+                SymmetricKeyCommand::Aes { key_length_bytes, secret: secret() }.run(context)
             }
             KeyAlgorithm::SlhDsa(parameter_set) => {
-                Pair::SlhDsa { parameter_set, halves: halves() }.run(context)
+                KeyPairCommand::SlhDsa { parameter_set, halves: halves() }.run(context)
             }
             KeyAlgorithm::GenericSecret(key_length_bytes) => {
-                Symmetric::GenericSecret { key_length_bytes, secret: secret() }.run(context)
+                SymmetricKeyCommand::GenericSecret { key_length_bytes, secret: secret() }.run(context)
             }
         }
     }

@@ -1,9 +1,9 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
 use super::attributes;
-use super::find::{ambiguous_name_error, find_by_name};
-use super::list::{Row, describe_key};
-use super::result::write_public;
+use super::find::{build_ambiguous_name_error, find_by_name};
+use super::list::{KeyRow, describe_key};
+use super::result::write_public_data;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
 use crate::output::{CommandResult, Failure, Output};
@@ -35,7 +35,7 @@ const KEY_USAGES: [(&str, AttributeType); 9] = [
 #[derive(Serialize)]
 pub struct KeyDetails {
     #[serde(flatten)]
-    row: Row,
+    row: KeyRow,
     key_type: String,
     /// The key size in bits. For an EC key, this is the size of the curve's field.
     size: Option<u64>,
@@ -62,7 +62,7 @@ pub struct KeyDetails {
 }
 
 /// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
-fn uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
+fn build_pkcs11_uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
     let escaped = |bytes: &[u8]| {
         bytes.iter().fold(String::new(), |text, byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
@@ -120,7 +120,7 @@ impl AttributeReader<'_> {
         self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
     }
 
-    fn formatted(&self, kind: AttributeType) -> String {
+    fn format_attribute(&self, kind: AttributeType) -> String {
         self.value(kind).map_or_else(String::new, |value| attributes::format_value(&value))
     }
 
@@ -150,14 +150,14 @@ impl AttributeReader<'_> {
     }
 }
 
-pub fn info(session: &Session, key: Handle) -> CommandResult {
+pub fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     let reader = AttributeReader { session, key };
     Ok(Output::record(KeyDetails {
-        row: Row { kind: "", key_id: None, ..describe_key(session, key)? },
+        row: KeyRow { kind: "", key_id: None, ..describe_key(session, key)? },
         key_type: reader.key_type(),
         size: reader.size(),
         curve: reader.curve().map(curve_name),
-        key_id: reader.formatted(CKA_ID),
+        key_id: reader.format_attribute(CKA_ID),
         uses: KEY_USAGES
             .into_iter()
             .filter(|(_, kind)| reader.flag(*kind) == Some(true))
@@ -173,11 +173,11 @@ pub fn info(session: &Session, key: Handle) -> CommandResult {
         local: reader.flag(CKA_LOCAL),
         modifiable: reader.flag(CKA_MODIFIABLE),
         destroyable: reader.flag(CKA_DESTROYABLE),
-        start_date: reader.formatted(CKA_START_DATE),
-        end_date: reader.formatted(CKA_END_DATE),
-        allowed_mechanisms: reader.formatted(CKA_ALLOWED_MECHANISMS),
-        check_value: reader.formatted(CKA_CHECK_VALUE),
-        uri: uri(&reader)?,
+        start_date: reader.format_attribute(CKA_START_DATE),
+        end_date: reader.format_attribute(CKA_END_DATE),
+        allowed_mechanisms: reader.format_attribute(CKA_ALLOWED_MECHANISMS),
+        check_value: reader.format_attribute(CKA_CHECK_VALUE),
+        uri: build_pkcs11_uri(&reader)?,
     }))
 }
 
@@ -196,15 +196,15 @@ pub fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Fa
         [one] => Ok(std::mem::take(one)),
         [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
             .next("`strongroom key list` shows the available keys.")),
-        _ => Err(ambiguous_name_error(session, "key pairs", name, &keys)),
+        _ => Err(build_ambiguous_name_error(session, "key pairs", name, &keys)),
     }
 }
 
 /// Writes the public key as PEM to a file or to standard output.
-pub fn export(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
+pub fn export_public_key(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
     let (_, info) = context.find(|session| find_public_key_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);
-    write_public(
+    write_public_data(
         "public key",
         path,
         text.into_bytes(),

@@ -1,7 +1,7 @@
 //! Finds keys by their label or id, for all commands that name one.
 
 use super::names;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
@@ -22,20 +22,20 @@ const MIN_BARE_ID_BYTES: usize = 8;
 const MAX_LISTED_IDS: usize = 5;
 
 /// Formats a CKA_ID so that commands accept it as a key name.
-pub fn id_as_name(id: &[u8]) -> String {
+pub fn format_id_as_name(id: &[u8]) -> String {
     let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
     format!("{prefix}{}", format::hex(id))
 }
 
-/// Parses a key name as a `CKA_ID` in hex. This is the inverse of [`id_as_name`].
-fn name_as_id(name: &str) -> Option<Vec<u8>> {
+/// Parses a key name as a `CKA_ID` in hex. This is the inverse of [`format_id_as_name`].
+fn parse_name_as_id(name: &str) -> Option<Vec<u8>> {
     let (digits, min_bytes) = name.strip_prefix("0x").map_or((name, MIN_BARE_ID_BYTES), |digits| (digits, 1));
     hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
 }
 
 /// Finds the only private or secret key with this label or id.
 pub fn find_private_or_secret(session: &Session, key: &str) -> Result<Handle, Failure> {
-    find_one(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
+    find_unique_key(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
 /// Finds the keys of these classes with this label or unique id. Falls back to display names (`key/names.rs`), and then
@@ -54,7 +54,7 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
     if found.is_empty() {
         found = names::find_by_printed_label(session, name, classes)?;
     }
-    if let Some(id) = name_as_id(name).filter(|_| found.is_empty()) {
+    if let Some(id) = parse_name_as_id(name).filter(|_| found.is_empty()) {
         for class in classes {
             found.extend(
                 session.find(vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))])?,
@@ -65,7 +65,7 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
-pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
     let mut failure = Failure::new(format!("{} {what} are named {name}.", keys.len()));
     let mut class = CKO_SECRET_KEY;
     for key in keys.iter().take(MAX_LISTED_IDS) {
@@ -89,7 +89,7 @@ pub fn ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[H
 }
 
 /// Finds the only key of these classes with this label or id.
-pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
+pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
     let found = find_by_name(session, key, classes)?;
     let words: Vec<_> =
         KEY_CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
@@ -108,7 +108,7 @@ pub fn find_one(session: &Session, key: &str, classes: &[u64]) -> Result<Handle,
             Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
                 .next(next))
         }
-        _ => Err(ambiguous_name_error(session, "keys", key, &found)),
+        _ => Err(build_ambiguous_name_error(session, "keys", key, &found)),
     }
 }
 
@@ -124,7 +124,7 @@ pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failur
         if count > 1 {
             // Mention Java only for private and secret keys, because Java does not list public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
-            notice(format!(
+            queue_notice(format!(
                 "{count} {word}keys are now named {label}; programs that search by label may use any of \
                  them{java}. `strongroom key list` shows their IDs."
             ));

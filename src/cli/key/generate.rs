@@ -1,7 +1,7 @@
 //! `key generate-symmetric` and `key generate-asymmetric-pair`, with the names and options of CloudHSM's command.
 //! The keys are stored in the token's file. The token's rules decide every attribute that the user does not give.
 
-use super::attributes::{Assignment, assignment};
+use super::attributes::{AttributeEntry, assignment};
 use super::find::warn_duplicate_label;
 use crate::Run;
 use crate::context::Context;
@@ -22,7 +22,7 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]
-pub enum Symmetric {
+pub enum SymmetricKeyCommand {
     /// An AES key.
     Aes {
         /// The key's length: 16, 24 or 32 bytes.
@@ -51,7 +51,7 @@ pub struct SecretKeyOptions {
     id: Option<Bytes>,
     /// Key attributes, such as extractable=true or sign=false.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    attributes: Vec<Assignment>,
+    attributes: Vec<AttributeEntry>,
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     share_with: Vec<String>,
@@ -65,7 +65,7 @@ impl SecretKeyOptions {
 }
 
 #[derive(clap::Subcommand)]
-pub enum Pair {
+pub enum KeyPairCommand {
     /// An RSA key pair.
     Rsa {
         /// The length of the modulus: 2048 to 8192 bits.
@@ -106,7 +106,7 @@ pub enum Pair {
     /// An SLH-DSA key pair (hash-based). The s sets are slow with small signatures, the f sets fast with large ones.
     SlhDsa {
         /// The parameter set, as in SLH-DSA-SHA2-128s.
-        #[arg(long, value_parser = slh_dsa_sets(), ignore_case = true)]
+        #[arg(long, value_parser = build_slh_dsa_set_parser(), ignore_case = true)]
         parameter_set: slh_dsa::Set,
         #[command(flatten)]
         halves: KeyPairOptions,
@@ -151,7 +151,7 @@ pub enum CurveName {
 
 impl CurveName {
     /// Returns the key generation mechanism and the CKA_EC_PARAMS for this curve.
-    fn generator(self) -> (&'static str, &'static [u8]) {
+    fn generation_mechanism_and_params(self) -> (&'static str, &'static [u8]) {
         let montgomery = |curve: Montgomery| ("ec-montgomery-key-pair-gen", curve.oid_der());
         let curve = match self {
             CurveName::P224 => Curve::P224,
@@ -180,7 +180,7 @@ pub enum MlDsaSet {
     MlDsa87,
 }
 
-fn slh_dsa_sets() -> impl TypedValueParser<Value = slh_dsa::Set> {
+fn build_slh_dsa_set_parser() -> impl TypedValueParser<Value = slh_dsa::Set> {
     let named = |name: String| {
         slh_dsa::Set::ALL.into_iter().find(|set| slh_dsa_name(*set).eq_ignore_ascii_case(&name))
     };
@@ -211,10 +211,10 @@ pub struct KeyPairOptions {
     id: Option<Bytes>,
     /// Attributes of the public key, such as wrap=true.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    public_attributes: Vec<Assignment>,
+    public_attributes: Vec<AttributeEntry>,
     /// Attributes of the private key, such as extractable=true or sign=false.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    private_attributes: Vec<Assignment>,
+    private_attributes: Vec<AttributeEntry>,
     /// Users (CU) who may use the private key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     share_with: Vec<String>,
@@ -235,7 +235,7 @@ impl KeyPairOptions {
 }
 
 /// Builds the template for a token object. Attributes from the user override those in `base`.
-pub fn template(base: Vec<Assignment>, overrides: &[Assignment], share_with: &[String]) -> Template {
+pub fn template(base: Vec<AttributeEntry>, overrides: &[AttributeEntry], share_with: &[String]) -> Template {
     let mut template = base;
     template.push((CKA_TOKEN, Value::Bool(true)));
     if !share_with.is_empty() {
@@ -247,7 +247,7 @@ pub fn template(base: Vec<Assignment>, overrides: &[Assignment], share_with: &[S
 }
 
 /// Adds advice to the key generation errors that the user can fix.
-fn generation_failure(error: Error) -> Failure {
+fn build_generation_error(error: Error) -> Failure {
     match error {
         Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
             .next("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
@@ -266,7 +266,7 @@ fn generation_failure(error: Error) -> Failure {
 }
 
 /// Returns the `CKA_UNIQUE_ID` of a newly generated key.
-fn unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
+fn read_unique_id(session: &Session, key: Handle) -> Result<String, Failure> {
     let values = session.attributes(key, [CKA_UNIQUE_ID])?;
     match values.into_iter().next() {
         Some(Ok(Value::Bytes(id))) => Ok(String::from_utf8_lossy(&id).into_owned()),
@@ -285,7 +285,7 @@ fn generate_symmetric(
     base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
     let template = template(base, &secret.attributes, &secret.share_with);
     let generated = session.generate_key(find_mechanism(mechanism)?, template);
-    let id = unique_id(&session, generated.map_err(generation_failure)?)?;
+    let id = read_unique_id(&session, generated.map_err(build_generation_error)?)?;
     let label = &secret.label;
     warn_duplicate_label(&session, label)?;
     Ok(Output::message(
@@ -308,13 +308,13 @@ pub fn generate_pair(
     let labels = BTreeSet::from([label(&public), label(&private)]);
     let session = context.user_session()?;
     let generated = session.generate_key_pair(find_mechanism(mechanism)?, public, private);
-    let (public, private) = generated.map_err(generation_failure)?;
+    let (public, private) = generated.map_err(build_generation_error)?;
     labels.iter().try_for_each(|label| warn_duplicate_label(&session, label))?;
-    Ok((unique_id(&session, public)?, unique_id(&session, private)?))
+    Ok((read_unique_id(&session, public)?, read_unique_id(&session, private)?))
 }
 
 /// Generates a random CKA_ID, to be shared by both keys of a pair.
-pub fn random_id() -> Result<Value, Failure> {
+pub fn generate_random_key_id() -> Result<Value, Failure> {
     let mut id = vec![0; 20];
     random::fill(&mut id)?;
     Ok(Value::Bytes(id))
@@ -323,12 +323,12 @@ pub fn random_id() -> Result<Value, Failure> {
 fn generate_asymmetric(
     context: &mut Context,
     mechanism: &str,
-    kind: Vec<Assignment>,
+    kind: Vec<AttributeEntry>,
     halves: &KeyPairOptions,
 ) -> CommandResult {
     let id = match &halves.id {
         Some(Bytes(id)) => Value::Bytes(id.clone()),
-        None => random_id()?,
+        None => generate_random_key_id()?,
     };
     let mut public = vec![text(CKA_LABEL, &halves.public_label), (CKA_ID, id.clone())];
     public.extend(kind);
@@ -351,23 +351,23 @@ fn generate_edwards(context: &mut Context, curve: Edwards, halves: &KeyPairOptio
     generate_asymmetric(context, "ec-edwards-key-pair-gen", kind, halves)
 }
 
-impl Run for Symmetric {
+impl Run for SymmetricKeyCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Symmetric::Aes { key_length_bytes, secret } => {
+            SymmetricKeyCommand::Aes { key_length_bytes, secret } => {
                 generate_symmetric(context, "aes-key-gen", *key_length_bytes, secret)
             }
-            Symmetric::GenericSecret { key_length_bytes, secret } => {
+            SymmetricKeyCommand::GenericSecret { key_length_bytes, secret } => {
                 generate_symmetric(context, "generic-secret-key-gen", *key_length_bytes, secret)
             }
         }
     }
 }
 
-impl Run for Pair {
+impl Run for KeyPairCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Pair::Rsa { modulus_size_bits, public_exponent, halves } => {
+            KeyPairCommand::Rsa { modulus_size_bits, public_exponent, halves } => {
                 let exponent = public_exponent.to_be_bytes();
                 let zeros = exponent.iter().take_while(|byte| **byte == 0).count();
                 let kind = vec![
@@ -376,14 +376,14 @@ impl Run for Pair {
                 ];
                 generate_asymmetric(context, "rsa-pkcs-key-pair-gen", kind, halves)
             }
-            Pair::Ec { curve, halves } => {
-                let (mechanism, params) = curve.generator();
+            KeyPairCommand::Ec { curve, halves } => {
+                let (mechanism, params) = curve.generation_mechanism_and_params();
                 let kind = vec![(CKA_EC_PARAMS, Value::Bytes(params.to_vec()))];
                 generate_asymmetric(context, mechanism, kind, halves)
             }
-            Pair::Ed25519 { halves } => generate_edwards(context, Edwards::Ed25519, halves),
-            Pair::Ed448 { halves } => generate_edwards(context, Edwards::Ed448, halves),
-            Pair::MlDsa { parameter_set, halves } => {
+            KeyPairCommand::Ed25519 { halves } => generate_edwards(context, Edwards::Ed25519, halves),
+            KeyPairCommand::Ed448 { halves } => generate_edwards(context, Edwards::Ed448, halves),
+            KeyPairCommand::MlDsa { parameter_set, halves } => {
                 let set = match parameter_set {
                     MlDsaSet::MlDsa44 => CKP_ML_DSA_44,
                     MlDsaSet::MlDsa65 => CKP_ML_DSA_65,
@@ -392,11 +392,11 @@ impl Run for Pair {
                 let kind = vec![(CKA_PARAMETER_SET, Value::Ulong(set))];
                 generate_asymmetric(context, "ml-dsa-key-pair-gen", kind, halves)
             }
-            Pair::SlhDsa { parameter_set, halves } => {
-                let set = Value::Ulong(mechanism::slh_dsa::number(*parameter_set));
+            KeyPairCommand::SlhDsa { parameter_set, halves } => {
+                let set = Value::Ulong(mechanism::slh_dsa::parameter_set_constant(*parameter_set));
                 generate_asymmetric(context, "slh-dsa-key-pair-gen", vec![(CKA_PARAMETER_SET, set)], halves)
             }
-            Pair::MlKem { parameter_set, halves } => {
+            KeyPairCommand::MlKem { parameter_set, halves } => {
                 let set = match parameter_set {
                     MlKemSet::MlKem512 => CKP_ML_KEM_512,
                     MlKemSet::MlKem768 => CKP_ML_KEM_768,

@@ -16,7 +16,7 @@ use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{CommandResult, Failure, Output, notice};
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use plan::{ImportError, ImportOptions, ImportResult};
@@ -133,12 +133,12 @@ pub enum SecretType {
 const KEY_FILE_EXTENSIONS: [&str; 13] =
     ["pem", "key", "der", "crt", "cer", "p12", "pfx", "p7b", "p7c", "p8", "ppk", "pub", "jwk"];
 
-const IMPORTED: &str = "imported";
-const WOULD_BE_IMPORTED: &str = "would be imported";
-const NOT_EXTRACTABLE: &str = "not extractable";
+const OUTCOME_IMPORTED: &str = "imported";
+const OUTCOME_WOULD_BE_IMPORTED: &str = "would be imported";
+const OUTCOME_NOT_EXTRACTABLE: &str = "not extractable";
 
 #[derive(Default)]
-struct Row {
+struct ImportRow {
     source: String,
     outcome: &'static str,
     label: String,
@@ -149,10 +149,10 @@ struct Row {
     notes: Vec<String>,
 }
 
-impl Row {
-    fn of(source: &str, import_result: ImportResult, is_dry_run: bool) -> Row {
-        let imported = if is_dry_run { WOULD_BE_IMPORTED } else { IMPORTED };
-        Row {
+impl ImportRow {
+    fn from_result(source: &str, import_result: ImportResult, is_dry_run: bool) -> ImportRow {
+        let imported = if is_dry_run { OUTCOME_WOULD_BE_IMPORTED } else { OUTCOME_IMPORTED };
+        ImportRow {
             source: source.into(),
             outcome: if import_result.present { "there already" } else { imported },
             label: import_result.label,
@@ -166,8 +166,8 @@ impl Row {
 
     /// Converts the row to JSON. `noun` is the field name for its source: `file` or `object`. `with_dates` is set if
     /// any row has a certificate.
-    fn json_row(self, noun: &str, with_dates: bool) -> Json {
-        let Row { source, outcome, label, objects, key_id, dates, .. } = self;
+    fn into_json(self, noun: &str, with_dates: bool) -> Json {
+        let ImportRow { source, outcome, label, objects, key_id, dates, .. } = self;
         let mut row =
             json!({ noun: source, "outcome": outcome, "label": label, "objects": objects, "key_id": key_id });
         if with_dates {
@@ -256,7 +256,7 @@ fn import_each<T>(
     if let [(name, source)] = sources {
         return match import(source, &session) {
             Ok(import_result) => {
-                let rows = vec![Row::of(name, import_result, is_dry_run)];
+                let rows = vec![ImportRow::from_result(name, import_result, is_dry_run)];
                 warn_duplicate_labels(&session, &rows)?;
                 Ok(output(noun, rows))
             }
@@ -271,14 +271,14 @@ fn import_each<T>(
     for (index, (name, source)) in sources.iter().enumerate() {
         let mut failed = |outcome, failure: Failure| {
             reasons.push(failure.about(name).to_single_line());
-            Row { source: name.clone(), outcome, ..Row::default() }
+            ImportRow { source: name.clone(), outcome, ..ImportRow::default() }
         };
         rows.push(match stopped {
-            true => Row { source: name.clone(), outcome: "not tried", ..Row::default() },
+            true => ImportRow { source: name.clone(), outcome: "not tried", ..ImportRow::default() },
             false => match import(source, &session) {
-                Ok(import_result) => Row::of(name, import_result, is_dry_run),
+                Ok(import_result) => ImportRow::from_result(name, import_result, is_dry_run),
                 Err(ImportError::Source(failure)) => failed("failed", failure),
-                Err(ImportError::NotExtractable(failure)) => failed(NOT_EXTRACTABLE, failure),
+                Err(ImportError::NotExtractable(failure)) => failed(OUTCOME_NOT_EXTRACTABLE, failure),
                 Err(ImportError::Token(error)) => {
                     stopped = is_fatal(error);
                     failed("failed", error.into())
@@ -287,39 +287,39 @@ fn import_each<T>(
         });
         progress.update(index as u64 + 1, sources.len() as u64);
     }
-    progress.end();
+    progress.finish();
     warn_duplicate_labels(&session, &rows)?;
-    summary(noun, rows, &reasons, placing, is_dry_run)
+    summarize_imports(noun, rows, &reasons, placing, is_dry_run)
 }
 
-fn output(noun: &str, rows: Vec<Row>) -> Output {
+fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
     // Print the notices only after all files have been processed. If they were printed earlier, the error for a later
     // failed file would list them among its causes.
-    rows.iter().flat_map(|row| row.notes.clone()).for_each(notice);
+    rows.iter().flat_map(|row| row.notes.clone()).for_each(queue_notice);
     let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
     let with_dates = rows.iter().any(|row| row.dates.is_some());
-    let rows = rows.into_iter().map(|row| row.json_row(noun, with_dates)).collect();
+    let rows = rows.into_iter().map(|row| row.into_json(noun, with_dates)).collect();
     let output = Output::rows(&format!("{noun}s"), rows);
     if finished.is_empty() { output } else { output.with("finished_rotations", finished.into()) }
 }
 
 /// Warns about labels that are now duplicated. Call it after the failed imports have been reported.
-fn warn_duplicate_labels(session: &Session, rows: &[Row]) -> Result<(), Failure> {
+fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
-        rows.iter().filter(|row| row.outcome == IMPORTED).map(|row| &row.label).collect();
+        rows.iter().filter(|row| row.outcome == OUTCOME_IMPORTED).map(|row| &row.label).collect();
     labels.into_iter().try_for_each(|label| find::warn_duplicate_label(session, label))
 }
 
-fn summary(
+fn summarize_imports(
     noun: &str,
-    rows: Vec<Row>,
+    rows: Vec<ImportRow>,
     reasons: &[String],
     placing: &ImportOptions,
     is_dry_run: bool,
 ) -> CommandResult {
     let all = rows.len();
     let fixable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
-    let failed = fixable + rows.iter().filter(|row| row.outcome == NOT_EXTRACTABLE).count();
+    let failed = fixable + rows.iter().filter(|row| row.outcome == OUTCOME_NOT_EXTRACTABLE).count();
     let output = output(noun, rows);
     if failed == 0 {
         return Ok(output);
@@ -352,7 +352,7 @@ impl Run for Import {
                     .next("omit the subcommand; if a file has the same name as a subcommand, write ./NAME.")),
             };
         }
-        let mut passwords = password.reader();
+        let mut passwords = password.password_source();
         files(context, paths, &KEY_FILE_EXTENSIONS, placing, |path| read::keys(path, &mut passwords))
     }
 }
@@ -361,12 +361,12 @@ impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Pem { files: paths, password, placing } => {
-                let mut passwords = password.reader();
+                let mut passwords = password.password_source();
                 let extensions = ["pem", "key", "der", "crt", "cer"];
                 files(context, paths, &extensions, placing, |path| read::keys(path, &mut passwords))
             }
             Command::Pkcs12 { files: paths, password, placing } => {
-                let mut passwords = password.reader();
+                let mut passwords = password.password_source();
                 files(context, paths, &["p12", "pfx"], placing, |path| {
                     read::pkcs12_file(path, &mut passwords)
                 })
@@ -396,7 +396,7 @@ impl Run for Command {
                     WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
                 let output = wrapped.import(&session, &read::stem(file))?;
                 if *delete_transport {
-                    transport::delete(&session, unwrapping)?;
+                    transport::delete_transport_pair(&session, unwrapping)?;
                 }
                 Ok(output)
             }

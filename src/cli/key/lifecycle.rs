@@ -1,14 +1,16 @@
 //! Key lifecycle commands: versions, validity dates, suspension and deletion.
 
 use super::attributes;
-use super::find::{find_one, find_private_or_secret};
+use super::find::{find_private_or_secret, find_unique_key};
 use super::names::argument;
-use super::refusal::key_change_error_for;
+use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
-use super::state::{IN_USE, PENDING, format_date, read, state, text};
+use super::state::{
+    STATE_IN_USE, STATE_PENDING, format_date, read_attribute, read_key_state, read_text_attribute,
+};
 use super::versions::{SelectedVersions, VersionScope};
-use crate::ask;
 use crate::output::{CommandResult, Failure, Output};
+use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -106,9 +108,9 @@ impl Command {
     pub fn run(&self, session: &Session) -> CommandResult {
         match self {
             Command::Rotate(rotate) => rotate.run(session),
-            Command::Versions { key } => versions(session, key),
-            Command::Suspend { key, only } => suspend(session, key, true, *only),
-            Command::Resume { key, only } => suspend(session, key, false, *only),
+            Command::Versions { key } => list_versions(session, key),
+            Command::Suspend { key, only } => set_suspended(session, key, true, *only),
+            Command::Resume { key, only } => set_suspended(session, key, false, *only),
             Command::SetValidity { key, from, until, with_public, only } => {
                 let dates = [(CKA_START_DATE, from), (CKA_END_DATE, until)];
                 let dates = dates.into_iter().filter_map(|(kind, date)| Some((kind, (*date)?)));
@@ -116,17 +118,17 @@ impl Command {
             }
             Command::Delete { key, class, with_public, yes, only } => {
                 let found = match class {
-                    Some(class) => find_one(session, key, &[*class])?,
+                    Some(class) => find_unique_key(session, key, &[*class])?,
                     None => find_private_or_secret(session, key)?,
                 };
-                delete(session, key, &only.select(session, found)?, *with_public, *yes)
+                delete_key(session, key, &only.select(session, found)?, *with_public, *yes)
             }
         }
     }
 }
 
 #[derive(Serialize)]
-struct Version {
+struct VersionRow {
     version: u64,
     label: String,
     state: &'static str,
@@ -139,48 +141,48 @@ struct Version {
     is_retired: bool,
 }
 
-impl Version {
+impl VersionRow {
     /// The name by which a command finds this version.
     fn name(&self) -> &str {
         if self.label.is_empty() { &self.id } else { &self.label }
     }
 }
 
-fn versions(session: &Session, key: &str) -> CommandResult {
-    let rows = version_rows(session, find_private_or_secret(session, key)?)?;
+fn list_versions(session: &Session, key: &str) -> CommandResult {
+    let rows = build_version_rows(session, find_private_or_secret(session, key)?)?;
     Ok(Output::rows("versions", rows))
 }
 
 /// Returns all versions of a key, oldest first.
-fn version_rows(session: &Session, key: Handle) -> Result<Vec<Version>, Failure> {
+fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>, Failure> {
     let (mut rows, mut has_active) = (Vec::new(), false);
     for version in session.versions(key)? {
-        let number = read(session, version, CKA_STRONGROOM_VERSION)?;
+        let number = read_attribute(session, version, CKA_STRONGROOM_VERSION)?;
         // If an earlier version is still active, this one is pending.
         let is_pending = has_active;
-        let is_retired = read(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+        let is_retired = read_attribute(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
         has_active |= !is_retired;
-        rows.push(Version {
+        rows.push(VersionRow {
             handle: version,
             is_retired,
             version: if let Value::Ulong(number) = number { number } else { 0 },
-            label: text(session, version, CKA_LABEL)?,
-            state: match state(session, version)? {
-                IN_USE if is_pending => PENDING,
+            label: read_text_attribute(session, version, CKA_LABEL)?,
+            state: match read_key_state(session, version)? {
+                STATE_IN_USE if is_pending => STATE_PENDING,
                 other => other,
             },
-            made_at: text(session, version, CKA_STRONGROOM_MADE_AT)?,
-            id: text(session, version, CKA_UNIQUE_ID)?,
+            made_at: read_text_attribute(session, version, CKA_STRONGROOM_MADE_AT)?,
+            id: read_text_attribute(session, version, CKA_UNIQUE_ID)?,
         });
     }
     Ok(rows)
 }
 
-fn suspend(session: &Session, key: &str, suspended: bool, only: VersionScope) -> CommandResult {
+fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionScope) -> CommandResult {
     let found = find_private_or_secret(session, key)?;
     let selected = only.select(session, found)?;
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
-    session.modify(found, change).map_err(|error| key_change_error_for(session, found, error, key))?;
+    session.modify(found, change).map_err(|error| explain_key_change_error(session, found, error, key))?;
     let sentence = match suspended {
         true => {
             format!(
@@ -190,7 +192,8 @@ fn suspend(session: &Session, key: &str, suspended: bool, only: VersionScope) ->
         }
         false => format!("{key} can be used again."),
     };
-    Ok(selected.with_versions(Output::message(sentence, json!({ "key": key, "suspended": suspended }))))
+    Ok(selected
+        .add_versions_to_output(Output::message(sentence, json!({ "key": key, "suspended": suspended }))))
 }
 
 /// Returns the user's public keys that belong to these keys.
@@ -223,11 +226,11 @@ fn set_validity(
                 Failure::new(format!("Nothing was changed: a newer version has replaced {key}."))
                     .because("The end date of a replaced version can only be moved earlier.")
             }
-            other => key_change_error_for(session, found, other, key),
+            other => explain_key_change_error(session, found, other, key),
         })?;
     }
     let date = |kind| -> Result<String, Failure> {
-        Ok(if let Value::Date(Some(date)) = read(session, found, kind)? {
+        Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
             format_date(&date)
         } else {
             String::new()
@@ -240,24 +243,27 @@ fn set_validity(
         ("", until) => format!("{key} may be used until {until}."),
         (from, until) => format!("{key} may be used from {from} until {until}."),
     };
-    Ok(selected.with_versions(Output::message(sentence, json!({ "key": key, "from": from, "until": until }))))
+    Ok(selected.add_versions_to_output(Output::message(
+        sentence,
+        json!({ "key": key, "from": from, "until": until }),
+    )))
 }
 
 /// Asks for confirmation at the terminal. Scripts pass --yes instead.
-fn confirm(what: &str) -> Result<(), Failure> {
-    if !ask::is_interactive() {
+fn confirm_deletion(what: &str) -> Result<(), Failure> {
+    if !prompt::is_interactive() {
         return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.")
             .next("pass --yes to confirm."));
     }
     let question =
         format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");
-    match &*ask::prompt_line(question) {
+    match &*prompt::prompt_line(question) {
         "yes" => Ok(()),
         _ => Err(Failure::new("Nothing was deleted.")),
     }
 }
 
-fn delete(
+fn delete_key(
     session: &Session,
     key: &str,
     selected: &SelectedVersions,
@@ -266,28 +272,31 @@ fn delete(
 ) -> CommandResult {
     let public_keys = if with_public { public_keys_of(session, &selected.keys)? } else { Vec::new() };
     if !yes {
-        confirm(&selected.display_names(key))?;
+        confirm_deletion(&selected.display_names(key))?;
     }
-    let (destroyed, remaining): (Vec<_>, Vec<_>) = version_rows(session, selected.keys[0])?
+    let (destroyed, remaining): (Vec<_>, Vec<_>) = build_version_rows(session, selected.keys[0])?
         .into_iter()
         .partition(|row| selected.keys.contains(&row.handle));
-    let is_public = read(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
+    let is_public = read_attribute(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&selected.keys[..], &public_keys].concat();
-    session.destroy(&*keys).map_err(|error| key_change_error_for(session, selected.keys[0], error, key))?;
+    session
+        .destroy(&*keys)
+        .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     let public = match public_keys.len() {
         0 => String::new(),
         1 => ", and its public key".to_owned(),
         more => format!(", and its {more} public keys"),
     };
     let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
-    let mut output = selected.with_labels(Output::message(format!("{key} is deleted{public}."), data));
+    let mut output =
+        selected.add_labels_to_output(Output::message(format!("{key} is deleted{public}."), data));
     if !remaining.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
-        for Version { version, label, id, .. } in &destroyed {
+        for VersionRow { version, label, id, .. } in &destroyed {
             output = output.append_line(format!("Destroyed version {version}: {} ({id}).", printable(label)));
         }
     }
     if !remaining.is_empty() {
-        let names: Vec<_> = remaining.iter().map(Version::name).collect();
+        let names: Vec<_> = remaining.iter().map(VersionRow::name).collect();
         output = output
             .append_line(format!("These other versions are unchanged: {}.", printable(&names.join(", "))));
     }
@@ -298,7 +307,7 @@ fn delete(
 }
 
 /// Describes the state of a key after only its active version was deleted.
-fn describe_after_active_deletion(destroyed: &[Version], remaining: &[Version]) -> Option<String> {
+fn describe_after_active_deletion(destroyed: &[VersionRow], remaining: &[VersionRow]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match remaining.iter().find(|row| !row.is_retired) {
         Some(active) if active.version <= deleted.version => None,

@@ -1,7 +1,7 @@
 //! Implements `key list`, and defines the table row that other commands also use to describe a key.
 
-use super::find::{KEY_CLASSES, id_as_name};
-use super::state::{IN_USE, PENDING, STATE_ATTRIBUTES, date_in_days, state_of};
+use super::find::{KEY_CLASSES, format_id_as_name};
+use super::state::{STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now};
 use super::{algorithm, attributes, names};
 use crate::mechanism::key_type_names;
 use crate::output::{self, CommandResult, Failure, Output};
@@ -19,7 +19,7 @@ use strongroom_model::object::attribute::{
 use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(Clone, Serialize)]
-pub struct Row {
+pub struct KeyRow {
     pub label: String,
     pub class: &'static str,
     pub owner: String,
@@ -40,7 +40,7 @@ pub struct Row {
     pub key_id: Option<String>,
 }
 
-/// The attributes from which a [`Row`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
+/// The attributes from which a [`KeyRow`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
 const ROW_ATTRIBUTES: [AttributeType; 18] = [
     CKA_LABEL,
     CKA_CLASS,
@@ -66,16 +66,18 @@ const KEY_TYPE_INDEX: usize = STATE_INDEX + STATE_ATTRIBUTES.len();
 const GIVEN_BY_INDEX: usize = KEY_TYPE_INDEX + 1;
 
 /// Looks up the value of one of the [`ROW_ATTRIBUTES`].
-fn value(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
+fn lookup_row_attribute(values: &[Result<Value, Error>], kind: AttributeType) -> Option<&Value> {
     values.get(ROW_ATTRIBUTES.iter().position(|describe_key| *describe_key == kind)?)?.as_ref().ok()
 }
 
 /// Returns the series ID and version number of a key version, or `None` if the version is retired.
 fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
-    let Value::Ulong(number) = value(values, CKA_STRONGROOM_VERSION)? else { return None };
-    let series = value(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
-    let series = series.or_else(|| value(values, CKA_UNIQUE_ID)?.bytes())?;
-    (value(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true))).then_some((series, *number))
+    let Value::Ulong(number) = lookup_row_attribute(values, CKA_STRONGROOM_VERSION)? else { return None };
+    let series =
+        lookup_row_attribute(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
+    let series = series.or_else(|| lookup_row_attribute(values, CKA_UNIQUE_ID)?.bytes())?;
+    (lookup_row_attribute(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true)))
+        .then_some((series, *number))
 }
 
 /// The number of the active version of each series: the lowest one that is not retired.
@@ -85,7 +87,7 @@ struct ActiveVersions(HashMap<Vec<u8>, u64>);
 impl ActiveVersions {
     /// Computes the active versions of these keys. If `is_complete`, `keys` contains all their versions, so no lookup
     /// is needed.
-    fn of(
+    fn compute(
         session: &Session,
         keys: &[AttributeResults],
         is_complete: bool,
@@ -123,17 +125,20 @@ impl ActiveVersions {
     }
 }
 
-pub fn describe_key(session: &Session, key: Handle) -> Result<Row, Failure> {
+pub fn describe_key(session: &Session, key: Handle) -> Result<KeyRow, Failure> {
     let values = session.attributes(key, ROW_ATTRIBUTES)?;
-    let mut row =
-        row(&values, date_in_days(0), &ActiveVersions::of(session, std::slice::from_ref(&values), false)?);
+    let mut row = build_key_row(
+        &values,
+        date_days_from_now(0),
+        &ActiveVersions::compute(session, std::slice::from_ref(&values), false)?,
+    );
     if row.label.is_empty() {
         row.label = session.display_name(key)?;
     }
     Ok(row)
 }
 
-fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions) -> Row {
+fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions) -> KeyRow {
     let text = |at: usize| match values.get(at) {
         Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
@@ -143,18 +148,19 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
         Some(Ok(Value::Ulong(number))) => key_type_names(*number).next().unwrap_or("other"),
         _ => "other",
     };
-    Row {
+    KeyRow {
         label: text(0),
         class: class.map_or("", |(name, _)| name),
         kind,
-        algorithm: algorithm::name(|attribute| value(values, attribute)).unwrap_or_else(|| kind.into()),
-        key_id: Some(hex(value(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
+        algorithm: algorithm::name(|attribute| lookup_row_attribute(values, attribute))
+            .unwrap_or_else(|| kind.into()),
+        key_id: Some(hex(lookup_row_attribute(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
         owner: text(2),
         given_by: Some(text(GIVEN_BY_INDEX)).filter(|previous_owner| !previous_owner.is_empty()),
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
-        state: match state_of(values.get(STATE_INDEX..).unwrap_or_default(), today) {
-            IN_USE if active.is_pending(values) => PENDING,
+        state: match compute_key_state(values.get(STATE_INDEX..).unwrap_or_default(), today) {
+            STATE_IN_USE if active.is_pending(values) => STATE_PENDING,
             state => state,
         },
     }
@@ -162,11 +168,11 @@ fn row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions)
 
 /// Fills in display names for unlabelled keys, which Java creates, and warns about private keys that Java does not
 /// show.
-fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(), Failure> {
+fn fill_in_display_names(session: &Session, rows: &mut [(KeyRow, Vec<u8>)]) -> Result<(), Failure> {
     if rows.iter().all(|(row, _)| !row.label.is_empty()) {
         return Ok(());
     }
-    let is_private = |row: &Row| row.class == KEY_CLASSES[0].0;
+    let is_private = |row: &KeyRow| row.class == KEY_CLASSES[0].0;
     let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
     let certificates = names::CertificateLabels::of(session)?;
     let mut hidden = Vec::new();
@@ -180,7 +186,7 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
     }
     if !hidden.is_empty() {
         hidden.sort();
-        output::notice(format!(
+        output::queue_notice(format!(
             "Java does not show {}: each private key needs a certificate with the same CKA_ID.",
             hidden.join(", ")
         ));
@@ -192,18 +198,18 @@ fn name_unlabelled(session: &Session, rows: &mut [(Row, Vec<u8>)]) -> Result<(),
 const MAX_TERMINAL_ROWS: usize = 10_000;
 
 /// Lists the keys. `search` is a substring of the label.
-pub fn list(
+pub fn list_keys(
     session: &Session,
-    filter: &[attributes::Assignment],
+    filter: &[attributes::AttributeEntry],
     search: Option<&str>,
     is_for_terminal: bool,
 ) -> CommandResult {
     let filter = &attributes::resolve_printed_values(session, filter)?[..];
     let limit = if is_for_terminal && search.is_none() { MAX_TERMINAL_ROWS } else { usize::MAX };
-    let today = date_in_days(0);
+    let today = date_days_from_now(0);
     let (found, more) = session.list(filter, ROW_ATTRIBUTES, limit)?;
     if more > 0 {
-        output::notice(format!(
+        output::queue_notice(format!(
             "Only {limit} of {} objects were examined. `strongroom key list | less` shows all keys, and \
              `strongroom key list TEXT` those with TEXT in their label.",
             limit + more
@@ -213,10 +219,10 @@ pub fn list(
         Some(Ok(Value::Bytes(id))) => id.clone(),
         _ => Vec::new(),
     };
-    let active = ActiveVersions::of(session, &found, filter.is_empty() && more == 0)?;
-    let rows = found.iter().map(|values| (row(values, today, &active), id(values)));
+    let active = ActiveVersions::compute(session, &found, filter.is_empty() && more == 0)?;
+    let rows = found.iter().map(|values| (build_key_row(values, today, &active), id(values)));
     let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
-    name_unlabelled(session, &mut rows)?;
+    fill_in_display_names(session, &mut rows)?;
     if let Some(search) = search.map(str::to_lowercase) {
         rows.retain(|(row, _)| row.label.to_lowercase().contains(&search));
     }
@@ -225,21 +231,22 @@ pub fn list(
             row.given_by.get_or_insert_default();
         }
     }
-    let class_order = |row: &Row| KEY_CLASSES.iter().position(|(name, _)| *name == row.class);
+    let class_order = |row: &KeyRow| KEY_CLASSES.iter().position(|(name, _)| *name == row.class);
     rows.sort_by(|(a, _), (b, _)| (class_order(a), &a.label, &a.id).cmp(&(class_order(b), &b.label, &b.id)));
     // Omit the `CKA_ID` from output for scripts. Existing scripts extract unique IDs with `grep -oE '[0-9a-f-]{36}'`,
     // which would also match a `CKA_ID`.
-    let for_scripts = rows.iter().map(|(row, _)| Row { key_id: None, ..row.clone() }).collect();
+    let for_scripts = rows.iter().map(|(row, _)| KeyRow { key_id: None, ..row.clone() }).collect();
     if !is_for_terminal {
         return Ok(Output::rows("keys", for_scripts));
     }
-    let table = rows.into_iter().map(|(row, id)| Row { key_id: Some(id_as_name(&id)), ..row }).collect();
+    let table =
+        rows.into_iter().map(|(row, id)| KeyRow { key_id: Some(format_id_as_name(&id)), ..row }).collect();
     Ok(Output::rows_with_table("keys", for_scripts, merge_pairs(table)))
 }
 
 /// Builds the compact table shown on a terminal: each key pair becomes one row, and the type column is dropped. Piped
 /// output keeps the full table, because scripts count and match its rows.
-fn merge_pairs(rows: Vec<Row>) -> Vec<Row> {
+fn merge_pairs(rows: Vec<KeyRow>) -> Vec<KeyRow> {
     let (private, public) = (KEY_CLASSES[0].0, KEY_CLASSES[2].0);
     // A private and a public key are merged into one row only if all these fields match.
     let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
@@ -257,6 +264,6 @@ fn merge_pairs(rows: Vec<Row>) -> Vec<Row> {
     }
     rows.into_iter()
         .zip(classes)
-        .filter_map(|(row, class)| Some(Row { class: class?, kind: "", ..row }))
+        .filter_map(|(row, class)| Some(KeyRow { class: class?, kind: "", ..row }))
         .collect()
 }

@@ -54,7 +54,7 @@ pub struct OaepHashes {
 }
 
 /// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
-pub fn not_allowed_failure(error: Error, key: &str, other: &str, operation: &str) -> Failure {
+pub fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
     match error {
         Error::KeyFunctionNotPermitted => Failure::new(format!(

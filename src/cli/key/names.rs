@@ -8,7 +8,7 @@ use std::path::Path;
 use strongroom_base::error;
 use strongroom_client::admin::{Session, key_id_as_text};
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::without_period_suffix;
+use strongroom_model::object::certificate::strip_validity_suffix;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 
@@ -116,7 +116,7 @@ impl CertificateLabels {
             let label = label.as_ref().ok().and_then(Value::bytes).unwrap_or_default();
             let known: &mut String = labels.entry(id.clone()).or_default();
             // Use the label of an expired or not yet valid certificate only if the key has no other certificate.
-            let has_status_suffix = without_period_suffix(known) != known.as_str();
+            let has_status_suffix = strip_validity_suffix(known) != known.as_str();
             if known.is_empty() || (has_status_suffix && !label.is_empty()) {
                 *known = String::from_utf8_lossy(label).into_owned();
             }

@@ -3,7 +3,7 @@
 use super::find::{KEY_CLASSES, find_by_name};
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output};
-use crate::replicate::{Destination, replication_error, write_access};
+use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
 use strongroom_base::error::printable;
@@ -19,27 +19,27 @@ use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
 #[derive(clap::Args)]
 pub struct ReplicateKeyOptions {
     #[command(flatten)]
-    to: Destination,
+    to: ReplicationDestination,
     /// Copy only this version, without the key's other versions.
     #[arg(long)]
     only: bool,
 }
 
 /// The objects to copy, with their ids and the labels used in the output.
-struct Copies {
+struct ObjectsToCopy {
     handles: Vec<Handle>,
     ids: Vec<Id>,
     labels: Vec<String>,
 }
 
 /// Finds the keys with this name. An active version brings all its other versions with it, unless `only` is set.
-fn objects_to_copy(
+fn find_objects_to_copy(
     context: &mut Context,
-    person: &LocalLogin,
+    local_login: &LocalLogin,
     key: &str,
     only: bool,
-) -> Result<Copies, Failure> {
-    let (session, token) = (context.session()?, context.ready_token()?);
+) -> Result<ObjectsToCopy, Failure> {
+    let (session, token) = (context.session()?, context.require_ready_token()?);
     let mut handles = Vec::new();
     for (word, class) in KEY_CLASSES {
         let of_class = find_by_name(&session, key, &[class])?;
@@ -52,27 +52,27 @@ fn objects_to_copy(
                 }
             }
         };
-        let retired = token.attributes(person.access(), found, &[CKA_STRONGROOM_RETIRED])?;
+        let retired = token.attributes(local_login.access(), found, &[CKA_STRONGROOM_RETIRED])?;
         let is_inactive = retired.first() == Some(&Ok(Value::Bool(true)))
-            || token.predecessor(person.access(), found)?.is_some();
+            || token.find_predecessor(local_login.access(), found)?.is_some();
         match only || is_inactive {
             true => handles.push(found),
-            false => handles.extend(token.versions(person.access(), found)?),
+            false => handles.extend(token.key_version_handles(local_login.access(), found)?),
         }
     }
     let (mut ids, mut labels) = (Vec::new(), Vec::new());
     for handle in &handles {
-        let values = token.attributes(person.access(), *handle, &[CKA_LABEL, CKA_UNIQUE_ID])?;
+        let values = token.attributes(local_login.access(), *handle, &[CKA_LABEL, CKA_UNIQUE_ID])?;
         let id = values.last().and_then(|id| Id::parse(id.as_ref().ok()?.bytes()?));
         ids.push(id.unwrap_or_default());
         let texts = values.iter().flatten().filter_map(Value::bytes).find(|text| !text.is_empty());
         labels.push(String::from_utf8_lossy(texts.unwrap_or_default()).into_owned());
     }
-    Ok(Copies { handles, ids, labels })
+    Ok(ObjectsToCopy { handles, ids, labels })
 }
 
 /// Joins the distinct names, and appends the singular or plural verb.
-fn names_with_verb(names: &[&String], [one, many]: [&str; 2]) -> String {
+fn join_names_with_verb(names: &[&String], [one, many]: [&str; 2]) -> String {
     let mut unique: Vec<&str> = Vec::new();
     for name in names {
         if !unique.contains(&name.as_str()) {
@@ -93,30 +93,30 @@ pub fn key(
     // Fail early if the slot is remote: replication needs the token's file.
     context.slot()?;
     let other = to.token(context)?;
-    let person = context.any_user()?;
-    let token = context.ready_token()?;
-    let clone_login = to.log_in(&other, &person)?;
-    let failed = replication_error(key);
-    let by_id = parse_id(key).filter(|_| person.login.role == Role::Officer);
+    let local_login = context.log_in_any_user()?;
+    let token = context.require_ready_token()?;
+    let clone_login = to.log_in(&other, &local_login)?;
+    let failed = map_replication_error(key);
+    let by_id = parse_id(key).filter(|_| local_login.login.role == Role::Officer);
     let (results, ids, labels) = if let Some(id) = by_id {
         let ids = match only {
             true => vec![id],
-            false => token.versions_of_record(person.access(), id).map_err(&failed)?,
+            false => token.list_key_version_ids(local_login.access(), id).map_err(&failed)?,
         };
         let done = token
-            .replicate_records(person.access(), &ids, &other, write_access(&clone_login))
+            .replicate_records(local_login.access(), &ids, &other, write_access(&clone_login))
             .map_err(&failed)?;
         let labels = ids.iter().map(ToString::to_string).collect();
         (done, ids, labels)
     } else {
-        let Copies { handles, ids, labels } = objects_to_copy(context, &person, key, *only)?;
+        let ObjectsToCopy { handles, ids, labels } = find_objects_to_copy(context, &local_login, key, *only)?;
         if handles.is_empty() {
             return Err(Failure::new(format!("There is no key {key} that you can see."))
                 .next("`strongroom key list` shows your keys; an officer must specify a key by its ID."));
         }
         (
             token
-                .replicate(person.access(), &handles, &other, write_access(&clone_login))
+                .replicate(local_login.access(), &handles, &other, write_access(&clone_login))
                 .map_err(&failed)?,
             ids,
             labels,
@@ -126,10 +126,14 @@ pub fn key(
         matches!(result, ImportOutcome::Imported | ImportOutcome::Unchanged)
     };
     let replicated: Vec<Id> = ids.into_iter().zip(&results).filter(is_there).map(|(id, _)| id).collect();
-    let belongings =
-        token.replicate_related_objects(person.access(), &replicated, &other, write_access(&clone_login));
+    let related_objects = token.replicate_related_objects(
+        local_login.access(),
+        &replicated,
+        &other,
+        write_access(&clone_login),
+    );
     other.close();
-    let belongings = belongings.map_err(|error| {
+    let related_objects = related_objects.map_err(|error| {
         Failure::new(format!("{key} was replicated, but not all of its public keys and certificates."))
             .because(format!("{} ({})", error.cause(), error.name()))
             .next("run the command again.")
@@ -140,8 +144,8 @@ pub fn key(
     };
     let (done, same) = (of(ImportOutcome::Imported), of(ImportOutcome::Unchanged));
     let kept = [of(ImportOutcome::LocalIsNewer), of(ImportOutcome::Destroyed)].concat();
-    let now = names_with_verb(&done, ["is", "are"]) + " there now";
-    let before = names_with_verb(&same, ["was", "were"]) + " there already";
+    let now = join_names_with_verb(&done, ["is", "are"]) + " there now";
+    let before = join_names_with_verb(&same, ["was", "were"]) + " there already";
     let mut sentence = match (done.is_empty(), same.is_empty()) {
         (true, _) => before + ", unchanged.",
         (_, true) => now + ".",
@@ -150,25 +154,25 @@ pub fn key(
     if !kept.is_empty() {
         sentence += &format!(
             "\n{} more recently at the clone, and not overwritten.",
-            names_with_verb(&kept, ["was changed", "were changed"])
+            join_names_with_verb(&kept, ["was changed", "were changed"])
         );
     }
     let data = json!({
         "key": key, "replicated": done.len(), "same": same.len(), "newer": kept.len(), "versions": labels,
-        "related": belongings.iter().map(belonging_json).collect::<Vec<_>>(),
+        "related": related_objects.iter().map(related_object_to_json).collect::<Vec<_>>(),
     });
-    Ok(belongings
+    Ok(related_objects
         .iter()
-        .filter_map(belonging_sentence)
+        .filter_map(describe_related_object)
         .fold(Output::message(sentence, data), Output::append_line))
 }
 
-fn class_name(belonging: &RelatedObject) -> &'static str {
-    if belonging.class == CKO_CERTIFICATE { "certificate" } else { "public key" }
+fn class_name(related: &RelatedObject) -> &'static str {
+    if related.class == CKO_CERTIFICATE { "certificate" } else { "public key" }
 }
 
-fn belonging_json(belonging: &RelatedObject) -> serde_json::Value {
-    let outcome = match belonging.outcome {
+fn related_object_to_json(related: &RelatedObject) -> serde_json::Value {
+    let outcome = match related.outcome {
         RelatedObjectOutcome::Copied => "replicated",
         RelatedObjectOutcome::Unchanged => "same",
         RelatedObjectOutcome::NewerAtClone => "newer",
@@ -176,13 +180,13 @@ fn belonging_json(belonging: &RelatedObject) -> serde_json::Value {
         RelatedObjectOutcome::Replaced => "deleted",
         RelatedObjectOutcome::Renamed => "renamed",
     };
-    let RelatedObject { id, label, .. } = belonging;
-    json!({ "class": class_name(belonging), "label": label, "id": id.to_string(), "outcome": outcome })
+    let RelatedObject { id, label, .. } = related;
+    json!({ "class": class_name(related), "label": label, "id": id.to_string(), "outcome": outcome })
 }
 
-fn belonging_sentence(belonging: &RelatedObject) -> Option<String> {
-    let object = format!("{} {}", class_name(belonging), printable(&belonging.label));
-    Some(match belonging.outcome {
+fn describe_related_object(related: &RelatedObject) -> Option<String> {
+    let object = format!("{} {}", class_name(related), printable(&related.label));
+    Some(match related.outcome {
         RelatedObjectOutcome::Copied => format!("Copied the {object}."),
         RelatedObjectOutcome::Unchanged => return None,
         RelatedObjectOutcome::NewerAtClone => {
@@ -191,7 +195,7 @@ fn belonging_sentence(belonging: &RelatedObject) -> Option<String> {
         RelatedObjectOutcome::Refused => format!(
             "Did not copy the {object}: it belongs to another user, who must exist at the clone. An officer can \
              replicate it by its id, {}.",
-            belonging.id
+            related.id
         ),
         RelatedObjectOutcome::Replaced => format!("Deleted the clone's {object}, which was renewed."),
         RelatedObjectOutcome::Renamed => {

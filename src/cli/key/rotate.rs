@@ -3,10 +3,10 @@
 
 use super::find::find_private_or_secret;
 use super::names::argument;
-use super::refusal::key_change_error;
+use super::refusal::build_key_change_error;
 use super::state::format_date;
-use crate::ask;
 use crate::output::{CommandResult, Failure, Output};
+use crate::prompt;
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
@@ -39,7 +39,7 @@ impl Rotate {
             Rotate { retire_now: true, .. } => RotationMode::RetireNow,
             Rotate { finish: true, .. } => RotationMode::Finish,
             // Without a terminal to prompt at, make the cautious assumption.
-            _ => RotationMode::Routine { is_public_key_in_use: (!ask::is_interactive()).then_some(true) },
+            _ => RotationMode::Routine { is_public_key_in_use: (!prompt::is_interactive()).then_some(true) },
         };
         self.request_rotation(session, find_private_or_secret(session, &self.key)?, mode)
     }
@@ -89,7 +89,7 @@ impl Rotate {
 
     fn ask_if_public_key_is_in_use(&self) -> Result<bool, Failure> {
         let key = &self.key;
-        let answer = ask::prompt_line(format_args!(
+        let answer = prompt::prompt_line(format_args!(
             "Does {key} have a certificate outside the token, or does anyone else rely on its public key?\nIf so, \
              {key} keeps signing until you confirm that the new public key has been distributed. [yes/no] "
         ));
@@ -106,7 +106,7 @@ impl Rotate {
                 "Nothing was changed: keys of this size can still be used, but no longer generated.",
             )
             .next("generate a longer key with another label, and migrate your programs to it."),
-            other => key_change_error(other, &self.key),
+            other => build_key_change_error(other, &self.key),
         }
     }
 }

@@ -2,11 +2,11 @@
 //! customer. The customer wraps their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import
 //! wrapped` imports the result.
 
-use super::generate::{generate_pair, random_id, template};
+use super::generate::{generate_pair, generate_random_key_id, template};
 use super::method::{OaepHashes, WrapMethod};
 use super::names::argument;
 use super::result::write_wrapped_key;
-use super::state::date_in_days;
+use super::state::date_days_from_now;
 use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
@@ -73,13 +73,15 @@ impl Run for Command {
         let (label, bits, days) = match self {
             Command::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
             Command::Export { transport, path } => {
-                return describe::export(context, transport, path.as_deref());
+                return describe::export_public_key(context, transport, path.as_deref());
             }
         };
-        let (id, last) = (random_id()?, date_in_days(days));
+        let (id, last) = (generate_random_key_id()?, date_days_from_now(days));
         let not = |kinds: &[u64]| kinds.iter().map(|kind| (*kind, Value::Bool(false))).collect::<Vec<_>>();
-        let dates =
-            [(CKA_START_DATE, Value::Date(Some(date_in_days(0)))), (CKA_END_DATE, Value::Date(Some(last)))];
+        let dates = [
+            (CKA_START_DATE, Value::Date(Some(date_days_from_now(0)))),
+            (CKA_END_DATE, Value::Date(Some(last))),
+        ];
         let both = [vec![text(CKA_LABEL, label), (CKA_ID, id)], dates.to_vec()].concat();
         let mut public = [both.clone(), not(&[CKA_ENCRYPT, CKA_VERIFY, CKA_VERIFY_RECOVER])].concat();
         public.extend([(CKA_WRAP, Value::Bool(true)), (CKA_MODULUS_BITS, Value::Ulong(bits))]);
@@ -101,9 +103,9 @@ impl Run for Command {
 
 impl WrapFor {
     /// Reads the public transport key from its PEM file, in the form that the token's mechanisms take.
-    fn transport(&self) -> Result<Arc<Key>, Failure> {
+    fn read_transport_key(&self) -> Result<Arc<Key>, Failure> {
         let path = self.transport.display();
-        let found = read::keys(&self.transport, &mut self.password.reader())?;
+        let found = read::keys(&self.transport, &mut self.password.password_source())?;
         let [KeyFileItem { kind: KeyFileContent::Public(info), .. }] = &found[..] else {
             return Err(Failure::new(format!("{path}: expected exactly one public key."))
                 .next("`strongroom key transport export` writes the right file."));
@@ -125,11 +127,11 @@ impl WrapFor {
     }
 
     /// Reads the key to wrap. Returns PKCS#8 for a private key, and the raw bytes for a secret key.
-    fn payload(&self) -> Result<Secret, Failure> {
+    fn read_key_to_wrap(&self) -> Result<Secret, Failure> {
         if self.secret {
             return Ok(read::secret(&self.key, self.encoding.map(Into::into))?);
         }
-        let found = read::keys(&self.key, &mut self.password.reader())?;
+        let found = read::keys(&self.key, &mut self.password.password_source())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {
             KeyFileContent::Private(key) => Some(key),
             _ => None,
@@ -144,7 +146,7 @@ impl WrapFor {
 
 impl Run for WrapFor {
     fn run(&self, _: &mut Context) -> CommandResult {
-        let (transport, payload) = (self.transport()?, self.payload()?);
+        let (transport, payload) = (self.read_transport_key()?, self.read_key_to_wrap()?);
         let wrap =
             WrapMethod::RsaAes.mechanism()?.wrap.ok_or_else(|| Failure::new("The key cannot be wrapped."))?;
         let params = WrapMethod::RsaAes.params(self.hashes.hash, self.hashes.mgf);

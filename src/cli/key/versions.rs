@@ -3,7 +3,7 @@
 //! A command that names the active version applies to all versions. With `--only`, or if it names another version, it
 //! applies to that version alone.
 
-use super::state::text;
+use super::state::read_text_attribute;
 use crate::output::{Failure, Output};
 use cryptoki_sys::CKA_LABEL;
 use serde_json::Value;
@@ -41,10 +41,10 @@ impl VersionScope {
             or_if_unsupported(session.change_one_version(), ())?;
         }
         let keys = or_if_unsupported(session.affected_versions(key), vec![key])?;
-        let (mut labels, mut unselected) = (vec![text(session, key, CKA_LABEL)?], Vec::new());
+        let (mut labels, mut unselected) = (vec![read_text_attribute(session, key, CKA_LABEL)?], Vec::new());
         for version in session.versions(key)? {
             if version != key {
-                let label = text(session, version, CKA_LABEL)?;
+                let label = read_text_attribute(session, version, CKA_LABEL)?;
                 if keys.contains(&version) { &mut labels } else { &mut unselected }.push(label);
             }
         }
@@ -59,13 +59,13 @@ impl SelectedVersions {
     }
 
     /// Adds the labels of the selected versions to the JSON output.
-    pub fn with_labels(&self, output: Output) -> Output {
+    pub fn add_labels_to_output(&self, output: Output) -> Output {
         output.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
     /// Adds to the output how the other versions are affected.
-    pub fn with_versions(&self, output: Output) -> Output {
-        let output = self.with_labels(output);
+    pub fn add_versions_to_output(&self, output: Output) -> Output {
+        let output = self.add_labels_to_output(output);
         match (&self.labels[1..], &self.unselected[..]) {
             ([], []) => output,
             ([], unselected) => {

@@ -1,11 +1,11 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
-use super::find::find_one;
+use super::find::find_unique_key;
 use super::import::plan::ImportOptions;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
-use super::method::{OaepHashes, WrapMethod, not_allowed_failure};
+use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
-use super::state::read;
+use super::state::read_attribute;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure};
@@ -59,21 +59,26 @@ impl Run for Wrap {
     fn run(&self, context: &mut Context) -> CommandResult {
         // Check the output path first, so that the command fails before the key is exported and the export is audited.
         if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
-            return Err(crate::output_file::write_failure(path, &std::io::ErrorKind::AlreadyExists.into()));
+            return Err(crate::output_file::build_write_error(
+                path,
+                &std::io::ErrorKind::AlreadyExists.into(),
+            ));
         }
         let session = context.user_session()?;
-        let key = find_one(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
-        let wrapping = find_one(&session, &self.wrapping, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?;
+        let key = find_unique_key(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
+        let wrapping = find_unique_key(&session, &self.wrapping, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?;
         for (key, name) in [(key, &self.payload), (wrapping, &self.wrapping)] {
-            if read(&session, key, CKA_STRONGROOM_SUSPENDED).is_ok_and(|value| value == Value::Bool(true)) {
+            if read_attribute(&session, key, CKA_STRONGROOM_SUSPENDED)
+                .is_ok_and(|value| value == Value::Bool(true))
+            {
                 return Err(Failure::new(format!("{name} is suspended; nothing was wrapped."))
-                    .next(super::state::suspension_advice(name)));
+                    .next(super::state::format_suspension_advice(name)));
             }
         }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);
         let wrapped = session
             .wrap_key(self.method.mechanism()?, params, wrapping, key)
-            .map_err(|error| not_allowed_failure(error, &self.wrapping, &self.payload, "wrap"))?;
+            .map_err(|error| build_not_allowed_error(error, &self.wrapping, &self.payload, "wrap"))?;
         write_wrapped_key(self.path.as_deref(), wrapped, |wrapped| {
             let wrapped = hex(wrapped);
             json!({ "payload": self.payload, "wrapping": self.wrapping, "wrapped": wrapped })
@@ -85,7 +90,7 @@ impl Run for Unwrap {
     fn run(&self, context: &mut Context) -> CommandResult {
         let blob = read::file(&self.path)?;
         let session = context.user_session()?;
-        let unwrapping = find_one(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
+        let unwrapping = find_unique_key(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
         let label = read::stem(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;

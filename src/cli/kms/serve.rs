@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::kms::password::ProxyPassword;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics;
-use crate::systemd::{TypedOptions, UnitCommand, mark_as_config_error};
+use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig, parse_listen_address, variable};
 use strongroom_server::pending_connections::PendingConnections;
-use strongroom_server::supervision::{EXIT_NO_RESTART, bind_failure};
+use strongroom_server::supervision::{EXIT_NO_RESTART, classify_bind_failure};
 use strongroom_server::{undumpable, usable_memory};
 use strongroom_token::cluster::sync::cluster_sync;
 use strongroom_token::session::application::ApplicationHost;
@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 #[derive(clap::Args)]
 pub struct Serve {
     #[command(flatten)]
-    typed: TypedOptions,
+    typed: RawOptions,
     /// Where KMS connects [default: as the configuration says, or 0.0.0.0:443].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     address: Option<SocketAddr>,
@@ -79,8 +79,8 @@ impl Serve {
     pub fn run(&self, context: &mut Context) -> CommandResult {
         let config = self.config(context).map_err(mark_as_config_error)?;
         if self.print_unit {
-            let command = UnitCommand::repeat(context, &["kms", "serve"], &self.typed)?;
-            return Ok(Output::text(unit::text(context, &config, &command)?));
+            let command = UnitCommand::from_current_command(context, &["kms", "serve"], &self.typed)?;
+            return Ok(Output::text(unit::render_unit(context, &config, &command)?));
         }
         undumpable::protect_memory()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
@@ -89,11 +89,11 @@ impl Serve {
         let slot = SlotConfig { defaults: None, ..context.slot().map_err(mark_as_config_error)? };
         if config.users.is_empty() {
             // The token's disk may be mounted late, so this failure is worth a retry.
-            context.ready_token()?;
+            context.require_ready_token()?;
         }
         // Without `[[kms.user]]`, this call logs in. Treat a failure as a configuration error, so that systemd does not
         // restart the service: the password would still be wrong.
-        let proxy_users = proxy_users(context, &config).map_err(mark_as_config_error)?;
+        let proxy_users = resolve_proxy_users(context, &config).map_err(mark_as_config_error)?;
         // From here on, each user is a separate PKCS#11 application.
         context.close();
         output::start_service_log();
@@ -116,9 +116,12 @@ impl Serve {
 }
 
 /// The users whose key stores are served, and where their passwords come from.
-fn proxy_users(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String, ProxyPassword)>, Failure> {
+fn resolve_proxy_users(
+    context: &mut Context,
+    config: &KmsConfig,
+) -> Result<Vec<(String, ProxyPassword)>, Failure> {
     if config.users.is_empty() {
-        let person = context.crypto_user()?;
+        let person = context.log_in_crypto_user()?;
         let password = context.options.identity.clone().current_password(&person)?;
         return Ok(vec![(person.login.name.clone(), ProxyPassword::Known(password))]);
     }
@@ -127,13 +130,13 @@ fn proxy_users(context: &mut Context, config: &KmsConfig) -> Result<Vec<(String,
         let password = match (&user.password_file, &directory) {
             (Some(path), _) => ProxyPassword::File(path.clone()),
             (None, Some(directory)) => {
-                ProxyPassword::Credential(directory.join(unit::credential(&user.name)))
+                ProxyPassword::Credential(directory.join(unit::credential_name(&user.name)))
             }
             (None, None) => {
                 let name = &user.name;
                 return Err(Failure::new(format!("No password is configured for {name}.")).next(format!(
                     "give the service the systemd credential {}, or set password_file in [[kms.user]].",
-                    unit::credential(name)
+                    unit::credential_name(name)
                 )));
             }
         };
@@ -165,7 +168,7 @@ fn log_in_accounts(
     Ok(accounts)
 }
 
-fn runtime() -> std::io::Result<Runtime> {
+fn build_runtime() -> std::io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
@@ -175,7 +178,7 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
             "specify another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the \
              systemd unit grants.",
         );
-        Failure::from(bind_failure(failure.into(), &error))
+        Failure::from(classify_bind_failure(failure.into(), &error))
     };
     let listener = TcpListener::bind(address).map_err(failed)?;
     let local_address =
@@ -183,13 +186,13 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // Start one thread per CPU. Each thread handles its own connections, so that no thread has to wake another.
     for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-        let (runtime, listener) = (runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
+        let (runtime, listener) = (build_runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
         let (proxy, permits) = (Arc::clone(&proxy), Arc::clone(&permits));
         std::thread::spawn(move || runtime.block_on(proxy.listen(listener, permits)));
     }
     let writer = Arc::clone(&proxy);
     std::thread::spawn(move || writer.access_log.run_flush_loop());
-    let ended = runtime().map_err(failed)?.block_on(async {
+    let ended = build_runtime().map_err(failed)?.block_on(async {
         let termination = crate::signals::listen_for_termination()?;
         let _ = writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}");
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);

@@ -1,28 +1,35 @@
 //! The systemd unit file of the KMS proxy. It allows port 443 without root, and passes passwords as credentials.
 
 use crate::context::Context;
-use crate::output::{Failure, notice};
+use crate::output::{Failure, queue_notice};
 use crate::systemd::{
-    AFTER_NETWORK, HARDENING, UnitCommand, common_unit_lines, exec_start, hidden_directories,
-    no_restart_lines, quoted, seal_credentials, server_user_line,
+    AFTER_NETWORK_LINES, HARDENING_LINES, UnitCommand, common_unit_lines, format_directory_protection_lines,
+    format_exec_start, format_seal_credential_lines, format_server_user_line, no_restart_lines,
+    quote_unit_word,
 };
 use strongroom_model::config::{KmsConfig, SealConfig};
 
 /// Returns the name of the systemd credential that holds a user's password.
-pub fn credential(user: &str) -> String {
+pub fn credential_name(user: &str) -> String {
     format!("kms-{user}")
 }
 
-pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) -> Result<String, Failure> {
+pub fn render_unit(
+    context: &mut Context,
+    config: &KmsConfig,
+    command: &UnitCommand,
+) -> Result<String, Failure> {
     let slot = context.slot()?;
-    let owner = server_user_line(&slot.path)?;
+    let owner = format_server_user_line(&slot.path)?;
     warn_of_missing_settings(context, config);
     let token = std::path::absolute(&slot.path).unwrap_or_else(|_| slot.path.clone());
-    let directory =
-        token.parent().map(|directory| quoted(&format!("-{}", directory.display()))).unwrap_or_default();
-    let mut credentials = seal_credentials(std::slice::from_ref(&slot));
+    let directory = token
+        .parent()
+        .map(|directory| quote_unit_word(&format!("-{}", directory.display())))
+        .unwrap_or_default();
+    let mut credentials = format_seal_credential_lines(std::slice::from_ref(&slot));
     for user in config.users.iter().filter(|user| user.password_file.is_none()) {
-        let name = credential(&user.name);
+        let name = credential_name(&user.name);
         SealConfig::credential(&name).map_err(|reason| {
             Failure::new(format!(
                 "systemd cannot pass the password of {} to the service: {reason}.",
@@ -34,9 +41,9 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
         credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");
         credentials += &format!("LoadCredentialEncrypted={}\n", name.replace('%', "%%"));
     }
-    let hidden = hidden_directories(context, command)?;
+    let hidden = format_directory_protection_lines(context, command)?;
     Ok(format!(
-        "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK}{}\n\
+        "[Unit]\nDescription=Strongroom: AWS KMS uses its keys\n{AFTER_NETWORK_LINES}{}\n\
          [Service]\nType=notify\n{owner}ExecStart={}\n{credentials}\
          Restart=always\nRestartSec=2\n\
          # A restart does not help if the configuration or the password is wrong.\n{}\
@@ -44,10 +51,10 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
          AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n\
          UMask=0077\nLimitNOFILE=100000\n\
          ProtectSystem=strict\nReadWritePaths={directory}\n{hidden}\
-         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{HARDENING}\n\
+         RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\nRestrictSUIDSGID=yes\n{HARDENING_LINES}\n\
          [Install]\nWantedBy=multi-user.target\n",
         common_unit_lines(context)?,
-        exec_start(command.words()),
+        format_exec_start(command.words()),
         no_restart_lines(),
     ))
 }
@@ -56,13 +63,13 @@ pub fn text(context: &mut Context, config: &KmsConfig, command: &UnitCommand) ->
 /// is printed.
 fn warn_of_missing_settings(context: &Context, config: &KmsConfig) {
     if config.certificate.is_none() || config.private_key.is_none() {
-        notice(
+        queue_notice(
             "The service cannot start without `certificate` and `private_key`, in [kms] or as options."
                 .into(),
         );
     }
     if config.users.is_empty() && context.options.identity.password_file.is_none() {
-        notice(
+        queue_notice(
             "The service cannot start without a password, and the unit gets none from the environment or the terminal. Add \
              [[kms.user]] to the configuration or give --password-file, and print the unit again."
                 .into(),

@@ -28,8 +28,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The request byte for fetching the login.
-const GET_LOGIN: u8 = b'?';
-const END_LOGIN: u8 = b'x';
+const GET_LOGIN_REQUEST_BYTE: u8 = b'?';
+const END_LOGIN_REQUEST_BYTE: u8 = b'x';
 
 /// A terminal session, identified by its leader's PID and start time. The start time guards against PID reuse.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ struct TerminalSession {
 }
 
 /// Returns the fields of /proc/PID/stat after the program name, which may contain any character.
-fn stat(process: u32) -> Option<Vec<u64>> {
+fn read_proc_stat_fields(process: u32) -> Option<Vec<u64>> {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     let fields = text.rsplit_once(')')?.1.split_whitespace().skip(1);
     Some(fields.map(|field| field.parse().unwrap_or_default()).collect())
@@ -47,20 +47,21 @@ fn stat(process: u32) -> Option<Vec<u64>> {
 
 impl TerminalSession {
     /// Returns the session of a process, or `None` if the session leader has exited.
-    fn of(process: u32) -> Option<TerminalSession> {
-        let leader = u32::try_from(*stat(process)?.get(2)?).ok().filter(|leader| *leader > 0)?;
-        Some(TerminalSession { leader, started: *stat(leader)?.get(18)? })
+    fn of_process(process: u32) -> Option<TerminalSession> {
+        let leader =
+            u32::try_from(*read_proc_stat_fields(process)?.get(2)?).ok().filter(|leader| *leader > 0)?;
+        Some(TerminalSession { leader, started: *read_proc_stat_fields(leader)?.get(18)? })
     }
 
-    fn own() -> Option<TerminalSession> {
-        TerminalSession::of(std::process::id())
+    fn of_current_process() -> Option<TerminalSession> {
+        TerminalSession::of_process(std::process::id())
     }
 
     /// Checks that the socket's peer is a process of this account and this session.
     fn contains_peer(self, stream: &UnixStream) -> bool {
         socket_peercred(stream).is_ok_and(|other| {
             let process = other.pid.as_raw_nonzero().get().unsigned_abs();
-            other.uid == geteuid() && TerminalSession::of(process) == Some(self)
+            other.uid == geteuid() && TerminalSession::of_process(process) == Some(self)
         })
     }
 
@@ -73,7 +74,7 @@ impl TerminalSession {
 }
 
 /// Connects with a short timeout, because any account can bind an abstract socket name and never accept.
-fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
+fn connect_with_timeout(address: &SocketAddr) -> io::Result<UnixStream> {
     let name = SocketAddrUnix::new_abstract_name(address.as_abstract_name().unwrap_or_default())?;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     set_socket_timeout(&socket, Timeout::Send, Some(CONNECT_TIMEOUT))?;
@@ -83,16 +84,16 @@ fn connect_briefly(address: &SocketAddr) -> io::Result<UnixStream> {
 
 /// Connects to the process that caches the login for a token, if there is one.
 fn connect_to_cache(token: &str) -> Option<UnixStream> {
-    let session = TerminalSession::own()?;
-    let stream = connect_briefly(&session.address(token).ok()?).ok()?;
+    let session = TerminalSession::of_current_process()?;
+    let stream = connect_with_timeout(&session.address(token).ok()?).ok()?;
     stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
     session.contains_peer(&stream).then_some(stream)
 }
 
 /// Fetches this terminal's cached login for a token.
-pub fn cached_login(token: &str) -> Option<TerminalLogin> {
+pub fn fetch_cached_login(token: &str) -> Option<TerminalLogin> {
     let mut stream = connect_to_cache(token)?;
-    stream.write_all(&[GET_LOGIN]).ok()?;
+    stream.write_all(&[GET_LOGIN_REQUEST_BYTE]).ok()?;
     let response = read_secret(stream).ok()?;
     let end = response.iter().position(|byte| *byte == b'\n')?;
     let name = String::from_utf8(response[..end].to_vec()).ok()?;
@@ -116,13 +117,13 @@ fn read_secret(mut from: impl Read) -> io::Result<Secret> {
 pub fn end(token: &str) -> bool {
     let Some(mut stream) = connect_to_cache(token) else { return false };
     // The peer closes the connection only after it has released the socket name.
-    stream.write_all(&[END_LOGIN]).and_then(|()| read_secret(stream)).is_ok()
+    stream.write_all(&[END_LOGIN_REQUEST_BYTE]).and_then(|()| read_secret(stream)).is_ok()
 }
 
 /// Starts the process that holds a login for this terminal.
-pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
+pub fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
-    if TerminalSession::own().is_none() {
+    if TerminalSession::of_current_process().is_none() {
         let reason = "The login cannot be cached for this terminal: its session leader has exited, or is outside this \
          container.";
         return Err(Failure::new(reason).next(instead));
@@ -158,20 +159,23 @@ pub fn hold(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Fa
     })
 }
 
-/// Serves the cached login until it ends. This runs in the process that [`hold`] starts.
-pub fn serve(token: &str, time: Duration) -> io::Result<()> {
+/// Serves the cached login until it ends. This runs in the process that [`spawn_login_cache`] starts.
+pub fn serve_login_cache(token: &str, time: Duration) -> io::Result<()> {
     let (begun, until) = (Instant::now(), SystemTime::now() + time);
     // Other programs of this account can neither trace this process nor read its memory.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // Bypass `Stdin`, whose buffer would keep a copy of the password.
     let login = read_secret(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
-    let session = TerminalSession::own().ok_or(io::ErrorKind::NotFound)?;
+    let session = TerminalSession::of_current_process().ok_or(io::ErrorKind::NotFound)?;
     let listener = UnixListener::bind_addr(&session.address(token)?)?;
     io::stdout().write_all(b"+")?;
     io::stdout().flush()?;
     let second = Timespec { tv_sec: 1, tv_nsec: 0 };
     // Check both clocks: the monotonic one stops during suspend, and the wall clock can be set back.
-    while begun.elapsed() < time && SystemTime::now() < until && TerminalSession::own() == Some(session) {
+    while begun.elapsed() < time
+        && SystemTime::now() < until
+        && TerminalSession::of_current_process() == Some(session)
+    {
         if poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&second))? == 0 {
             continue;
         }
@@ -182,8 +186,8 @@ pub fn serve(token: &str, time: Duration) -> io::Result<()> {
         let mut request = [0];
         match stream.read_exact(&mut request).map(|()| request[0]) {
             // A write error only means that the client has gone.
-            Ok(GET_LOGIN) => drop(stream.write_all(&login)),
-            Ok(END_LOGIN) => {
+            Ok(GET_LOGIN_REQUEST_BYTE) => drop(stream.write_all(&login)),
+            Ok(END_LOGIN_REQUEST_BYTE) => {
                 drop(listener);
                 break;
             }

@@ -1,7 +1,7 @@
 //! `strongroom cluster remove|rotate`: removes a host, or renews the cluster's keys. A removed host cannot read
 //! what is written afterwards.
 
-use super::{etcd_config, not_a_member_error, replication_failure};
+use super::{build_replication_error, etcd_config, map_not_a_member_error};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, format_timestamp};
 use serde_json::json;
@@ -33,16 +33,16 @@ fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     }
 }
 
-fn epoch_or_failure(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {
+fn map_rotation_error(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {
     result.map_err(|stop| match stop {
-        ReplicationError::Local(error @ Error::ActionProhibited) => not_a_member_error(error),
-        other => replication_failure(what, other),
+        ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
+        other => build_replication_error(what, other),
     })
 }
 
 /// Reports changes that a member may not have replicated, from its published status: when it was last seen, and how
 /// many records it had not sent. Returns `None` if the other members have everything.
-fn unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) -> Option<(String, u64)> {
+fn find_unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) -> Option<(String, u64)> {
     let overview = ClusterObserver::new(token, etcd).and_then(|mut observer| observer.overview()).ok()?;
     let row = overview.members.into_iter().find(|row| row.member.id == member)?;
     let (status, heard) = (row.status?, row.seen.map_or(0, |seen| seen.heard));
@@ -51,27 +51,27 @@ fn unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) -> Opti
         .then_some((last_seen, status.pending))
 }
 
-pub fn remove(context: &mut Context, name: &str) -> CommandResult {
+pub fn remove_member(context: &mut Context, name: &str) -> CommandResult {
     let etcd = etcd_config(context)?;
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
-    let own = token.member_id()?.ok_or_else(|| not_a_member_error(Error::ActionProhibited))?;
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
+    let own = token.member_id()?.ok_or_else(|| map_not_a_member_error(Error::ActionProhibited))?;
     let (member, name) = find_member(token, name)?;
     if member == own {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("ask an officer to remove this host from another member."));
     }
-    let unreplicated_changes = unreplicated_changes(token, &etcd, member);
-    let result = epochs::rotate(token, &etcd, officer.access(), Some(member));
+    let unreplicated_changes = find_unreplicated_changes(token, &etcd, member);
+    let result = epochs::rotate_epoch(token, &etcd, officer.access(), Some(member));
     let what = format!(
         "{name} may already be removed, but the new epoch did not begin: repeat this command, or run `strongroom \
          cluster rotate`, to begin it."
     );
-    let epoch = epoch_or_failure(result, &what)?;
+    let epoch = map_rotation_error(result, &what)?;
     // While it was a member, the removed host could have admitted other hosts, or added its own recovery key to the
     // scheduled backups. List the members and recipients so that the officer can check them.
     let members: Vec<_> = token.members()?.into_iter().map(|member| member.name).collect();
-    let recipients = token.schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
+    let recipients = token.backup_schedule()?.map_or_else(Vec::new, |schedule| schedule.recipients);
     let backups = match &recipients[..] {
         [] => String::new(),
         keys => format!("\nScheduled backups are encrypted for: {}.", keys.join(", ")),
@@ -98,12 +98,12 @@ pub fn remove(context: &mut Context, name: &str) -> CommandResult {
     Ok(Output::message(sentence, data))
 }
 
-pub fn rotate(context: &mut Context) -> CommandResult {
+pub fn rotate_epoch(context: &mut Context) -> CommandResult {
     let etcd = etcd_config(context)?;
-    let officer = context.officer(false)?;
-    let token = context.ready_token()?;
-    let epoch = epoch_or_failure(
-        epochs::rotate(token, &etcd, officer.access(), None),
+    let officer = context.log_in_officer(false)?;
+    let token = context.require_ready_token()?;
+    let epoch = map_rotation_error(
+        epochs::rotate_epoch(token, &etcd, officer.access(), None),
         "The new epoch did not begin.",
     )?;
     let sentence = format!(

@@ -1,6 +1,6 @@
 //! `strongroom cluster verify` and `cluster resync`: compare this host with etcd, record by record.
 
-use super::{etcd_config, not_a_member_error, replication_failure};
+use super::{build_replication_error, etcd_config, map_not_a_member_error};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
@@ -33,13 +33,13 @@ struct FindingRow {
 }
 
 #[derive(Serialize)]
-struct Digest {
+struct MemberDigest {
     name: String,
     digest: String,
     same_digest: Option<bool>,
 }
 
-fn finding_row(finding: ComparisonFinding) -> FindingRow {
+fn build_finding_row(finding: ComparisonFinding) -> FindingRow {
     let (difference, why) = match finding.difference {
         RecordDifference::MissingLocally => ("missing here", String::new()),
         RecordDifference::MissingInEtcd => ("missing in etcd", String::new()),
@@ -62,7 +62,7 @@ fn finding_row(finding: ComparisonFinding) -> FindingRow {
 
 /// Returns each member's digest, and whether it matches this host's. The match is `None` if the member is behind or has
 /// not reported.
-fn digests(overview: &ClusterOverview) -> Vec<Digest> {
+fn compare_member_digests(overview: &ClusterOverview) -> Vec<MemberDigest> {
     let row = |row: &strongroom_replication::status::MemberOverview| {
         let here = &overview.local.digest;
         let digest = match row.this_host {
@@ -74,7 +74,7 @@ fn digests(overview: &ClusterOverview) -> Vec<Digest> {
             Some(MemberSyncState::Differs) => Some(false),
             _ => None,
         };
-        Digest { name: row.member.name.clone(), digest, same_digest }
+        MemberDigest { name: row.member.name.clone(), digest, same_digest }
     };
     overview.members.iter().map(row).collect()
 }
@@ -82,17 +82,17 @@ fn digests(overview: &ClusterOverview) -> Vec<Digest> {
 impl Run for Verify {
     fn run(&self, context: &mut Context) -> CommandResult {
         let etcd = etcd_config(context)?;
-        let token = context.ready_token()?;
+        let token = context.require_ready_token()?;
         let mut progress = Progress::new("records");
         let compared = compare(token, &etcd, &mut |done, all| progress.update(done, all));
-        progress.end();
-        let compared = compared.map_err(not_a_member_error)?;
+        progress.finish();
+        let compared = compared.map_err(map_not_a_member_error)?;
         let compared =
-            compared.map_err(|stop| replication_failure("The records could not be compared.", stop))?;
-        let overview = ClusterObserver::new(token, &etcd)?.overview().map_err(not_a_member_error)?;
-        let digests = digests(&overview);
+            compared.map_err(|stop| build_replication_error("The records could not be compared.", stop))?;
+        let overview = ClusterObserver::new(token, &etcd)?.overview().map_err(map_not_a_member_error)?;
+        let digests = compare_member_digests(&overview);
         let (records, revision) = (compared.compared, compared.revision);
-        let findings: Vec<FindingRow> = compared.findings.into_iter().map(finding_row).collect();
+        let findings: Vec<FindingRow> = compared.findings.into_iter().map(build_finding_row).collect();
         let named = |wanted: Option<bool>| -> Vec<String> {
             let those = digests.iter().filter(|row| row.same_digest == wanted);
             those.map(|row| row.name.clone()).collect()
@@ -102,9 +102,9 @@ impl Run for Verify {
             "{records} records compared with etcd at revision {revision}: {} differ. Members with the same \
              digest: {}; with a different digest: {}; behind or not seen: {}.",
             findings.len(),
-            list(&named(Some(true))),
-            list(&other),
-            list(&unknown),
+            join_names_or_none(&named(Some(true))),
+            join_names_or_none(&other),
+            join_names_or_none(&unknown),
         );
         let data = json!({
             "records": records, "revision": revision, "findings": findings, "members": digests
@@ -130,22 +130,22 @@ impl Run for Verify {
     }
 }
 
-fn list(names: &[String]) -> String {
+fn join_names_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".into() } else { names.join(", ") }
 }
 
 impl Run for Resync {
     fn run(&self, context: &mut Context) -> CommandResult {
         let etcd = etcd_config(context)?;
-        let token = context.ready_token()?;
+        let token = context.require_ready_token()?;
         let mut progress = Progress::new("records");
         let done = resync(token, &etcd, &mut |done, all| progress.update(done, all));
-        progress.end();
+        progress.finish();
         let done = done.map_err(|unread| match unread {
             ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
-                not_a_member_error(error)
+                map_not_a_member_error(error)
             }
-            ResyncError::Stop(stop) => replication_failure("The resync did not read all records.", stop),
+            ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
                 Failure::new("The agent will resync when etcd is reachable again.").because(why).next(
                     "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",

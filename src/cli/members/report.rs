@@ -1,6 +1,6 @@
 //! Builds the report of `cluster status`: a row for each member, as a table and as JSON, and a list of problems.
 
-use super::versions::REMEDY;
+use super::versions::OUTDATED_MEMBER_ADVICE;
 use crate::output::{Output, format_timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -81,10 +81,11 @@ pub enum AlertLevel {
     Critical = 2,
 }
 
-pub fn report(overview: &ClusterOverview) -> ClusterReport {
+pub fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport {
     let now = seconds_now();
-    let rows: Vec<MemberJson> = overview.members.iter().map(|row| member_json(overview, row, now)).collect();
-    let problems = problems(overview, now);
+    let rows: Vec<MemberJson> =
+        overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
+    let problems = find_persistent_problems(overview, now);
     let level = match problems.iter().map(|(level, _)| *level).max() {
         None => "ok",
         Some(AlertLevel::Warning) => "warning",
@@ -102,12 +103,12 @@ pub fn report(overview: &ClusterOverview) -> ClusterReport {
         "newest_revision": overview.newest,
         "unreachable": overview.unreachable,
         "members": rows,
-        "outdated_members": outdated(&rows),
+        "outdated_members": outdated_member_names(&rows),
     });
     let suspects = [stale_file_warning(overview), minority_digest_warning(overview)].into_iter().flatten();
-    let outdated = outdated_warning(&rows).map(|warning| format!("{warning}. {REMEDY}"));
+    let outdated = outdated_warning(&rows).map(|warning| format!("{warning}. {OUTDATED_MEMBER_ADVICE}"));
     let footer = suspects.chain(etcd_warnings(overview)).chain(outdated).collect();
-    ClusterReport { header: header(overview, kept_by), rows, data, problems, footer }
+    ClusterReport { header: format_header(overview, kept_by), rows, data, problems, footer }
 }
 
 impl ClusterReport {
@@ -118,7 +119,7 @@ impl ClusterReport {
 
     /// Returns the JSON data without the fields that change constantly, such as timestamps, so that `--watch --json`
     /// prints only real changes.
-    pub fn without_time(&self) -> Value {
+    pub fn json_without_volatile_fields(&self) -> Value {
         let mut data = self.data.clone();
         for row in data["members"].as_array_mut().into_iter().flatten() {
             row["last_seen"].take();
@@ -168,7 +169,7 @@ impl ClusterReport {
     }
 }
 
-fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> MemberJson {
+fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> MemberJson {
     let published =
         if row.this_host { overview.local.clone() } else { row.status.clone().unwrap_or_default() };
     let heard = row.seen.as_ref().map(|seen| seen.heard).filter(|heard| *heard > 0);
@@ -190,7 +191,7 @@ fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> Me
     MemberJson {
         name: row.member.name.clone(),
         here: row.this_host,
-        state: state(overview, row),
+        state: describe_member_state(overview, row),
         last_seen: heard.map_or(published.time.clone(), format_timestamp),
         revision: published.revision,
         lag,
@@ -213,13 +214,13 @@ fn member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64) -> Me
 }
 
 /// Returns the names of the members whose feature level is lower than this build's.
-fn outdated(rows: &[MemberJson]) -> Vec<&str> {
+fn outdated_member_names(rows: &[MemberJson]) -> Vec<&str> {
     let older = rows.iter().filter(|row| row.feature_level.is_some_and(|level| level < FEATURE_LEVEL));
     older.map(|row| row.name.as_str()).collect()
 }
 
 fn outdated_warning(rows: &[MemberJson]) -> Option<String> {
-    let names = outdated(rows);
+    let names = outdated_member_names(rows);
     (!names.is_empty()).then(|| format!("too old to enforce all restrictions: {}", names.join(", ")))
 }
 
@@ -231,7 +232,7 @@ fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
 }
 
 /// A member's state in a word or two.
-fn state(overview: &ClusterOverview, row: &MemberOverview) -> String {
+fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
     if row.this_host {
         match &overview.agent {
             None => return "not kept in step".into(),
@@ -292,7 +293,7 @@ fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
 }
 
 /// Returns the problems that have lasted too long to be transient.
-fn problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
+fn find_persistent_problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
     let mut found = Vec::new();
     match &overview.agent {
         None => found.push((AlertLevel::Critical, "replication is not running on this host".into())),
@@ -395,7 +396,7 @@ fn format_seconds(seconds: u64) -> String {
 }
 
 /// The lines above the table.
-fn header(overview: &ClusterOverview, kept_by: Option<String>) -> String {
+fn format_header(overview: &ClusterOverview, kept_by: Option<String>) -> String {
     let who = match (kept_by, &overview.agent) {
         (Some(who), Some(agent)) if agent.connected => format!("{who}, connected to {}", agent.endpoint),
         (Some(who), _) => format!("{who}, cut off"),
@@ -458,7 +459,7 @@ mod tests {
             standing: Some(MemberSyncState::InStep),
             seen: None,
         };
-        let report = report(&ClusterOverview {
+        let report = build_cluster_report(&ClusterOverview {
             agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
             local: <_>::default(),
             is_older_copy: false,
@@ -489,7 +490,7 @@ mod tests {
                 etcd_revision: None,
                 members: Vec::new(),
             };
-            problems(&overview, 1_000).len()
+            find_persistent_problems(&overview, 1_000).len()
         };
         assert_eq!((problems(""), problems("not known as a member by c")), (0, 1));
     }

@@ -1,8 +1,8 @@
 //! `strongroom cluster status`: shows each member's replication state and lag, once or repeatedly. For monitoring, it
 //! prints one line and sets the exit code.
 
-use super::report::report;
-use super::{etcd_config, not_a_member_error};
+use super::report::build_cluster_report;
+use super::{etcd_config, map_not_a_member_error};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
@@ -32,22 +32,25 @@ pub struct Status {
 impl Run for Status {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.check {
-            return check(context);
+            return run_monitoring_check(context);
         }
         let etcd = etcd_config(context)?;
-        let token = context.ready_token()?;
+        let token = context.require_ready_token()?;
         let mut observer = ClusterObserver::new(token, &etcd)?;
         let Some(seconds) = self.watch else {
-            return Ok(report(&settled_overview(&mut observer).map_err(not_a_member_error)?).into_output());
+            return Ok(build_cluster_report(
+                &wait_for_settled_overview(&mut observer).map_err(map_not_a_member_error)?,
+            )
+            .into_output());
         };
         let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
         loop {
-            let report = report(&observer.overview().map_err(not_a_member_error)?);
+            let report = build_cluster_report(&observer.overview().map_err(map_not_a_member_error)?);
             let is_written = if context.options.json {
-                let now = report.without_time();
-                std::mem::replace(&mut last, now) == last || output::show_line(&report.data)
+                let now = report.json_without_volatile_fields();
+                std::mem::replace(&mut last, now) == last || output::print_json_line(&report.data)
             } else {
-                draw(&report.into_output().render_text())
+                redraw_screen(&report.into_output().render_text())
             };
             if !is_written {
                 return Ok(Output::silent());
@@ -57,7 +60,7 @@ impl Run for Status {
     }
 }
 
-fn settled_overview(observer: &mut ClusterObserver<'_>) -> Result<ClusterOverview, Error> {
+fn wait_for_settled_overview(observer: &mut ClusterObserver<'_>) -> Result<ClusterOverview, Error> {
     let begun = Instant::now();
     loop {
         let overview = observer.overview()?;
@@ -70,33 +73,33 @@ fn settled_overview(observer: &mut ClusterObserver<'_>) -> Result<ClusterOvervie
 }
 
 /// Prints the text, clearing the screen first on a terminal. Returns whether the write succeeded.
-fn draw(text: &[u8]) -> bool {
+fn redraw_screen(text: &[u8]) -> bool {
     let parts: [&[u8]; 2] =
         if std::io::stdout().is_terminal() { [b"\x1b[H\x1b[2J", text] } else { [text, b"\n"] };
     output::print(&parts.concat())
 }
 
-fn check(context: &mut Context) -> CommandResult {
+fn run_monitoring_check(context: &mut Context) -> CommandResult {
     let json = context.options.json;
     let unknown = |failure: Failure| match json {
         true => failure.code(3),
         false => {
             let line = format!("UNKNOWN - {}", failure.to_single_line());
-            failure.code(3).shown_as(Output::text(line))
+            failure.code(3).replace_message_with(Output::text(line))
         }
     };
     let etcd = etcd_config(context).map_err(unknown)?;
-    let token = context.ready_token().map_err(unknown)?;
+    let token = context.require_ready_token().map_err(unknown)?;
     let overview =
-        ClusterObserver::new(token, &etcd).and_then(|mut observer| settled_overview(&mut observer));
-    let report = report(&overview.map_err(|error| unknown(not_a_member_error(error)))?);
+        ClusterObserver::new(token, &etcd).and_then(|mut observer| wait_for_settled_overview(&mut observer));
+    let report = build_cluster_report(&overview.map_err(|error| unknown(map_not_a_member_error(error)))?);
     let (line, level) = (report.line(), report.level());
     let output = Output::message(line.clone(), report.data);
     match level {
         None => Ok(output),
         Some(level) => {
             let failure = Failure::new(line).next("`strongroom cluster status` shows all members.");
-            Err(failure.code(level as u8).shown_as(output))
+            Err(failure.code(level as u8).replace_message_with(output))
         }
     }
 }

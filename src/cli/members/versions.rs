@@ -1,42 +1,46 @@
 //! Warns of cluster members that are too old to enforce a restriction. Never waits for etcd.
 
 use crate::context::Context;
-use crate::output::{Output, notice};
+use crate::output::{Output, queue_notice};
 use serde_json::json;
-use strongroom_base::error::quietly;
+use strongroom_base::error::without_error_logging;
 use strongroom_replication::versions::{OutdatedMembers, outdated};
 
-const RETIRED_VERSIONS: &str = "a key's retired versions may stay usable on those members";
-const LOGINS: &str = "programs that are logged in on those members may stay logged in";
+const RETIRED_VERSIONS_WARNING: &str = "a key's retired versions may stay usable on those members";
+const ACTIVE_LOGINS_WARNING: &str = "programs that are logged in on those members may stay logged in";
 
 /// The commands that revoke access, each with what an older member may still allow.
 const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
-    ("key suspend", RETIRED_VERSIONS),
-    ("key set-validity", RETIRED_VERSIONS),
-    ("key unshare", RETIRED_VERSIONS),
-    ("user lock", LOGINS),
-    ("serve logout", LOGINS),
-    ("serve revoke", LOGINS),
+    ("key suspend", RETIRED_VERSIONS_WARNING),
+    ("key set-validity", RETIRED_VERSIONS_WARNING),
+    ("key unshare", RETIRED_VERSIONS_WARNING),
+    ("user lock", ACTIVE_LOGINS_WARNING),
+    ("serve logout", ACTIVE_LOGINS_WARNING),
+    ("serve revoke", ACTIVE_LOGINS_WARNING),
 ];
 
 /// What to do about an older member.
-pub const REMEDY: &str =
+pub const OUTDATED_MEMBER_ADVICE: &str =
     "Update Strongroom on those members, and restart their agents, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
-pub fn warn_after(command: &str, context: &mut Context, mut output: Output) -> Output {
+pub fn warn_about_outdated_members(command: &str, context: &mut Context, mut output: Output) -> Output {
     let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
         return output;
     };
-    let Some(OutdatedMembers { older, unknown }) = quietly(|| outdated_members(context)) else {
+    let Some(OutdatedMembers { older, unknown }) = without_error_logging(|| find_outdated_members(context))
+    else {
         return output;
     };
     if !older.is_empty() {
-        notice(format!("Members too old to enforce this: {}; {risk}. {REMEDY}", older.join(", ")));
+        queue_notice(format!(
+            "Members too old to enforce this: {}; {risk}. {OUTDATED_MEMBER_ADVICE}",
+            older.join(", ")
+        ));
         output = output.with("outdated_members", json!(older));
     }
     if !unknown.is_empty() {
-        notice(format!(
+        queue_notice(format!(
             "Members whose version this host has not seen yet: {}. `strongroom cluster status` shows whether they are too old to enforce this.",
             unknown.join(", ")
         ));
@@ -45,7 +49,7 @@ pub fn warn_after(command: &str, context: &mut Context, mut output: Output) -> O
 }
 
 /// Returns the outdated members, or `None` unless the slot's token is local, in a cluster, and readable.
-fn outdated_members(context: &mut Context) -> Option<OutdatedMembers> {
+fn find_outdated_members(context: &mut Context) -> Option<OutdatedMembers> {
     context.slot().ok()?.cluster?;
-    outdated(context.ready_token().ok()?).ok()
+    outdated(context.require_ready_token().ok()?).ok()
 }

@@ -13,12 +13,12 @@ use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::text::log_message;
 use strongroom_token::audit::AuditProcess;
 
-/// How many lines of one kind are written in each [`WINDOW`].
+/// How many lines of one kind are written in each [`RATE_LIMIT_WINDOW`].
 const MAX_LINES_PER_WINDOW: u32 = 20;
-const WINDOW: Duration = Duration::from_secs(10);
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of message kinds that have a separate rate limit. Further kinds share the limit of
 /// [`OVERFLOW_KIND`].
-const MAX_KINDS: usize = 256;
+const MAX_MESSAGE_KINDS: usize = 256;
 const OVERFLOW_KIND: &str = "other messages";
 
 type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
@@ -27,7 +27,7 @@ type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
 static FORMATTER: OnceLock<Formatter> = OnceLock::new();
 static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
 /// Wakes the thread that reports suppressed lines.
-static SUPPRESSED: Condvar = Condvar::new();
+static SUPPRESSED_LINES_CONDVAR: Condvar = Condvar::new();
 
 /// Switches to service logging: lines are printed immediately, and include the info level.
 pub fn start_service_log() {
@@ -63,7 +63,7 @@ pub fn log_line(line: &str) {
 pub fn is_within_limit(kind: &str) -> bool {
     let is_allowed = LIMITER.lock().allow(kind, Instant::now());
     if !is_allowed {
-        SUPPRESSED.notify_one();
+        SUPPRESSED_LINES_CONDVAR.notify_one();
     }
     is_allowed
 }
@@ -92,8 +92,8 @@ pub(super) fn report_suppressed() {
 
 fn report_suppressed_loop() {
     loop {
-        SUPPRESSED.wait_while(&mut LIMITER.lock(), |limiter| !limiter.has_suppressed());
-        std::thread::sleep(WINDOW);
+        SUPPRESSED_LINES_CONDVAR.wait_while(&mut LIMITER.lock(), |limiter| !limiter.has_suppressed());
+        std::thread::sleep(RATE_LIMIT_WINDOW);
         report_suppressed();
     }
 }
@@ -114,9 +114,9 @@ fn rate_limit_key(record: &log::Record<'_>) -> String {
 }
 
 /// A fixed-window rate limiter, with one window for each kind of log line.
-struct RateLimiter(BTreeMap<String, Window>);
+struct RateLimiter(BTreeMap<String, RateLimitWindow>);
 
-struct Window {
+struct RateLimitWindow {
     start: Instant,
     written: u32,
     /// The number of lines suppressed since the last report.
@@ -125,15 +125,18 @@ struct Window {
 
 impl RateLimiter {
     fn allow(&mut self, mut kind: &str, now: Instant) -> bool {
-        if self.0.len() >= MAX_KINDS && !self.0.contains_key(kind) {
-            self.0.retain(|_, window| window.suppressed > 0 || now - window.start < WINDOW);
-            if self.0.len() >= MAX_KINDS {
+        if self.0.len() >= MAX_MESSAGE_KINDS && !self.0.contains_key(kind) {
+            self.0.retain(|_, window| window.suppressed > 0 || now - window.start < RATE_LIMIT_WINDOW);
+            if self.0.len() >= MAX_MESSAGE_KINDS {
                 kind = OVERFLOW_KIND;
             }
         }
-        let window =
-            self.0.entry(kind.to_owned()).or_insert(Window { start: now, written: 0, suppressed: 0 });
-        if now - window.start >= WINDOW {
+        let window = self.0.entry(kind.to_owned()).or_insert(RateLimitWindow {
+            start: now,
+            written: 0,
+            suppressed: 0,
+        });
+        if now - window.start >= RATE_LIMIT_WINDOW {
             (window.start, window.written) = (now, 0);
         }
         let is_allowed = window.written < MAX_LINES_PER_WINDOW;
@@ -162,8 +165,11 @@ mod tests {
     fn each_kind_has_its_own_limit_in_each_window() {
         let (mut limiter, start) = (RateLimiter(BTreeMap::new()), Instant::now());
         let mut allowed = |kind: &str, at| (0..50).filter(|_| limiter.allow(kind, at)).count();
-        assert_eq!([allowed("a", start), allowed("a", start + WINDOW / 2), allowed("b", start)], [20, 0, 20]);
-        assert_eq!(allowed("a", start + WINDOW), 20);
+        assert_eq!(
+            [allowed("a", start), allowed("a", start + RATE_LIMIT_WINDOW / 2), allowed("b", start)],
+            [20, 0, 20]
+        );
+        assert_eq!(allowed("a", start + RATE_LIMIT_WINDOW), 20);
         assert_eq!(limiter.take_suppressed(), [("a".to_owned(), 110), ("b".to_owned(), 30)]);
         assert!(!limiter.has_suppressed());
     }
@@ -172,7 +178,7 @@ mod tests {
     fn the_number_of_kinds_is_bounded() {
         let (mut limiter, start) = (RateLimiter(BTreeMap::new()), Instant::now());
         let allowed = (0..1000).filter(|number| limiter.allow(&number.to_string(), start)).count();
-        assert_eq!((allowed, limiter.0.len()), (MAX_KINDS + 20, MAX_KINDS + 1));
-        assert!(limiter.allow("later", start + WINDOW) && limiter.0.contains_key("later"));
+        assert_eq!((allowed, limiter.0.len()), (MAX_MESSAGE_KINDS + 20, MAX_MESSAGE_KINDS + 1));
+        assert!(limiter.allow("later", start + RATE_LIMIT_WINDOW) && limiter.0.contains_key("later"));
     }
 }

@@ -1,9 +1,9 @@
-//! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
+//! `strongroom serve enroll`, `clients` and `revoke_client`: the machines that may use the token over the network.
 
 use crate::context::Context;
-use crate::enroll::{address, check_host_list, checksum};
-use crate::members::name_or_host;
-use crate::output::{CommandResult, Failure, Output, format_timestamp, notice};
+use crate::enroll::{check_host_list, checksum, parse_host_address};
+use crate::members::name_or_hostname;
+use crate::output::{CommandResult, Failure, Output, format_timestamp, queue_notice};
 use serde::Serialize;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ pub struct Enroll {
     users: Vec<String>,
     /// The addresses at which the client reaches the token's hosts, including this one [default: the names of the
     /// cluster's members, with the port of `listen`].
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address)]
     hosts: Vec<Address>,
     /// How long its certificate is valid, such as 90d [default: until it is revoked].
-    #[arg(long = "for", value_name = "TIME", value_parser = valid)]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_validity_period)]
     valid: Option<Duration>,
 }
 
-fn valid(text: &str) -> Result<Duration, String> {
+fn parse_validity_period(text: &str) -> Result<Duration, String> {
     const MAX_VALIDITY: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if time <= MAX_VALIDITY { Ok(time) } else { Err("the maximum is 100 years".into()) }
@@ -38,19 +38,19 @@ fn valid(text: &str) -> Result<Duration, String> {
 
 impl Enroll {
     pub fn run(&self, context: &mut Context) -> CommandResult {
-        let (token, name) = (context.ready_token()?, &self.name);
+        let (token, name) = (context.require_ready_token()?, &self.name);
         let hosts = match &self.hosts[..] {
             [] => default_hosts(token, context.config()?.service.listen)?,
             explicit => explicit.to_vec(),
         };
         check_host_list(&hosts)?;
-        let officer = context.officer(false)?;
+        let officer = context.log_in_officer(false)?;
         let host = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.public;
         let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
         random::fill(&mut invitation.code)?;
-        checksum::add(&mut invitation);
-        token.invite(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(|error| {
-            match error {
+        checksum::embed_checksums(&mut invitation);
+        token.invite_client(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(
+            |error| match error {
                 Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
                     .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
@@ -58,10 +58,10 @@ impl Enroll {
                         .next("correct the name or --users.")
                 }
                 other => other.into(),
-            }
-        })?;
+            },
+        )?;
         if self.users.is_empty() {
-            notice(format!(
+            queue_notice(format!(
                 "Warning: {name} may try the password of any user, and so lock any crypto user. To limit it, run this command \
                  again with --users."
             ));
@@ -90,7 +90,7 @@ fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Addres
     others.sort_by(|one, other| one.name.cmp(&other.name));
     let with_port = |name: String| format!("{name}:{}", listen.port());
     let this = match listen.ip().is_unspecified() {
-        true => with_port(name_or_host(this.into_iter().next().map(|member| member.name))),
+        true => with_port(name_or_hostname(this.into_iter().next().map(|member| member.name))),
         false => listen.to_string(),
     };
     let all = [this].into_iter().chain(others.into_iter().map(|member| with_port(member.name)));
@@ -101,7 +101,7 @@ fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Addres
 }
 
 #[derive(Clone, Serialize)]
-struct Row {
+struct ClientRow {
     name: String,
     state: &'static str,
     /// The users that the client may log in as. Empty means any user.
@@ -110,8 +110,8 @@ struct Row {
     until: String,
 }
 
-pub fn list(context: &mut Context) -> CommandResult {
-    let token = context.ready_token()?;
+pub fn list_clients(context: &mut Context) -> CommandResult {
+    let token = context.require_ready_token()?;
     let row = |client: Client| {
         let state = match (client.invited_until, client.has_expired()) {
             (_, true) => "expired",
@@ -119,23 +119,28 @@ pub fn list(context: &mut Context) -> CommandResult {
             (None, false) => "enrolled",
         };
         let (users, until) =
-            (token.users_of(&client)?.join(" "), client.invited_until.or(client.valid_until));
-        Ok(Row { name: client.name, state, users, until: until.map(format_timestamp).unwrap_or_default() })
+            (token.allowed_user_names(&client)?.join(" "), client.invited_until.or(client.valid_until));
+        Ok(ClientRow {
+            name: client.name,
+            state,
+            users,
+            until: until.map(format_timestamp).unwrap_or_default(),
+        })
     };
     let mut rows = token.clients()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
     rows.sort_by(|one, other| one.name.cmp(&other.name));
-    let for_people = |row: &Row| match row.users.is_empty() {
-        true => Row { users: "anybody".into(), ..row.clone() },
+    let for_people = |row: &ClientRow| match row.users.is_empty() {
+        true => ClientRow { users: "anybody".into(), ..row.clone() },
         false => row.clone(),
     };
     let shown = rows.iter().map(for_people).collect();
     Ok(Output::rows_with_table("clients", rows, shown))
 }
 
-pub fn revoke(context: &mut Context, name: &str) -> CommandResult {
-    let token = context.ready_token()?;
-    let officer = context.officer(false)?;
-    token.revoke(officer.access(), name).map_err(|error| match error {
+pub fn revoke_client(context: &mut Context, name: &str) -> CommandResult {
+    let token = context.require_ready_token()?;
+    let officer = context.log_in_officer(false)?;
+    token.revoke_client(officer.access(), name).map_err(|error| match error {
         Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
             .next("`strongroom serve clients` lists the clients."),
         other => other.into(),

@@ -1,7 +1,7 @@
 //! `strongroom serve host-key`: shows or renews the host key that clients pin.
 
 use crate::context::Context;
-use crate::enroll::checksum::trust_line;
+use crate::enroll::checksum::format_trust_line;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -16,9 +16,9 @@ pub struct HostKey {
 
 impl HostKey {
     pub fn run(&self, context: &mut Context) -> CommandResult {
-        let token = context.ready_token()?;
+        let token = context.require_ready_token()?;
         if self.renew {
-            let officer = context.officer(false)?;
+            let officer = context.log_in_officer(false)?;
             token.renew_host_key(officer.access()).map_err(|error| match error {
                 Error::ActionProhibited if token.member_id().is_ok_and(|member| member.is_some()) => {
                     Failure::new(
@@ -31,7 +31,7 @@ impl HostKey {
             })?;
         }
         let fingerprint = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
-        let line = trust_line(&strongroom_token::admin::hosts_of(token)?.keys);
+        let line = format_trust_line(&strongroom_token::admin::describe_hosts(token)?.keys);
         let mut clients: Vec<String> = token.clients()?.into_iter().map(|client| client.name).collect();
         clients.sort();
         let introduction = match self.renew {

@@ -23,7 +23,7 @@ pub struct Status {
 }
 
 #[derive(Serialize)]
-pub struct Client {
+pub struct ConnectedClient {
     since: String,
     pub account: String,
     pub process: u32,
@@ -46,7 +46,8 @@ impl Logout {
     pub fn run(&self, context: &mut Context) -> CommandResult {
         let socket = socket_path(&self.socket, context)?;
         let request = [&[LOGOUT_REQUEST_BYTE], self.name.as_bytes()].concat();
-        let response = send_request(&socket, &request).map_err(|error| no_response_error(&socket, error))?;
+        let response =
+            send_request(&socket, &request).map_err(|error| build_no_response_error(&socket, error))?;
         let count: u64 = response.parse().map_err(|_| match &*response {
             "" => Failure::new("This service did not accept the logout request.")
                 .next("run this as root or the service's account; if the service was updated, restart it."),
@@ -91,24 +92,29 @@ fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<Path
     Ok(explicit.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
 }
 
-fn no_response_error(socket: &Path, error: std::io::Error) -> Failure {
-    Failure::new(format!("No service responds at {}: {}.", socket.display(), health::clarify_timeout(error)))
-        .next("start the service with `strongroom serve`, or specify another socket with --socket.")
+fn build_no_response_error(socket: &Path, error: std::io::Error) -> Failure {
+    Failure::new(format!(
+        "No service responds at {}: {}.",
+        socket.display(),
+        health::normalize_timeout_error(error)
+    ))
+    .next("start the service with `strongroom serve`, or specify another socket with --socket.")
 }
 
 impl Status {
     pub fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(slot) = context.remote_slot()?.filter(|slot| slot.uses_tls() && self.socket.is_none()) {
-            return hosts::status(&slot);
+            return hosts::show_hosts_status(&slot);
         }
         let socket = socket_path(&self.socket, context)?;
-        let clients = clients(&socket).map_err(|error| no_response_error(&socket, error))?;
+        let clients =
+            fetch_connected_clients(&socket).map_err(|error| build_no_response_error(&socket, error))?;
         Ok(Output::rows("clients", clients))
     }
 }
 
 /// Lists the clients of the service at this socket. The list is empty for unauthorised accounts.
-pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
+pub fn fetch_connected_clients(socket: &Path) -> std::io::Result<Vec<ConnectedClient>> {
     let mut names = BTreeMap::new();
     let client = |line: &str| {
         let mut parts = line.split('\t');
@@ -122,7 +128,7 @@ pub fn clients(socket: &Path) -> std::io::Result<Vec<Client>> {
         // An older service may not report call counts.
         let calls = parts.next().and_then(|calls| calls.parse().ok()).unwrap_or_default();
         let users = parts.next().unwrap_or_default().to_owned();
-        Some(Client { since, account, process, program, calls, users })
+        Some(ConnectedClient { since, account, process, program, calls, users })
     };
     Ok(send_request(socket, &[STATUS_REQUEST_BYTE])?.lines().filter_map(client).collect())
 }

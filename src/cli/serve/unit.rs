@@ -3,8 +3,9 @@
 use crate::context::Context;
 use crate::output::Failure;
 use crate::systemd::{
-    AFTER_NETWORK, HARDENING, UnitCommand, check_path, common_unit_lines, exec_start, has_privileged_port,
-    hidden_directories, no_restart_lines, seal_credentials, server_user_line, token_directories, user_line,
+    AFTER_NETWORK_LINES, HARDENING_LINES, UnitCommand, common_unit_lines, format_directory_protection_lines,
+    format_exec_start, format_seal_credential_lines, format_server_user_line, format_token_directories,
+    format_user_line, has_privileged_port, no_restart_lines, reject_control_characters,
 };
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
@@ -19,22 +20,22 @@ pub enum Unit {
 
 impl Unit {
     /// Returns the text of the unit file. The options of `command` must already be applied to `config`.
-    pub fn text(
+    pub fn render(
         self,
         context: &mut Context,
         config: &Config,
         command: &UnitCommand,
     ) -> Result<String, Failure> {
         match self {
-            Unit::Service => service(context, config, command),
-            Unit::Socket => socket(context, &config.service),
+            Unit::Service => render_service_unit(context, config, command),
+            Unit::Socket => render_socket_unit(context, &config.service),
         }
     }
 }
 
-fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
-    let path = listen_stream(&service.socket)?;
-    let owner = user_line(&context.slot()?.path)?;
+fn render_socket_unit(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
+    let path = format_listen_stream(&service.socket)?;
+    let owner = format_user_line(&context.slot()?.path)?;
     // Make the service's account the owner of the socket, so that this account can run `serve status`.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
@@ -45,14 +46,14 @@ fn socket(context: &mut Context, service: &ServiceConfig) -> Result<String, Fail
 }
 
 /// The value of `ListenStream=`. It must be an absolute path, and systemd does not remove quotes from it.
-fn listen_stream(socket: &Path) -> Result<String, Failure> {
+fn format_listen_stream(socket: &Path) -> Result<String, Failure> {
     let unusable = |reason: &dyn std::fmt::Display| {
         Failure::new(format!("The socket {} cannot be used in a systemd unit: {reason}.", socket.display()))
             .next("specify another socket with --socket, or with `socket` in [service].")
     };
     let path = std::path::absolute(socket).map_err(|error| unusable(&error))?;
     let text = path.to_string_lossy();
-    check_path(&text)?;
+    reject_control_characters(&text)?;
     if SocketAddr::from_pathname(&path).is_err() {
         return Err(unusable(&"its absolute path is longer than 107 bytes"));
     }
@@ -64,14 +65,18 @@ fn listen_stream(socket: &Path) -> Result<String, Failure> {
 
 /// Builds the service unit. The service may write to its tokens' directories and talk to local programs. It gets
 /// network access only for etcd, metrics or remote clients.
-fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Result<String, Failure> {
-    let owner = server_user_line(&context.slot()?.path)?;
+fn render_service_unit(
+    context: &mut Context,
+    config: &Config,
+    command: &UnitCommand,
+) -> Result<String, Failure> {
+    let owner = format_server_user_line(&context.slot()?.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
     // Socket activation does not cover remote clients, so start at boot.
     let at_boot = if listen.is_some() { "WantedBy=multi-user.target\n" } else { "" };
     let needs_addresses = listen.is_some() || metrics.is_some_and(|address| !address.ip().is_loopback());
-    let after_network = if needs_addresses { AFTER_NETWORK } else { "" };
+    let after_network = if needs_addresses { AFTER_NETWORK_LINES } else { "" };
     let network = match is_member || metrics.is_some() || listen.is_some() {
         true => "RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6",
         false => "PrivateNetwork=yes\nRestrictAddressFamilies=AF_UNIX",
@@ -88,13 +93,13 @@ fn service(context: &mut Context, config: &Config, command: &UnitCommand) -> Res
          UMask=0077\nLimitNOFILE=100000\n\
          # Nothing but its tokens, and the socket.\n\
          ProtectSystem=strict\nReadWritePaths={}\n{}{network}\n\
-         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING}\n\
+         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING_LINES}\n\
          [Install]\n{at_boot}Also=strongroom-serve.socket\n",
         common_unit_lines(context)?,
-        exec_start(command.words()),
-        seal_credentials(&config.slots),
+        format_exec_start(command.words()),
+        format_seal_credential_lines(&config.slots),
         no_restart_lines(),
-        token_directories(context, "-")?,
-        hidden_directories(context, command)?,
+        format_token_directories(context, "-")?,
+        format_directory_protection_lines(context, command)?,
     ))
 }

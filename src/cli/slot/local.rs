@@ -1,34 +1,34 @@
 //! `slot list` and `slot rename` for tokens whose files are on this machine.
 
-use super::Row;
+use super::SlotRow;
 use crate::cluster::warn_about_colon;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use crate::wording::seal;
+use crate::wording::describe_seal;
 use serde_json::json;
 use strongroom_model::config::SlotConfig;
 use strongroom_token::Token;
 
-pub(super) fn rows(context: &mut Context) -> Result<Vec<Row>, Failure> {
+pub(super) fn build_local_rows(context: &mut Context) -> Result<Vec<SlotRow>, Failure> {
     let library = context.library()?;
-    context.config()?.slots.iter().map(|slot| Ok(row(slot, library.token(slot.id)?))).collect()
+    context.config()?.slots.iter().map(|slot| Ok(build_local_row(slot, library.token(slot.id)?))).collect()
 }
 
-fn row(slot: &SlotConfig, token: &Token) -> Row {
+fn build_local_row(slot: &SlotConfig, token: &Token) -> SlotRow {
     let (state, info) = match token.info() {
         Ok(info) if info.serial.is_empty() => ("not initialised", info),
         Ok(info) => ("active", info),
         Err(_) => ("unusable", Default::default()),
     };
-    let (file, seal) = (slot.path.display().to_string(), seal(&slot.seal));
+    let (file, seal) = (slot.path.display().to_string(), describe_seal(&slot.seal));
     let loosened = slot.allow.names();
-    Row { slot: slot.id, state, label: info.label, serial: info.serial, file, seal, loosened }
+    SlotRow { slot: slot.id, state, label: info.label, serial: info.serial, file, seal, loosened }
 }
 
-pub fn rename(context: &mut Context, label: &str) -> CommandResult {
-    let token = context.ready_token()?;
+pub fn rename_token(context: &mut Context, label: &str) -> CommandResult {
+    let token = context.require_ready_token()?;
     let former = token.info()?.label;
-    let officer = context.officer(false)?;
+    let officer = context.log_in_officer(false)?;
     token.rename(officer.access(), label)?;
     warn_about_colon(label);
     let sentence = format!(

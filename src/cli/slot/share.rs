@@ -14,7 +14,7 @@ use std::process::Command;
 use strongroom_token::store::real_path;
 
 /// The id of a group, given by its name or number.
-fn group_id(group: &str) -> Option<u32> {
+fn lookup_group_id(group: &str) -> Option<u32> {
     let found = Command::new("getent").args(["group", group]).output().ok()?;
     String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
 }
@@ -42,7 +42,7 @@ fn share_directory(directory: &Path, group: u32, is_ours: impl Fn(&str) -> bool)
 }
 
 /// Returns the nearest ancestor directory that other users cannot enter.
-fn inaccessible_ancestor(directory: &Path) -> Option<PathBuf> {
+fn find_inaccessible_ancestor(directory: &Path) -> Option<PathBuf> {
     let is_closed = |directory: &&Path| fs::metadata(directory).is_ok_and(|found| found.mode() & 0o001 == 0);
     directory
         .ancestors()
@@ -52,10 +52,10 @@ fn inaccessible_ancestor(directory: &Path) -> Option<PathBuf> {
         .map(Path::to_owned)
 }
 
-pub fn share(context: &mut Context, group: &str) -> CommandResult {
-    let token = context.present_token()?;
+pub fn share_token_with_group(context: &mut Context, group: &str) -> CommandResult {
+    let token = context.require_existing_token()?;
     let seal = context.slot()?.seal.file().map(Path::to_owned);
-    let gid = group_id(group).ok_or_else(|| {
+    let gid = lookup_group_id(group).ok_or_else(|| {
         Failure::new(format!("There is no group {group} on this host."))
             .next(format!("create the group with `groupadd {group}`."))
     })?;
@@ -81,7 +81,7 @@ pub fn share(context: &mut Context, group: &str) -> CommandResult {
         ))
         .next("give the token its own directory: the group will be able to write there."));
     }
-    if let Some(closed) = inaccessible_ancestor(directory) {
+    if let Some(closed) = find_inaccessible_ancestor(directory) {
         return Err(Failure::new(format!("Other users cannot traverse {}; nothing was changed.", closed.display()))
             .next("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
              for all of them."));

@@ -3,7 +3,7 @@
 //! A command's own options are copied from what clap parsed, so a new one needs no code here. The global options are
 //! destructured without `..`, so a new one does not compile until it is handled here.
 
-use super::check_path;
+use super::reject_control_characters;
 use crate::Arguments;
 use crate::context::{Context, Options};
 use crate::identity::IdentityOptions;
@@ -16,11 +16,11 @@ use strongroom_model::config::Config;
 
 /// Captures the raw options of a command. It must be the first field of the command's arguments, because clap removes
 /// each value from the matches when it fills that value's field.
-pub struct TypedOptions(ArgMatches);
+pub struct RawOptions(ArgMatches);
 
-impl clap::FromArgMatches for TypedOptions {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<TypedOptions, clap::Error> {
-        Ok(TypedOptions(matches.clone()))
+impl clap::FromArgMatches for RawOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<RawOptions, clap::Error> {
+        Ok(RawOptions(matches.clone()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -29,7 +29,7 @@ impl clap::FromArgMatches for TypedOptions {
     }
 }
 
-impl clap::Args for TypedOptions {
+impl clap::Args for RawOptions {
     fn augment_args(command: clap::Command) -> clap::Command {
         command
     }
@@ -45,11 +45,15 @@ pub struct UnitCommand(Vec<String>);
 impl UnitCommand {
     /// Builds a command line that repeats the current command, such as `kms serve`, with all its options except
     /// `--print-unit`.
-    pub fn repeat(context: &mut Context, command: &[&str], typed: &TypedOptions) -> Result<Self, Failure> {
+    pub fn from_current_command(
+        context: &mut Context,
+        command: &[&str],
+        typed: &RawOptions,
+    ) -> Result<Self, Failure> {
         let mut line = UnitCommand::for_token(context)?;
         line.add_identity(&context.options.identity)?;
         line.add_words(command);
-        line.add_typed(command, &typed.0)?;
+        line.add_explicit_options(command, &typed.0)?;
         Ok(line)
     }
 
@@ -70,13 +74,13 @@ impl UnitCommand {
         // --json is not copied: it only selects how the unit itself is printed.
         let Options { config, slot, durability, json: _, identity: _ } = context.options.clone();
         let mut line = UnitCommand(Vec::new());
-        if let Some(directory) = data_home(context) {
-            check_path(&directory)?;
+        if let Some(directory) = find_token_data_home(context) {
+            reject_control_characters(&directory)?;
             line.add_words(&["/usr/bin/env", &format!("XDG_DATA_HOME={directory}")]);
         }
         let program = std::env::current_exe().unwrap_or_else(|_| "strongroom".into());
         let program = program.to_string_lossy();
-        check_path(&program)?;
+        reject_control_characters(&program)?;
         line.add_words(&[&program]);
         config.or_else(Config::default_path).iter().try_for_each(|path| line.add_path("config", path))?;
         slot.iter().try_for_each(|slot| line.add_value("slot", slot.to_string()))?;
@@ -108,7 +112,7 @@ impl UnitCommand {
         officer_password_file.iter().try_for_each(|path| self.add_path("officer-password-file", path))
     }
 
-    fn add_typed(&mut self, command: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
+    fn add_explicit_options(&mut self, command: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
         // `build` has not been called on the clap command, so each subcommand lists only its own options.
         let root = Arguments::command();
         let description = command.iter().try_fold(&root, |parent, name| parent.find_subcommand(name));
@@ -156,7 +160,7 @@ impl UnitCommand {
             Failure::new(format!("The value of {option} is not UTF-8, which a unit file cannot hold."))
                 .next("rename the file or directory, or use a symbolic link to it.")
         })?;
-        check_path(value).map_err(|failure| failure.about(&option))?;
+        reject_control_characters(value).map_err(|failure| failure.about(&option))?;
         match value.starts_with('-') {
             true => self.0.push(format!("{option}={value}")),
             false => self.add_words(&[&option, value]),
@@ -169,7 +173,7 @@ impl UnitCommand {
 ///
 /// A slot without `path` keeps its token below XDG_DATA_HOME or HOME. Services and cron do not set these variables, so
 /// the command line has to. This is the common case, because the configuration that packages install defines no slot.
-fn data_home(context: &mut Context) -> Option<String> {
+fn find_token_data_home(context: &mut Context) -> Option<String> {
     let directory =
         std::path::absolute(strongroom_model::config::base_directory("XDG_DATA_HOME", ".local/share")?)
             .ok()?;

@@ -1,9 +1,9 @@
 //! Lists the programs that a password change may log out. Only a program knows which user it is logged in as, so the
 //! list has every program that uses the token on this host, and every enrolled client.
 
-use crate::ask;
 use crate::context::Context;
 use crate::output::Failure;
+use crate::prompt;
 use crate::serve::status;
 use strongroom_token::store::other_processes_using;
 
@@ -12,7 +12,7 @@ const SERVICE_PROCESS_NAME: &str = "strongroom";
 
 /// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
 /// Empty if that cannot be determined.
-pub fn programs(context: &mut Context) -> Vec<String> {
+pub fn list_programs_using_token(context: &mut Context) -> Vec<String> {
     let (Ok(token), Ok(config)) = (context.token(), context.config()) else { return Vec::new() };
     let named = |process: u32| {
         let name = std::fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
@@ -20,7 +20,7 @@ pub fn programs(context: &mut Context) -> Vec<String> {
     };
     let mut all: Vec<_> = other_processes_using(token.path()).into_iter().map(named).collect();
     if all.iter().any(|(name, _)| name == SERVICE_PROCESS_NAME) {
-        let clients = status::clients(&config.service.socket).unwrap_or_default();
+        let clients = status::fetch_connected_clients(&config.service.socket).unwrap_or_default();
         let here = clients.into_iter().filter(|client| !client.account.starts_with("client "));
         all.extend(here.map(|client| (client.program, client.process)));
     }
@@ -31,11 +31,11 @@ pub fn programs(context: &mut Context) -> Vec<String> {
 }
 
 /// Asks for confirmation at the terminal. Without a terminal, it proceeds.
-pub fn confirm(name: &str, programs: &[String]) -> Result<(), Failure> {
-    if programs.is_empty() || !ask::is_interactive() {
+pub fn confirm_logout(name: &str, programs: &[String]) -> Result<(), Failure> {
+    if programs.is_empty() || !prompt::is_interactive() {
         return Ok(());
     }
-    let agrees = ask::confirm(format_args!(
+    let agrees = prompt::confirm(format_args!(
         "An officer set the current password of {name}, so changing it also replaces the user's account keys. It \
          logs {name} out of all running programs, which have to be restarted.\nThese use the token now: \
          {}.\nChange the password? [yes/no] ",

@@ -6,7 +6,7 @@ use super::win32::{self, Account, Permissions};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, notice};
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ impl Run for Grant {
                 .next(format!("stop the inheritance: {}", access.repair_command())));
             }
             if let Some(exposure) = access.exposure() {
-                notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
+                queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
             }
         }
         let (Account { name, sid }, directory) = (account, directory.display().to_string());

@@ -3,7 +3,7 @@
 
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, PROVIDER_DLL, machine, win32};
-use crate::context::connection_failure;
+use crate::context::build_connection_error;
 use crate::doctor::Finding;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -117,7 +117,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     let session = match Session::connect(slot) {
         Ok(session) => session,
         Err(error) => {
-            let (found, next) = connection_failure(slot, &error).message_and_advice();
+            let (found, next) = build_connection_error(slot, &error).message_and_advice();
             return Finding::warning(
                 PASSWORD_CHECK,
                 format!("the password in {path} was not tested. {found}"),

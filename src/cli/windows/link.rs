@@ -5,13 +5,13 @@
 
 use super::{machine, os_failure, win32};
 use crate::Run;
-use crate::certificate::names::rfc4514;
-use crate::certificate::sign::candidates;
+use crate::certificate::names::format_rfc4514;
+use crate::certificate::sign::load_candidate_certificates;
 use crate::certificate::validity::preference;
 use crate::certificate::{bytes, expiry_date};
 use crate::context::Context;
-use crate::key::find::find_one;
-use crate::output::{CommandResult, Failure, Output, notice};
+use crate::key::find::find_unique_key;
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;
 use std::path::PathBuf;
@@ -38,13 +38,13 @@ pub struct Link {
 impl Run for Link {
     fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
-        let key = find_one(&session, &self.key, &[CKO_PRIVATE_KEY])?;
+        let key = find_unique_key(&session, &self.key, &[CKO_PRIVATE_KEY])?;
         let text = |attribute| {
             bytes(&session, key, attribute).map(|value| String::from_utf8_lossy(&value).into_owned())
         };
         let (label, id) = (text(CKA_LABEL)?, text(CKA_UNIQUE_ID)?);
         let public_key_info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
-        let candidates = candidates(&session, self.certificate.as_deref())?;
+        let candidates = load_candidate_certificates(&session, self.certificate.as_deref())?;
         let now = SystemTime::now();
         let certificate = candidates
             .iter()
@@ -58,7 +58,7 @@ impl Run for Link {
             warn_unless_machine_is_enrolled(context)?;
         }
         let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
-        let (subject, end) = (rfc4514(&certificate.subject), expiry_date(&certificate));
+        let (subject, end) = (format_rfc4514(&certificate.subject), expiry_date(&certificate));
         let thumbprint = hex(&Hash::Sha1.digest(&certificate.der)).to_uppercase();
         let message = format!(
             "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",
@@ -85,7 +85,7 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
     let file = machine::config_path()?;
     let config = file.is_file().then(|| Config::read(&file).ok()).flatten();
     if !config.as_ref().and_then(machine::provider_slot).is_some_and(shares_a_host) {
-        notice(format!(
+        queue_notice(format!(
             "Services and TLS read {}, which does not name these hosts. They need `strongroom enroll --machine LINE`.",
             file.display()
         ));

@@ -5,7 +5,7 @@
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
 use crate::context::{Context, Options};
-use crate::output::{CommandResult, Failure, Output, notice};
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use crate::output_file::PendingFile;
 use crate::{Run, ignored};
 use serde_json::json;
@@ -53,7 +53,7 @@ impl Run for Password {
 /// Logs in as `name`, and returns the password that the token accepted.
 fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String>, Failure> {
     let user_option = context.options.identity.user.replace(name.to_owned());
-    ignored::warn_unless(
+    ignored::warn_unless_used(
         user_option.is_none_or(|user_option| user_option == name),
         "--user",
         "the name after `windows password` takes precedence",
@@ -99,7 +99,7 @@ fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     let line = Zeroizing::new(format!("{name}:{}\r\n", *password));
     draft.write_all(line.as_bytes()).and_then(|()| draft.commit()).map_err(os_failure(&action))?;
     if let Some(exposure) = EffectiveAccess::read(&file).ok().and_then(|access| access.exposure()) {
-        notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
+        queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
     }
     let message = format!(
         "Services log in as {name}, with the password in {}.\nNext: `strongroom windows grant ACCOUNT` for each service that does \

@@ -12,6 +12,6 @@ pub enum Command {
 
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
-        hosts::status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
+        hosts::show_hosts_status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
     }
 }

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 pub const ADMINISTRATOR: &str = "an administrator";
 pub const END_OF_INPUT: &str = "Ctrl-Z";
-pub const TEMPORARY_FOLDER: &str = "TMP";
+pub const TEMP_DIR_VARIABLE: &str = "TMP";
 
 /// Returns options for writing. A new file inherits the ACL of its directory.
 pub fn private_file() -> OpenOptions {
@@ -63,7 +63,7 @@ pub fn length(mut file: &File) -> io::Result<Option<u64>> {
 
 /// Returns the existing configuration file if there is an accessible one. Otherwise returns the machine-wide path if this
 /// account can write there, or else the per-account path.
-pub fn usual_configuration() -> PathBuf {
+pub fn default_config_path() -> PathBuf {
     let of_machine = || {
         windows_config::machine_config_path()
             .filter(|file| tempfile::tempfile_in(parent_directory(file)).is_ok())

@@ -59,7 +59,7 @@ macro_rules! calls {
             match name {
                 $($wire => {
                     $(let $argument = arguments.take($field)?;)*
-                    arguments.end()?;
+                    arguments.check_fully_consumed()?;
                     Ok(token.$name($($argument),*).map(|result| Box::new(result) as Box<dyn Field>))
                 })*
                 _ => Err(DecodeError::Unknown(name.to_owned())),

@@ -34,7 +34,7 @@ impl From<io::Error> for ConnectError {
         if hung_up.contains(&error.kind()) {
             ConnectError::ConnectionRejected
         } else {
-            ConnectError::NoService(health::clarify_timeout(error))
+            ConnectError::NoService(health::normalize_timeout_error(error))
         }
     }
 }
@@ -128,7 +128,7 @@ impl Connection {
     /// Sends a request and reads its response.
     pub fn request<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
         let response = self.request_if_supported(name, arguments)?;
-        response.ok_or_else(|| self.protocol_error(&DecodeError::Unknown(name.to_owned())))
+        response.ok_or_else(|| self.build_protocol_error(&DecodeError::Unknown(name.to_owned())))
     }
 
     /// Like [`Connection::request`], but returns `None`, and logs nothing, if the service does not know the call.
@@ -151,7 +151,7 @@ impl Connection {
             return Err(Error::DataLenRange.because(reason));
         };
         let mut incoming = self.incoming.borrow_mut();
-        let response = self.exchange(&mut incoming, &request).map_err(|error| {
+        let response = self.send_and_receive(&mut incoming, &request).map_err(|error| {
             self.is_closed.set(true);
             Error::DeviceRemoved
                 .because(format_args!("the connection to the service at {} was lost: {error}", self.address))
@@ -161,19 +161,23 @@ impl Connection {
         match response? {
             Ok(result) => result.map(Some),
             Err(DecodeError::Unknown(unknown)) if unknown == name => Ok(None),
-            Err(error) => Err(self.protocol_error(&error)),
+            Err(error) => Err(self.build_protocol_error(&error)),
         }
     }
 
-    fn exchange<'a>(&self, incoming: &'a mut ReceiveBuffer, request: &[u8]) -> io::Result<Result<&'a [u8]>> {
+    fn send_and_receive<'a>(
+        &self,
+        incoming: &'a mut ReceiveBuffer,
+        request: &[u8],
+    ) -> io::Result<Result<&'a [u8]>> {
         let mut stream = self.stream.borrow_mut();
         stream.write_all(request)?;
         incoming
-            .message(&mut *stream, frame::MAX_MESSAGE_LENGTH)?
+            .read_message(&mut *stream, frame::MAX_MESSAGE_LENGTH)?
             .ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 
-    fn protocol_error(&self, fault: &DecodeError) -> Error {
+    fn build_protocol_error(&self, fault: &DecodeError) -> Error {
         let address = &self.address;
         match fault {
             DecodeError::Unknown(name) => Error::FunctionNotSupported.because(format_args!(

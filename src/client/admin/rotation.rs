@@ -10,7 +10,7 @@ use super::attributes::{read_bytes, read_display_name, read_flag, read_text, rea
 use super::{Calls, key_stores};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::key_state::date_in_days;
+use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 use strongroom_model::rotation::{
@@ -84,7 +84,7 @@ fn report_rotation(
     rotated: &RotatedKey,
     was_active: bool,
 ) -> Result<RotationOutcome> {
-    let (new, today) = (rotated.key, date_in_days(0));
+    let (new, today) = (rotated.key, date_days_from_now(0));
     let (is_key_pair, old_end_date) = (is_key_pair(token, old)?, read_end_date(token, old)?);
     let state = if read_flag(token, old, CKA_STRONGROOM_RETIRED)? {
         let is_in_grace_period = old_end_date >= Some(today) && can_protect_new_data(token, old)?;

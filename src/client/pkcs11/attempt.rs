@@ -10,7 +10,7 @@ use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::operations::CallResponse;
 use crate::pkcs11::recovery::AttemptResult;
-use crate::pkcs11::replay::{Replay, cancellations};
+use crate::pkcs11::replay::{Replay, build_cancel_requests};
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
@@ -54,7 +54,7 @@ impl RoundTrip {
     }
 
     /// Processes the next response. `message` is an error if there was no memory to receive it.
-    fn receive(
+    fn receive_response(
         &mut self,
         message: Result<&[u8]>,
         (call, request): (&mut Call<'_>, &[u8]),
@@ -63,8 +63,10 @@ impl RoundTrip {
         self.received += 1;
         let Some(index) = self.received.checked_sub(self.cancellations + 1) else { return Ok(()) };
         match (index.cmp(&self.replay.expected.len()), message) {
-            (Ordering::Less, Ok(message)) => self.replay.check(index, &Response::parse(message)?)?,
-            (Ordering::Less, Err(error)) => self.replay.fail(self.replay.expected[index].0, error.code()),
+            (Ordering::Less, Ok(message)) => self.replay.check_response(index, &Response::parse(message)?)?,
+            (Ordering::Less, Err(error)) => {
+                self.replay.mark_failed(self.replay.expected[index].0, error.code())
+            }
             (Ordering::Equal, Ok(message)) => {
                 self.receive_call_response(&Response::parse(message)?, (call, request), deliver)?
             }
@@ -82,7 +84,7 @@ impl RoundTrip {
     ) -> Result<()> {
         /// The length in bytes of the longest response that is kept for the journal. A longer response implies a
         /// request that is too long to be journaled.
-        const MAX_JOURNALED_RESPONSE: usize = 128 << 10;
+        const MAX_JOURNALED_RESPONSE_LENGTH: usize = 128 << 10;
         if self.replay.error.is_some() {
             return Ok(());
         }
@@ -91,7 +93,7 @@ impl RoundTrip {
         (self.code, self.has_trailer) = (response.code, response.trailer.is_some());
         self.status = response.trailer.as_ref().and_then(|trailer| trailer.status);
         let stays_active = self.status.is_none_or(|status| status.active != 0);
-        if call.affects_operations && stays_active && response.body.len() <= MAX_JOURNALED_RESPONSE {
+        if call.affects_operations && stays_active && response.body.len() <= MAX_JOURNALED_RESPONSE_LENGTH {
             self.body = response.body.to_vec();
         }
         if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
@@ -103,7 +105,7 @@ impl RoundTrip {
 
 impl Slot {
     /// Sends a call to one host, without retrying.
-    pub(crate) fn attempt(
+    pub(crate) fn attempt_call(
         &self,
         call: &mut Call<'_>,
         route: Route,
@@ -138,20 +140,20 @@ impl Slot {
         };
         let own = &messages.written()[own];
         let result = self.hosts.call(to, options, (messages.written(), count), |message| {
-            exchange.receive(message, (call, own), deliver)
+            exchange.receive_response(message, (call, own), deliver)
         });
         if let Err(CallError::OutcomeUnknown(_)) = result {
             call.interrupted.push(machine);
         }
         let result = result?;
         call.application = result.application;
-        let code = exchange.replay.error_for(call).unwrap_or(exchange.code);
-        self.apply(call, route.host, (exchange, own), result.write_token);
+        let code = exchange.replay.error_for_call(call).unwrap_or(exchange.code);
+        self.apply_round_trip(call, route.host, (exchange, own), result.write_token);
         if call.function == Function::C_DestroyObject && code == CKR_OK && call.uses_session_object {
             self.forget_object(call.request.words[1], call.application);
         }
         if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
-            locked(&self.state).objects.retry_refused(call.application);
+            locked(&self.state).objects.retry_refused_objects(call.application);
         }
         // `verify_login` itself calls C_GetSessionInfo, so avoid recursion.
         if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
@@ -188,27 +190,27 @@ impl Slot {
         }
         // C_SetOperationState goes to the host that saved the state, and moves the session only if it succeeds.
         if call.affects_operations && call.function != Function::C_SetOperationState {
-            session.move_to(route.host);
+            session.move_to_host(route.host);
         }
         if call.is_exclusive() {
             let present =
                 session.remote(route.host).filter(|present| present.application == remote.application);
             for request in
-                cancellations(std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale))
+                build_cancel_requests(std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale))
             {
                 request.write(messages);
                 exchange.cancellations += 1;
             }
         }
         if call.affects_operations {
-            exchange.replay = session.operations.replay_for(call, messages);
+            exchange.replay = session.operations.write_replay(call, messages);
         }
         Ok((Destination::Application(remote.application), remote.handle))
     }
 
     /// Updates the client's state after a round trip. `write_token` identifies what the call changed in the token, if
     /// anything.
-    fn apply(
+    fn apply_round_trip(
         &self,
         call: &mut Call<'_>,
         host: usize,
@@ -235,7 +237,7 @@ impl Slot {
         {
             session.search_results = None;
         }
-        session.move_to(host);
+        session.move_to_host(host);
         let stale = session.operations.update(
             call,
             &replay,
@@ -247,7 +249,7 @@ impl Slot {
         if session.operations.at_host() != 0
             && session.remote(host).is_none_or(|now| now.application != call.application)
         {
-            session.operations.make_pending(!0);
+            session.operations.mark_pending_replay(!0);
         }
     }
 }

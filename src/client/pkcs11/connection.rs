@@ -25,7 +25,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// A short timeout, for waiting on a service that may be down.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connect timeout for a host where the program has no state yet, if failover to another host is possible.
 const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -41,7 +41,7 @@ const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns the index of the host on which this server-side application exists. Application numbers encode the index as
 /// their remainder modulo `MAX_HOSTS`.
-pub fn host_of(application: u64) -> usize {
+pub fn host_index_of(application: u64) -> usize {
     application as usize % MAX_HOSTS
 }
 
@@ -59,7 +59,7 @@ pub struct ConnectionPool {
 
 #[derive(Default)]
 struct PoolState {
-    /// The number of the latest application. It is never 0, and is unique across hosts (see [`host_of`]). The service
+    /// The number of the latest application. It is never 0, and is unique across hosts (see [`host_index_of`]). The service
     /// discards an application when the service exits or the application's last connection closes.
     number: u64,
     application: Option<ApplicationCredential>,
@@ -150,13 +150,13 @@ impl PoolState {
 }
 
 /// A guard that counts one connection as in use until the guard is dropped, even during a panic.
-struct Lease<'a> {
+struct ConnectionLease<'a> {
     service: &'a ConnectionPool,
     /// The number of the server-side application that the connection belongs to.
     number: u64,
 }
 
-impl Lease<'_> {
+impl ConnectionLease<'_> {
     /// Returns the connection to the pool. `keeps_login` says that the connection keeps a resumable login alive (see
     /// [`CallOptions`]).
     fn release(self, mut connection: PooledConnection, keeps_login: bool) {
@@ -185,7 +185,7 @@ impl Lease<'_> {
     }
 }
 
-impl Drop for Lease<'_> {
+impl Drop for ConnectionLease<'_> {
     fn drop(&mut self) {
         self.end(&mut locked(&self.service.state));
     }
@@ -299,7 +299,7 @@ impl ConnectionPool {
         // the full startup timeout.
         let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
         match self.breaker.time_left() {
-            Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_TIMEOUT)),
+            Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
             None if self.breaker.is_open() && !may_be_starting => timeouts.capped_at(RECOVERY_TIMEOUT),
             _ => timeouts,
         }
@@ -357,7 +357,7 @@ impl ConnectionPool {
 
     /// Sends a read-only request in this application, if a connection is idle. If the service does not respond within
     /// `timeout`, `on_response` is not called, and the application stays valid.
-    pub fn query(
+    pub fn send_query(
         &self,
         number: u64,
         message: &[u8],
@@ -370,9 +370,9 @@ impl ConnectionPool {
         }
         let reserved = state.waiting;
         let Some(mut connection) = state.take_idle(CallOptions::default(), reserved) else { return };
-        let lease = self.lease(&mut state);
+        let lease = self.create_lease(&mut state);
         drop(state);
-        match connection.query(message, timeout, on_response) {
+        match connection.send_query(message, timeout, on_response) {
             Ok(()) => lease.release(connection, false),
             Err(_) => self.mark_lost(number),
         }
@@ -412,13 +412,13 @@ impl ConnectionPool {
         // Closing the last connection would end the application and its sessions, so open a replacement first.
         let Some(application) = state.application.filter(|_| state.idle.is_empty()) else { return };
         let Some(mut last) = kept.pop() else { return };
-        let lease = self.lease(&mut state);
+        let lease = self.create_lease(&mut state);
         drop(state);
         last.login_generation = None;
         match self.connect(
             application,
             AddressChoice::Any(LookupUrgency::Urgent),
-            ConnectionTimeouts::for_socket(SHORT_TIMEOUT),
+            ConnectionTimeouts::for_socket(SHORT_WAIT_TIMEOUT),
         ) {
             Ok((same, connection)) if same == application => lease.release(connection, false),
             Ok(_) => {}
@@ -427,9 +427,9 @@ impl ConnectionPool {
         }
     }
 
-    fn lease(&self, state: &mut PoolState) -> Lease<'_> {
+    fn create_lease(&self, state: &mut PoolState) -> ConnectionLease<'_> {
         state.in_use += 1;
-        Lease { service: self, number: state.number }
+        ConnectionLease { service: self, number: state.number }
     }
 
     /// Acquires a connection for one call. The connection belongs to the server-side application `wanted`, or to the
@@ -438,7 +438,7 @@ impl ConnectionPool {
         &self,
         wanted: Option<u64>,
         options: CallOptions,
-    ) -> std::result::Result<(Lease<'_>, PooledConnection), CallError> {
+    ) -> std::result::Result<(ConnectionLease<'_>, PooledConnection), CallError> {
         let mut state = locked(&self.state);
         let (failures, mut reserved) = (state.failures, state.waiting);
         loop {
@@ -446,7 +446,7 @@ impl ConnectionPool {
                 return Err(CallError::ApplicationEnded);
             }
             if let Some(connection) = state.take_idle(options, reserved) {
-                return Ok((self.lease(&mut state), connection));
+                return Ok((self.create_lease(&mut state), connection));
             }
             if state.failures != failures && state.application.is_none() {
                 return Err(CallError::Unreachable(Error::TokenNotPresent));
@@ -455,8 +455,11 @@ impl ConnectionPool {
                 state.has_connection() && state.no_growth_until.is_some_and(|at| Instant::now() < at);
             if state.is_connecting || is_full {
                 state.waiting += 1;
-                state =
-                    self.changed.wait_timeout(state, SHORT_TIMEOUT).unwrap_or_else(PoisonError::into_inner).0;
+                state = self
+                    .changed
+                    .wait_timeout(state, SHORT_WAIT_TIMEOUT)
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .0;
                 state.waiting -= 1;
             } else {
                 match self.add_connection(state, options)? {
@@ -478,7 +481,7 @@ impl ConnectionPool {
         &self,
         mut state: MutexGuard<'_, PoolState>,
         options: CallOptions,
-    ) -> std::result::Result<Option<(Lease<'_>, PooledConnection)>, CallError> {
+    ) -> std::result::Result<Option<(ConnectionLease<'_>, PooledConnection)>, CallError> {
         let (known, peer, is_additional) = (state.application, state.peer, state.has_connection());
         state.is_connecting = true;
         drop(state);
@@ -501,12 +504,12 @@ impl ConnectionPool {
                     (state.application, state.peer) = (Some(application), connection.stream.peer());
                     state.number += MAX_HOSTS as u64;
                 }
-                let lease = self.lease(&mut state);
+                let lease = self.create_lease(&mut state);
                 drop(state);
                 self.breaker.record_success();
                 return Ok(Some((lease, connection)));
             }
-            Err(error) => (&self.address, health::clarify_timeout(error)),
+            Err(error) => (&self.address, health::normalize_timeout_error(error)),
         };
         // Other connections are still open, so only stop the pool from growing. If the service has exited, those
         // connections will fail too.

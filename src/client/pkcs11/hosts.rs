@@ -4,7 +4,7 @@
 //! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
 //! circuit breaker in `outage` decides which call probes them.
 
-use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_of};
+use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of};
 use crate::pkcs11::outage::{Admission, CircuitBreaker, HostSet};
 use crate::transport::dial::Dialer;
 use crate::transport::health::{self, PROBE_TIMEOUT};
@@ -48,7 +48,7 @@ struct HostBackoff {
     time: Duration,
 }
 
-pub type Machine = (usize, Option<std::net::SocketAddr>);
+pub type MachineId = (usize, Option<std::net::SocketAddr>);
 
 /// The destination of a request.
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-fn random() -> u64 {
+fn generate_random_u64() -> u64 {
     RandomState::new().hash_one(std::process::id())
 }
 
@@ -79,7 +79,7 @@ impl LoadBalancer {
             Arc::new(Dialer::new(slot)),
             breaker,
             check_allocation,
-            random() as u16 as usize,
+            generate_random_u64() as u16 as usize,
         )
     }
 
@@ -139,7 +139,7 @@ impl LoadBalancer {
         // delay every check.
         self.dialer.slot.uses_tls() && self.should_wait_for_service()
             || self.is_any_reachable()
-            || self.should_wait_for_service() && !self.breaker.has_failed_for_long()
+            || self.should_wait_for_service() && !self.breaker.has_exceeded_outage_wait()
     }
 
     /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.
@@ -150,11 +150,11 @@ impl LoadBalancer {
     /// Checks whether any of the services is reachable.
     pub fn is_any_reachable(&self) -> bool {
         (0..self.count()).any(|_| {
-            let host = self.preferred();
-            let is_there = self.is_admitted(host)
+            let host = self.preferred_host();
+            let is_reachable = self.is_admitted(host)
                 && self.hosts[host].service.is_reachable(self.options(host, CallOptions::default()));
-            self.record_health(host, is_there);
-            is_there
+            self.record_health(host, is_reachable);
+            is_reachable
         })
     }
 
@@ -201,7 +201,7 @@ impl LoadBalancer {
                 if let Some(address) =
                     resolver::cached_addresses(name).into_iter().find(|one| responded.contains(one))
                 {
-                    resolver::promote(name, address);
+                    resolver::promote_address(name, address);
                     reachable |= 1 << host;
                 }
             }
@@ -227,12 +227,12 @@ impl LoadBalancer {
 
     /// Whether this application still exists, as far as the client knows.
     pub fn has_application(&self, application: u64) -> bool {
-        self.hosts[host_of(application)].service.current_application() == Some(application)
+        self.hosts[host_index_of(application)].service.current_application() == Some(application)
     }
 
     /// Identifies the machine that runs the current server-side application of this host. The host index is not enough,
     /// because a host name with several addresses stands for several machines.
-    pub fn machine(&self, host: usize) -> Machine {
+    pub fn machine(&self, host: usize) -> MachineId {
         (host, self.hosts[host].service.peer())
     }
 
@@ -247,19 +247,19 @@ impl LoadBalancer {
     }
 
     /// Returns the usable host with the fewest in-flight calls from this process.
-    pub fn least_busy(&self) -> usize {
+    pub fn least_busy_host(&self) -> usize {
         let mut order: Vec<usize> = self.in_preference_order().collect();
         order.sort_by_cached_key(|host| self.hosts[*host].in_flight.load(Ordering::Relaxed));
-        self.first_usable(order.into_iter())
+        self.first_usable_host(order.into_iter())
     }
 
     /// The host that this process prefers.
-    pub fn preferred(&self) -> usize {
-        self.first_usable(self.in_preference_order())
+    pub fn preferred_host(&self) -> usize {
+        self.first_usable_host(self.in_preference_order())
     }
 
     /// Returns the first of these hosts that is not in backoff. If all are, returns the one that failed longest ago.
-    fn first_usable(&self, mut order: impl Iterator<Item = usize>) -> usize {
+    fn first_usable_host(&self, mut order: impl Iterator<Item = usize>) -> usize {
         if let Some(reachable) = self.reachable() {
             return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.preferred_index);
         }
@@ -292,8 +292,8 @@ impl LoadBalancer {
         responds
     }
 
-    fn record_health(&self, host: usize, has_answered: bool) {
-        match has_answered {
+    fn record_health(&self, host: usize, has_responded: bool) {
+        match has_responded {
             true => *locked(&self.hosts[host].backoff) = None,
             false => self.start_backoff(host, Duration::ZERO),
         }
@@ -303,14 +303,14 @@ impl LoadBalancer {
     /// retrying at once.
     fn start_backoff(&self, host: usize, wasted: Duration) {
         let time = (wasted * BACKOFF_FACTOR).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        let time = time - time * u32::from(random() as u8) / 1024;
+        let time = time - time * u32::from(generate_random_u64() as u8) / 1024;
         *locked(&self.hosts[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
     }
 
     /// Abandons an application, and puts its host into backoff.
     pub fn abandon_application(&self, application: u64, wasted: Duration) {
-        self.start_backoff(host_of(application), wasted);
-        self.hosts[host_of(application)].service.mark_lost(application);
+        self.start_backoff(host_index_of(application), wasted);
+        self.hosts[host_index_of(application)].service.mark_lost(application);
     }
 
     pub fn track_call(&self, host: usize) -> InFlightGuard<'_> {
@@ -338,7 +338,7 @@ impl LoadBalancer {
                 return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }
             Destination::Host(host) => (host, None),
-            Destination::Application(application) => (host_of(application), Some(application)),
+            Destination::Application(application) => (host_index_of(application), Some(application)),
         };
         let responded =
             self.hosts[host].service.call(application, self.options(host, options), messages, on_response);
@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     /// Three hosts with unreachable addresses. The tests never connect to them.
-    fn three_hosts() -> LoadBalancer {
+    fn create_three_host_balancer() -> LoadBalancer {
         let service = vec![Address::Unix("nowhere".into()); 3];
         LoadBalancer::new(
             RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0 },
@@ -367,21 +367,21 @@ mod tests {
 
     #[test]
     fn concurrent_calls_are_balanced_and_serial_calls_stay_on_one_host() {
-        let hosts = three_hosts();
-        assert!((0..10).all(|_| hosts.least_busy() == hosts.preferred()));
-        let under_way: Vec<_> = (0..30).map(|_| hosts.track_call(hosts.least_busy())).collect();
+        let hosts = create_three_host_balancer();
+        assert!((0..10).all(|_| hosts.least_busy_host() == hosts.preferred_host()));
+        let under_way: Vec<_> = (0..30).map(|_| hosts.track_call(hosts.least_busy_host())).collect();
         assert!(hosts.hosts.iter().all(|host| host.in_flight.load(Ordering::Relaxed) == under_way.len() / 3));
     }
 
     #[test]
     fn failed_host_is_skipped_while_others_are_available() {
-        let hosts = three_hosts();
+        let hosts = create_three_host_balancer();
         let order: Vec<usize> = hosts.in_preference_order().collect();
         for failed in &order {
-            assert_eq!(hosts.least_busy(), *failed);
+            assert_eq!(hosts.least_busy_host(), *failed);
             hosts.start_backoff(*failed, MAX_BACKOFF);
         }
         assert!(!hosts.can_fail_over(order[0]));
-        assert_eq!(hosts.least_busy(), order[0], "it failed longest ago");
+        assert_eq!(hosts.least_busy_host(), order[0], "it failed longest ago");
     }
 }

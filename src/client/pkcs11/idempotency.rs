@@ -14,14 +14,14 @@ const COUNTER_STEP: u64 = 256;
 #[derive(Default)]
 pub struct IdempotencyKeyGenerator {
     /// `None` if the OS provides no randomness; requests then carry no idempotency key.
-    seed: OnceLock<Option<Seed>>,
+    seed: OnceLock<Option<IdempotencySeed>>,
     /// The parent process's counter at the time of the fork. `None` if the parent had not generated a key yet.
     inherited: Option<u64>,
     count: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
-struct Seed {
+struct IdempotencySeed {
     prefix: [u8; 8],
     start: u64,
 }
@@ -37,11 +37,11 @@ impl IdempotencyKeyGenerator {
         }
     }
 
-    pub fn next(&self) -> Option<IdempotencyKey> {
+    pub fn next_key(&self) -> Option<IdempotencyKey> {
         /// The number of consecutive idempotency keys that share a prefix. Records with the same prefix are adjacent in
         /// the token's file, which speeds up commits.
         const KEYS_PER_PREFIX: u64 = 32;
-        let Seed { prefix, start } = (*self.seed.get_or_init(|| self.new_seed()))?;
+        let IdempotencySeed { prefix, start } = (*self.seed.get_or_init(|| self.new_seed()))?;
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let group = u16::from_be_bytes([prefix[0], prefix[1]])
             .wrapping_add((count / KEYS_PER_PREFIX).wrapping_mul(40503) as u16);
@@ -52,7 +52,7 @@ impl IdempotencyKeyGenerator {
         Some(key)
     }
 
-    fn new_seed(&self) -> Option<Seed> {
+    fn new_seed(&self) -> Option<IdempotencySeed> {
         let mut random = [0; 16];
         let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
         let (prefix, offset) = random.split_first_chunk().filter(|_| filled == Ok(random.len()))?;
@@ -60,7 +60,7 @@ impl IdempotencyKeyGenerator {
         // An object handle contains 61 bits of the counter. Each forked child skips ahead by up to 2^48, so starting
         // below 2^60 allows thousands of nested forks before the counter overflows those bits.
         let start = self.inherited.map_or(offset >> 4, |counter| counter + (offset >> 16));
-        Some(Seed { prefix: *prefix, start })
+        Some(IdempotencySeed { prefix: *prefix, start })
     }
 }
 
@@ -73,7 +73,7 @@ mod tests {
     fn idempotency_keys_are_unique() {
         let (one, other) = (IdempotencyKeyGenerator::default(), IdempotencyKeyGenerator::default());
         let all: Vec<IdempotencyKey> =
-            (0..1000).flat_map(|_| [one.next().unwrap(), other.next().unwrap()]).collect();
+            (0..1000).flat_map(|_| [one.next_key().unwrap(), other.next_key().unwrap()]).collect();
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), 2000);
         let prefixes: BTreeSet<_> = all.iter().map(|key| &key[..2]).collect();
         assert!(prefixes.len() <= 2 * 32, "records lie side by side");
@@ -82,9 +82,9 @@ mod tests {
     #[test]
     fn forked_children_continue_the_counter_with_distinct_prefixes() {
         let parent = IdempotencyKeyGenerator::default();
-        let last = (0..10).filter_map(|_| parent.next()).last().unwrap();
+        let last = (0..10).filter_map(|_| parent.next_key()).last().unwrap();
         let [child, grandchild] =
-            [parent.for_child(), parent.for_child().for_child()].map(|own| own.next().unwrap());
+            [parent.for_child(), parent.for_child().for_child()].map(|own| own.next_key().unwrap());
         assert!(child[8..] > last[8..] && grandchild[8..] > last[8..]);
         assert_ne!(child[..8], grandchild[..8]);
     }

@@ -48,10 +48,10 @@ impl Journal {
 
     /// Whether another request of this length fits into the operation's journal.
     pub fn has_capacity(&self, operation: OperationSet, length: usize) -> bool {
-        operation & self.truncated == 0 && self.bytes(operation) + length <= MAX_JOURNAL_BYTES
+        operation & self.truncated == 0 && self.journaled_bytes(operation) + length <= MAX_JOURNAL_BYTES
     }
 
-    fn bytes(&self, operation: OperationSet) -> usize {
+    fn journaled_bytes(&self, operation: OperationSet) -> usize {
         self.entries.iter().rfind(|entry| entry.operation == operation).map_or(0, |entry| entry.total)
     }
 
@@ -71,26 +71,26 @@ impl Journal {
     }
 
     fn push(&mut self, operation: OperationSet, message: &[u8], response: Option<u64>, is_sent: bool) {
-        let total = self.bytes(operation) + message.len();
+        let total = self.journaled_bytes(operation) + message.len();
         self.entries.push(JournalEntry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
     /// Marks these operations as not replayable. Their Init requests are kept, so that [`Journal::rewind`] can make a
     /// message-based operation replayable again.
     pub fn truncate(&mut self, operations: OperationSet) {
-        self.keep_init(operations);
+        self.keep_only_init_request(operations);
         self.truncated |= operations;
     }
 
     /// Discards everything but the Init request, which is all that a message-based operation needs between two
     /// messages.
     pub fn rewind(&mut self, operation: OperationSet) {
-        self.truncated &= !self.keep_init(operation);
+        self.truncated &= !self.keep_only_init_request(operation);
     }
 
     /// Removes all but the first entry (the Init request) of these operations. Returns the operations for which an
     /// entry was kept.
-    fn keep_init(&mut self, operations: OperationSet) -> OperationSet {
+    fn keep_only_init_request(&mut self, operations: OperationSet) -> OperationSet {
         let mut found = 0;
         self.entries.retain(|entry| {
             let is_later = entry.operation & found != 0;
@@ -107,7 +107,7 @@ impl Journal {
     }
 
     /// The entries of these operations, oldest first.
-    pub fn entries(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut JournalEntry> {
+    pub fn entries_for(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut JournalEntry> {
         self.entries.iter_mut().filter(move |entry| entry.operation & operations != 0)
     }
 }
@@ -130,6 +130,6 @@ mod tests {
                 && !journal.has_capacity(CKF_SIGN, MAX_JOURNAL_BYTES - 3)
         );
         journal.rewind(CKF_MESSAGE_SIGN);
-        assert_eq!((journal.truncated(), journal.entries(CKF_MESSAGE_SIGN).count()), (0, 1));
+        assert_eq!((journal.truncated(), journal.entries_for(CKF_MESSAGE_SIGN).count()), (0, 1));
     }
 }

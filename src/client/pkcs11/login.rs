@@ -1,12 +1,12 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
-use crate::pkcs11::connection::{CallError, ConnectionPool, host_of};
+use crate::pkcs11::connection::{CallError, ConnectionPool, host_index_of};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
-    AttemptResult, RemoteApplication, SCRATCH_ADDRESS, request, request_with_input,
+    AttemptResult, RemoteApplication, SCRATCH_ADDRESS, build_request, build_request_with_input,
 };
 use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
@@ -28,35 +28,35 @@ pub(crate) struct Login {
     number: u64,
     /// The sequence number of the original login, before any PIN change.
     first_number: u64,
-    check: CheckSchedule,
+    check: LoginCheckSchedule,
 }
 
 /// C_GetSessionInfo checks the login at the service if no response has arrived for this long.
 pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval between login checks for a program that keeps making calls. It can be longer, because calls that use a
 /// private key already fail when the login has ended.
-const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const BUSY_LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a login check gets no response, the next check is delayed by the time spent waiting times this factor.
-const CHECK_BACKOFF_FACTOR: u32 = 16;
+const LOGIN_CHECK_BACKOFF_FACTOR: u32 = 16;
 
 /// Determines when C_GetSessionInfo next checks with a host whether the login has ended.
 #[derive(Clone, Copy)]
-struct CheckSchedule {
+struct LoginCheckSchedule {
     last_check: Instant,
     last_response: Instant,
     not_before: Instant,
 }
 
-impl CheckSchedule {
-    fn from_now() -> CheckSchedule {
+impl LoginCheckSchedule {
+    fn from_now() -> LoginCheckSchedule {
         let now = Instant::now();
-        CheckSchedule { last_check: now, last_response: now, not_before: now }
+        LoginCheckSchedule { last_check: now, last_response: now, not_before: now }
     }
 
     fn is_due(&self) -> bool {
         let now = Instant::now();
-        let due = (self.last_response + IDLE_CHECK_INTERVAL).min(self.last_check + BUSY_CHECK_INTERVAL);
+        let due = (self.last_response + IDLE_CHECK_INTERVAL).min(self.last_check + BUSY_LOGIN_CHECK_INTERVAL);
         now >= due.max(self.not_before)
     }
 }
@@ -98,12 +98,14 @@ impl ClientSlotState {
 
     /// Records that an application's login was replaced. The application has dropped the private objects and operations
     /// of its earlier login.
-    fn set_login_at(&mut self, id: u64, number: Option<u64>) {
+    fn set_application_login(&mut self, id: u64, number: Option<u64>) {
         let Some(application) = self.application(id) else { return };
         let had_login = std::mem::replace(&mut application.login, number).is_some();
-        self.objects.login_changed_at(id, had_login);
-        for session in self.sessions.values_mut().filter(|session| had_login && session.host == host_of(id)) {
-            let left = session.operations.make_pending(session.operations.private());
+        self.objects.record_login_change(id, had_login);
+        for session in
+            self.sessions.values_mut().filter(|session| had_login && session.host == host_index_of(id))
+        {
+            let left = session.operations.mark_pending_replay(session.operations.private());
             session.cancel_at_host(left);
         }
     }
@@ -145,7 +147,7 @@ impl Slot {
             }
             let spare = std::mem::take(&mut state.spare);
             drop(state);
-            spare.into_iter().for_each(|(_, remote)| self.close_remote(remote));
+            spare.into_iter().for_each(|(_, remote)| self.close_remote_session(remote));
         }
         Ok(())
     }
@@ -172,7 +174,8 @@ impl Slot {
         user_type: CK_USER_TYPE,
         first_number: Option<u64>,
     ) -> Result<CK_RV> {
-        call.follow_up = Some(Request { wants_trailer: true, ..request(Function::KeepLogin, vec![0], 0) });
+        call.follow_up =
+            Some(Request { wants_trailer: true, ..build_request(Function::KeepLogin, vec![0], 0) });
         let code = self.call(call, deliver)?;
         if code != CKR_OK {
             return Ok(code);
@@ -189,8 +192,8 @@ impl Slot {
         if state.sessions.is_empty() {
             return Err(Error::SessionHandleInvalid);
         }
-        state.objects.login_changed_at(call.application, false);
-        let (first_number, check) = (first_number.unwrap_or(number), CheckSchedule::from_now());
+        state.objects.record_login_change(call.application, false);
+        let (first_number, check) = (first_number.unwrap_or(number), LoginCheckSchedule::from_now());
         state.login = Some(Login { user_type, secret, number, first_number, check });
         state.has_lost_login = false;
         let resealed =
@@ -218,26 +221,26 @@ impl Slot {
             .login
             .is_some_and(|remote| login.as_ref().is_none_or(|login| remote < login.first_number))
         {
-            self.send_request(to, &request(Function::C_Logout, vec![application.anchor_session], 0))?;
-            locked(&self.state).set_login_at(id, None);
+            self.send_request(to, &build_request(Function::C_Logout, vec![application.anchor_session], 0))?;
+            locked(&self.state).set_application_login(id, None);
         }
         let Some(login) = login else { return Ok(()) };
         let words = vec![application.anchor_session, login.user_type];
         let code = match &login.secret {
             Some(secret) => {
-                self.send_request(to, &request_with_input(Function::RestoreLogin, words, secret))?
+                self.send_request(to, &build_request_with_input(Function::RestoreLogin, words, secret))?
             }
             None => CKR_USER_NOT_LOGGED_IN,
         };
         let mut state = locked(&self.state);
         match code {
-            CKR_OK => state.set_login_at(id, Some(login.number)),
+            CKR_OK => state.set_application_login(id, Some(login.number)),
             // The host is already logged in from before a PIN change, and that login continues under the new PIN.
             CKR_USER_ALREADY_LOGGED_IN => {
                 state.application(id).into_iter().for_each(|remote| remote.login = Some(login.number));
             }
             // The user or their password has not been replicated to this host yet.
-            CKR_PENDING if self.hosts.can_fail_over(host_of(id)) => {
+            CKR_PENDING if self.hosts.can_fail_over(host_index_of(id)) => {
                 self.hosts.abandon_application(id, CATCH_UP_TIMEOUT);
                 return Err(CallError::ApplicationEnded);
             }
@@ -283,11 +286,11 @@ impl Slot {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
         };
-        let mut call = Call::new(Function::C_GetSessionInfo, session_info_request(0), session);
+        let mut call = Call::new(Function::C_GetSessionInfo, build_session_info_request(0), session);
         call.host = host;
         let mut is_public = false;
         self.call(&mut call, &mut |response| {
-            is_public = shows_no_login(response);
+            is_public = is_public_session_response(response);
             Ok(())
         })?;
         if is_public {
@@ -302,12 +305,12 @@ impl Slot {
         let (number, applications) = {
             let state = &mut *locked(&self.state);
             let Some(login) = state.login.as_mut().filter(|login| login.check.is_due()) else { return };
-            login.check = CheckSchedule::from_now();
+            login.check = LoginCheckSchedule::from_now();
             (login.number, state.applications)
         };
         let (start, mut is_public) = (Instant::now(), None);
         let mut read = |response: &Response<'_>| {
-            is_public = Some(shows_no_login(response));
+            is_public = Some(is_public_session_response(response));
             Ok(())
         };
         let is_usable = |application: &RemoteApplication| {
@@ -315,11 +318,11 @@ impl Slot {
         };
         let connected = applications.into_iter().flatten().find(is_usable);
         if let Some(application) = connected
-            && let Some(service) = self.hosts.services().nth(host_of(application.id))
+            && let Some(service) = self.hosts.services().nth(host_index_of(application.id))
         {
             let mut message = Writer::default();
-            session_info_request(application.anchor_session).write(&mut message);
-            service.query(application.id, message.written(), CHECK_TIMEOUT, |answer| {
+            build_session_info_request(application.anchor_session).write(&mut message);
+            service.send_query(application.id, message.written(), LOGIN_CHECK_TIMEOUT, |answer| {
                 read(&Response::parse(answer?)?)
             });
         }
@@ -328,15 +331,17 @@ impl Slot {
         if !connected.as_ref().is_some_and(is_usable)
             && let Some(host) = self.hosts.find_healthy_host()
         {
-            let mut call = Call::new(Function::C_GetSessionInfo, session_info_request(0), Some(session));
-            let _ = self.attempt(&mut call, Route { host, needs_objects: false }, &mut read);
+            let mut call =
+                Call::new(Function::C_GetSessionInfo, build_session_info_request(0), Some(session));
+            let _ = self.attempt_call(&mut call, Route { host, needs_objects: false }, &mut read);
         }
         if is_public == Some(true) {
             self.mark_login_lost(number);
         } else if let Some(login) = &mut locked(&self.state).login {
-            login.check = CheckSchedule::from_now();
+            login.check = LoginCheckSchedule::from_now();
             if is_public.is_none() {
-                login.check.not_before += (start.elapsed() * CHECK_BACKOFF_FACTOR).max(BUSY_CHECK_INTERVAL);
+                login.check.not_before +=
+                    (start.elapsed() * LOGIN_CHECK_BACKOFF_FACTOR).max(BUSY_LOGIN_CHECK_INTERVAL);
             }
         }
     }
@@ -350,11 +355,15 @@ impl Slot {
     }
 }
 
-fn session_info_request(remote_session: u64) -> Request<'static> {
-    request(Function::C_GetSessionInfo, vec![remote_session, SCRATCH_ADDRESS], size_of::<CK_SESSION_INFO>())
+fn build_session_info_request(remote_session: u64) -> Request<'static> {
+    build_request(
+        Function::C_GetSessionInfo,
+        vec![remote_session, SCRATCH_ADDRESS],
+        size_of::<CK_SESSION_INFO>(),
+    )
 }
 
-fn shows_no_login(session_info: &Response<'_>) -> bool {
+fn is_public_session_response(session_info: &Response<'_>) -> bool {
     let info = session_info.output_at(SCRATCH_ADDRESS).unwrap_or_default();
     let state = info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
     matches!(

@@ -3,10 +3,10 @@
 //! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
 //! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{CallError, CallOptions, host_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_index_of};
 use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::recovery::{AttemptResult, request, request_with_input};
+use crate::pkcs11::recovery::{AttemptResult, build_request, build_request_with_input};
 use crate::pkcs11::response::{Response, SealedObject};
 use crate::pkcs11::slot::{Call, ClientSlotState, Slot};
 use crate::protocol::{Request, Writer};
@@ -29,8 +29,8 @@ const TRANSIENT_ERRORS: [CK_RV; 5] =
 /// Whether this is the handle of a session object. Handles of token objects have bit 62 set, and are the same at all
 /// hosts.
 pub fn is_session_object(handle: u64) -> bool {
-    const TOKEN_OBJECT: u64 = 1 << 62;
-    handle != CK_INVALID_HANDLE && handle & TOKEN_OBJECT == 0
+    const TOKEN_OBJECT_BIT: u64 = 1 << 62;
+    handle != CK_INVALID_HANDLE && handle & TOKEN_OBJECT_BIT == 0
 }
 
 #[derive(Clone, Default)]
@@ -71,7 +71,8 @@ impl ReportedObject {
         let can_restore =
             !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), check_allocation).is_ok();
         let restore = can_restore.then(|| {
-            let request = request_with_input(Function::RestoreObject, vec![0, object.handle], object.sealed);
+            let request =
+                build_request_with_input(Function::RestoreObject, vec![0, object.handle], object.sealed);
             Request { wants_trailer: true, ..request }.write(&mut message);
             message.written().into()
         });
@@ -113,7 +114,7 @@ impl SessionObject {
     }
 
     fn set_replica(&mut self, application: u64, is_current: bool) {
-        self.replicas.retain(|(other, _)| host_of(*other) != host_of(application));
+        self.replicas.retain(|(other, _)| host_index_of(*other) != host_index_of(application));
         self.replicas.push((application, is_current));
     }
 }
@@ -127,7 +128,7 @@ impl SessionObjects {
     }
 
     pub fn are_all_restored_in(&self, application: u64) -> bool {
-        self.all.is_empty() || self.complete[host_of(application)] == Some(application)
+        self.all.is_empty() || self.complete[host_index_of(application)] == Some(application)
     }
 
     /// Records an object that was just created or changed in `application`. `session` is the owning session for a new
@@ -146,7 +147,7 @@ impl SessionObjects {
         object.replicas.iter_mut().for_each(|(_, is_current)| *is_current = false);
         object.set_replica(application, true);
         self.complete = Default::default();
-        self.complete[host_of(application)] = was_complete.then_some(application);
+        self.complete[host_index_of(application)] = was_complete.then_some(application);
         self.version += 1;
     }
 
@@ -161,7 +162,7 @@ impl SessionObjects {
     }
 
     /// Removes all objects of a session. Returns whether there were any.
-    pub fn remove_of_session(&mut self, session: u64) -> bool {
+    pub fn remove_session_objects(&mut self, session: u64) -> bool {
         let removed = self.by_session.extract_if((session, 0)..=(session, u64::MAX), |_| true);
         removed.filter_map(|(_, handle)| self.all.remove(&handle)).count() > 0
     }
@@ -173,20 +174,20 @@ impl SessionObjects {
 
     /// Records that an application's login has changed, so it may now restore objects that it refused before.
     /// `has_dropped_private` means that an earlier login ended there, which destroyed the private objects.
-    pub fn login_changed_at(&mut self, application: u64, has_dropped_private: bool) {
+    pub fn record_login_change(&mut self, application: u64, has_dropped_private: bool) {
         for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
             object.replicas.retain(|(other, _)| *other != application);
         }
-        self.complete[host_of(application)] = None;
+        self.complete[host_index_of(application)] = None;
         self.version += 1;
     }
 
     /// Makes the next call retry the objects that this application refused to restore. Called when a call could not
     /// find an object. A retry can succeed if the object is a copy of a key that has since been replicated to that
     /// host.
-    pub fn retry_refused(&mut self, application: u64) {
+    pub fn retry_refused_objects(&mut self, application: u64) {
         if self.has_refused {
-            self.complete[host_of(application)] = None;
+            self.complete[host_index_of(application)] = None;
         }
     }
 
@@ -243,7 +244,7 @@ impl Slot {
         // Ignore errors: a failure means that the server-side application has ended, and the object with it.
         let _ = self.send_request(
             Destination::Application(id),
-            &request(Function::C_DestroyObject, vec![anchor, handle], 0),
+            &build_request(Function::C_DestroyObject, vec![anchor, handle], 0),
         );
     }
 
@@ -266,7 +267,7 @@ impl Slot {
         for (session, objects) in missing {
             // Restore each object in the server-side session that corresponds to its owning session, so that closing
             // the session destroys the object.
-            match self.remote_session(session, host_of(application)) {
+            match self.get_or_open_remote_session(session, host_index_of(application)) {
                 Ok(remote) if remote.application == application => {
                     let restore = |batch| self.restore_batch(application, remote.handle, batch);
                     objects.chunks(RESTORE_BATCH_SIZE).try_for_each(restore)?;
@@ -279,7 +280,7 @@ impl Slot {
         }
         let objects = &mut locked(&self.state).objects;
         if objects.version == version {
-            objects.complete[host_of(application)] = Some(application);
+            objects.complete[host_index_of(application)] = Some(application);
         }
         Ok(())
     }

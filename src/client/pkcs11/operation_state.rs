@@ -4,10 +4,10 @@
 //! A saved state can be restored only in the server-side application that saved it. The client therefore keeps the
 //! journals of the most recent states, so that another application can replay them and save the state again.
 
-use crate::pkcs11::connection::host_of;
+use crate::pkcs11::connection::host_index_of;
 use crate::pkcs11::function::Function;
 use crate::pkcs11::operations::Operations;
-use crate::pkcs11::recovery::{SCRATCH_ADDRESS, request, request_with_input};
+use crate::pkcs11::recovery::{SCRATCH_ADDRESS, build_request, build_request_with_input};
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use crate::protocol::MemoryRegion;
 use cryptoki_sys::*;
@@ -18,7 +18,7 @@ use strongroom_base::lock::locked;
 const MAX_SAVED_STATES: usize = 16;
 
 /// The buffer size for a saved state, in bytes. It is larger than any state.
-const STATE_BUFFER_SIZE: u64 = 8192;
+const OPERATION_STATE_BUFFER_SIZE: u64 = 8192;
 
 pub(crate) struct SavedState {
     bytes: Vec<u8>,
@@ -63,14 +63,17 @@ impl Slot {
         let input = call.request.first_input();
         let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == input).cloned();
         let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
-        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_of);
+        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of);
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
-            let (host, bytes) = self.save_again(number, &saved)?;
+            let (host, bytes) = self.replay_and_save_state(number, &saved)?;
             let mut words = call.request.words.clone();
             words.splice(1..3, [SCRATCH_ADDRESS, bytes.len() as u64]);
-            let mut again =
-                Call::new(call.function, request_with_input(call.function, words, &bytes), call.session);
+            let mut again = Call::new(
+                call.function,
+                build_request_with_input(call.function, words, &bytes),
+                call.session,
+            );
             (again.host, again.uses_session_object) = (Some(host), call.uses_session_object);
             code = self.call(&mut again, deliver)?;
         }
@@ -83,7 +86,7 @@ impl Slot {
     /// Restores a state whose journal the client no longer has, by trying each host until one accepts it.
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let mut others =
-            self.hosts.services().filter_map(|service| service.current_application()).map(host_of);
+            self.hosts.services().filter_map(|service| service.current_application()).map(host_index_of);
         loop {
             let code = self.call(call, deliver)?;
             call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);
@@ -95,11 +98,14 @@ impl Slot {
 
     /// Replays the saved operations in session `number` and saves their state again, on the current host. Returns that
     /// host and the new state. The session's own operations are preserved.
-    fn save_again(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
+    fn replay_and_save_state(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
-        let (function, capacity) = (Function::C_GetOperationState, STATE_BUFFER_SIZE.to_le_bytes());
-        let mut save =
-            request(function, vec![0, SCRATCH_ADDRESS, LENGTH_ADDRESS], STATE_BUFFER_SIZE as usize);
+        let (function, capacity) = (Function::C_GetOperationState, OPERATION_STATE_BUFFER_SIZE.to_le_bytes());
+        let mut save = build_request(
+            function,
+            vec![0, SCRATCH_ADDRESS, LENGTH_ADDRESS],
+            OPERATION_STATE_BUFFER_SIZE as usize,
+        );
         save.memory.push(MemoryRegion {
             address: LENGTH_ADDRESS,
             length: capacity.len(),
@@ -113,7 +119,7 @@ impl Slot {
         });
         locked(&self.state).session(number)?.replace_operations(own);
         match returned? {
-            CKR_OK => Ok((host_of(call.application), bytes)),
+            CKR_OK => Ok((host_index_of(call.application), bytes)),
             // The key handle was valid when the state was saved, so report that the key has changed.
             CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
             CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),

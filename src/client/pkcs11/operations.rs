@@ -13,7 +13,7 @@ use crate::pkcs11::function::{
     Class, Function, MESSAGE_OPERATIONS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
 use crate::pkcs11::journal::Journal;
-use crate::pkcs11::recovery::{SCRATCH_ADDRESS, request_with_input};
+use crate::pkcs11::recovery::{SCRATCH_ADDRESS, build_request_with_input};
 use crate::pkcs11::replay::Replay;
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::slot::Call;
@@ -63,9 +63,9 @@ pub struct CallResponse<'a> {
 
 impl Call<'_> {
     /// The operations that this call belongs to, and what it does to them.
-    fn step(&self) -> (OperationSet, Option<OperationStep>) {
+    fn operation_step(&self) -> (OperationSet, Option<OperationStep>) {
         match self.function.class() {
-            Class::Operation(kinds, step) => (kinds, Some(step)),
+            Class::Operation(kinds, operation_step) => (kinds, Some(operation_step)),
             _ => (0, None),
         }
     }
@@ -104,8 +104,8 @@ impl Operations {
 
     /// Marks operations as pending, so that their next call replays them. Returns those of them that existed on the
     /// host.
-    pub fn make_pending(&mut self, operations: OperationSet) -> OperationSet {
-        self.journal.entries(operations).for_each(|entry| entry.is_sent = false);
+    pub fn mark_pending_replay(&mut self, operations: OperationSet) -> OperationSet {
+        self.journal.entries_for(operations).for_each(|entry| entry.is_sent = false);
         let left = self.at_host & operations;
         self.at_host &= !operations;
         left
@@ -127,20 +127,20 @@ impl Operations {
     /// Returns a copy in which all operations are pending replay.
     pub fn snapshot(&self) -> Operations {
         let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
-        copy.make_pending(!0);
+        copy.mark_pending_replay(!0);
         copy
     }
 
     /// Adopts the operations of a snapshot, which the host has just restored from their saved state.
     pub fn restore(&mut self, snapshot: &Operations) {
         self.journal = snapshot.journal.clone();
-        self.journal.entries(!0).for_each(|entry| entry.is_sent = true);
+        self.journal.entries_for(!0).for_each(|entry| entry.is_sent = true);
         self.uses_session_objects = snapshot.uses_session_objects;
         self.end(!snapshot.status.active);
     }
 
     /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
-    pub fn deferrable(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
+    pub fn deferrable_operations(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
         /// An upper bound on the size in bytes of a deferred request, excluding its data.
         const REQUEST_OVERHEAD: usize = 256;
         let Class::Operation(operations, step) = call.function.class() else { return None };
@@ -160,7 +160,7 @@ impl Operations {
             .then_some(operations)
     }
 
-    /// Journals a call that is [`Operations::deferrable`].
+    /// Journals a call that is [`Operations::deferrable_operations`].
     pub fn defer(&mut self, operations: OperationSet, message: &[u8]) {
         if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
             (self.status, self.confirmed) = (*status, status.active);
@@ -169,11 +169,11 @@ impl Operations {
     }
 
     /// Writes the journal entries that the host needs before it can execute this call.
-    pub fn replay_for(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
+    pub fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
         let status = self.status;
         // A context-specific login applies to the operation that requested it last, so operations that await a PIN must
         // keep their order.
-        let (essential, also) = match call.step() {
+        let (essential, also) = match call.operation_step() {
             _ if call.cancelled_operations() != 0 => (0, 0),
             (kind, Some(OperationStep::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
             (kinds, Some(_)) => (kinds, status.awaiting_pin),
@@ -183,8 +183,8 @@ impl Operations {
         let operations = (essential | also) & status.active;
         let mut replay = Replay { operations, essential, ..Replay::default() };
         let lost = operations & self.journal.truncated() & !self.at_host;
-        replay.fail(lost, CKR_DEVICE_ERROR);
-        for entry in self.journal.entries(operations & !lost).filter(|entry| !entry.is_sent) {
+        replay.mark_failed(lost, CKR_DEVICE_ERROR);
+        for entry in self.journal.entries_for(operations & !lost).filter(|entry| !entry.is_sent) {
             to.raw(&entry.message);
             replay.expected.push((entry.operation, entry.response));
         }
@@ -198,17 +198,17 @@ impl Operations {
         replay: &Replay,
         outcome: &CallResponse<'_>,
     ) -> OperationSet {
-        self.journal.entries(replay.operations).for_each(|entry| entry.is_sent = true);
+        self.journal.entries_for(replay.operations).for_each(|entry| entry.is_sent = true);
         let replayed = replay.operations & !self.at_host;
         self.at_host |= replayed;
-        let (kinds, step) = call.step();
+        let (kinds, step) = call.operation_step();
         let is_step = step.is_some_and(|step| step != OperationStep::Init);
         // A replaceable operation is one that a new Init may replace. A replay would not recreate that property on the
         // host, so such an operation stays pending until a call continues it.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
         if replay.error.is_some() {
             self.accepted = None;
-            let stale = self.make_pending(replay.failed | replaceable | kinds) | kinds;
+            let stale = self.mark_pending_replay(replay.failed | replaceable | kinds) | kinds;
             if is_step {
                 // As with an in-process token, a failed cipher does not end the other operation of a dual-function
                 // call.
@@ -222,8 +222,8 @@ impl Operations {
             .unwrap_or_else(|| infer_status(self.status.restricted_to(self.at_host), call, outcome.code));
         let rejected =
             replay.failed | replaceable & reported.active & !affected_operations(call, outcome.code);
-        let mut stale = self.make_pending(rejected);
-        self.apply(call, reported.restricted_to(!rejected), outcome);
+        let mut stale = self.mark_pending_replay(rejected);
+        self.apply_reported_status(call, reported.restricted_to(!rejected), outcome);
         if !matches!(outcome.code, CKR_OK | CKR_BUFFER_TOO_SMALL) {
             self.accepted = None;
         }
@@ -235,9 +235,14 @@ impl Operations {
     }
 
     /// Adopts the status that the host reported, and journals the call if later calls depend on it.
-    fn apply(&mut self, call: &mut Call<'_>, reported: OperationStatus, outcome: &CallResponse<'_>) {
+    fn apply_reported_status(
+        &mut self,
+        call: &mut Call<'_>,
+        reported: OperationStatus,
+        outcome: &CallResponse<'_>,
+    ) {
         let (before, succeeded) = (self.status, outcome.code == CKR_OK);
-        let (kinds, step) = call.step();
+        let (kinds, step) = call.operation_step();
         let started = if succeeded && step == Some(OperationStep::Init) { kinds } else { 0 };
         let cancelled = if succeeded { call.cancelled_operations() } else { 0 };
         self.end(self.at_host & !reported.active | started | cancelled);
@@ -275,7 +280,7 @@ impl Operations {
             None => {}
         }
         if advances {
-            self.confirm(call, continuing, outcome);
+            self.confirm_keys(call, continuing, outcome);
         }
     }
 
@@ -300,7 +305,11 @@ impl Operations {
                 }
                 _ => {
                     let plaintext = response.output_at(output).unwrap_or_default();
-                    request_with_input(half, vec![0, SCRATCH_ADDRESS, plaintext.len() as u64], plaintext)
+                    build_request_with_input(
+                        half,
+                        vec![0, SCRATCH_ADDRESS, plaintext.len() as u64],
+                        plaintext,
+                    )
                 }
             };
             let mut message = Writer::default();
@@ -311,7 +320,7 @@ impl Operations {
     }
 
     /// Records that the service has accepted the keys of these operations, so that later calls may be deferred.
-    fn confirm(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
+    fn confirm_keys(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
         if self.generation != outcome.generation {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
         }
@@ -330,7 +339,7 @@ impl Operations {
 /// Returns the operations that processed a call with this return value. A length query of a dual-function call affects
 /// only the cipher.
 fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
-    let (kinds, _) = call.step();
+    let (kinds, _) = call.operation_step();
     match code {
         CKR_OK if !call.is_length_query() => kinds,
         CKR_OK | CKR_BUFFER_TOO_SMALL if call.function.dual_function_parts().is_some() => {
@@ -347,7 +356,7 @@ fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> Operat
     /// The operations that nearly always have a private or secret key.
     const PRIVATE_KEY_OPERATIONS: OperationSet =
         CKF_DECRYPT | CKF_SIGN | CKF_SIGN_RECOVER | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN;
-    const SAVEABLE: OperationSet = CKF_DIGEST | CKF_SIGN | CKF_VERIFY;
+    const SAVEABLE_OPERATIONS: OperationSet = CKF_DIGEST | CKF_SIGN | CKF_VERIFY;
     let started = |active| OperationStatus {
         active,
         private: active & PRIVATE_KEY_OPERATIONS,
@@ -355,7 +364,7 @@ fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> Operat
     };
     match (call.function.class(), code) {
         (_, CKR_OK) if call.function == Function::C_SetOperationState => {
-            OperationStatus { replaceable: SAVEABLE, ..started(SAVEABLE) }
+            OperationStatus { replaceable: SAVEABLE_OPERATIONS, ..started(SAVEABLE_OPERATIONS) }
         }
         (_, CKR_OK) if call.cancelled_operations() != 0 => before.restricted_to(!call.cancelled_operations()),
         (Class::Operation(kinds, OperationStep::Init), CKR_OK) => {

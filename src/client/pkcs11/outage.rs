@@ -179,7 +179,7 @@ impl CircuitBreaker {
     }
 
     /// Whether the services have been failing, without any response, for at least `MAX_OUTAGE_WAIT`.
-    pub fn has_failed_for_long(&self) -> bool {
+    pub fn has_exceeded_outage_wait(&self) -> bool {
         lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_OUTAGE_WAIT)
     }
 
@@ -296,10 +296,10 @@ mod tests {
         let breaker = breaker("accepts");
         breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, true);
         breaker.record_accepted_connection();
-        assert!(breaker.has_failed_for_long());
+        assert!(breaker.has_exceeded_outage_wait());
         breaker.record_failure(0, Instant::now(), true);
         breaker.record_accepted_connection();
-        assert!(!breaker.has_failed_for_long() && !breaker.is_failing());
+        assert!(!breaker.has_exceeded_outage_wait() && !breaker.is_failing());
     }
 
     #[test]

@@ -4,10 +4,10 @@
 //! host, that host must have caught up with these tokens. A host's changes replicate in order, so only its latest token
 //! is kept.
 
-use crate::pkcs11::connection::{CallError, host_of};
+use crate::pkcs11::connection::{CallError, host_index_of};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::recovery::request_with_input;
+use crate::pkcs11::recovery::build_request_with_input;
 use crate::pkcs11::slot::Slot;
 use cryptoki_sys::CKR_PENDING;
 use std::time::Instant;
@@ -22,28 +22,28 @@ pub struct WriteTracker {
     last: [(u64, Vec<u8>); MAX_HOSTS],
     /// For each host: an application, and how many of the changes it is known to have. This is tracked per application,
     /// because a host name with several addresses may lead to a different machine next time.
-    known: [(u64, u64); MAX_HOSTS],
+    replicated: [(u64, u64); MAX_HOSTS],
     /// Changes up to this sequence number are no longer waited for.
     abandoned: u64,
 }
 
 impl WriteTracker {
     pub fn for_child(&self) -> WriteTracker {
-        WriteTracker { known: Default::default(), ..self.clone() }
+        WriteTracker { replicated: Default::default(), ..self.clone() }
     }
 
     /// Records a change that was made through this application.
     pub fn add(&mut self, application: u64, write_token: Vec<u8>) {
         let had_all = self.is_caught_up(application);
         self.count += 1;
-        self.last[host_of(application)] = (self.count, write_token);
+        self.last[host_index_of(application)] = (self.count, write_token);
         if had_all {
-            self.known[host_of(application)] = (application, self.count);
+            self.replicated[host_index_of(application)] = (application, self.count);
         }
     }
 
     fn replicated_count(&self, application: u64) -> u64 {
-        let (known, count) = self.known[host_of(application)];
+        let (known, count) = self.replicated[host_index_of(application)];
         if known == application { count.max(self.abandoned) } else { self.abandoned }
     }
 
@@ -62,12 +62,13 @@ impl Slot {
     /// Waits until this application's host has replicated the program's changes. Returns `ApplicationEnded` if it lags
     /// behind and the caller should fail over to another host.
     pub(crate) fn catch_up(&self, application: u64) -> Result<(), CallError> {
-        let (host, start) = (host_of(application), Instant::now());
+        let (host, start) = (host_index_of(application), Instant::now());
         let (count, write_token) = {
             let state = locked(&self.state);
             (state.changes.count, state.changes.missing_write_tokens(application))
         };
-        let request = request_with_input(Function::CatchUp, vec![self.config.service_slot], &write_token);
+        let request =
+            build_request_with_input(Function::CatchUp, vec![self.config.service_slot], &write_token);
         let is_behind = !write_token.is_empty()
             && self.send_request(Destination::Application(application), &request)? == CKR_PENDING;
         if is_behind {
@@ -85,7 +86,7 @@ impl Slot {
         if is_behind {
             changes.abandoned = count.max(changes.abandoned);
         }
-        changes.known[host] = (application, count.max(changes.replicated_count(application)));
+        changes.replicated[host] = (application, count.max(changes.replicated_count(application)));
         Ok(())
     }
 }

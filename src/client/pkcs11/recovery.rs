@@ -3,7 +3,7 @@
 //!
 //! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{CallError, CallOptions, host_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_index_of};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::response::Response;
@@ -32,7 +32,7 @@ pub(crate) struct RemoteApplication {
 }
 
 /// Builds an internal request with an output buffer of `output_length` bytes at [`SCRATCH_ADDRESS`].
-pub(crate) fn request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
+pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
     let memory = (output_length > 0).then_some(MemoryRegion {
         address: SCRATCH_ADDRESS,
         length: output_length,
@@ -42,7 +42,7 @@ pub(crate) fn request(function: Function, words: Vec<u64>, output_length: usize)
 }
 
 /// Builds an internal request with this input at [`SCRATCH_ADDRESS`].
-pub(crate) fn request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
+pub(crate) fn build_request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
     let memory = MemoryRegion { address: SCRATCH_ADDRESS, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
@@ -50,7 +50,7 @@ pub(crate) fn request_with_input(function: Function, words: Vec<u64>, input: &[u
 impl ClientSlotState {
     /// Looks up an application. Returns `None` if a newer one has replaced it.
     pub(crate) fn application(&mut self, id: u64) -> Option<&mut RemoteApplication> {
-        self.applications[host_of(id)].as_mut().filter(|application| application.id == id)
+        self.applications[host_index_of(id)].as_mut().filter(|application| application.id == id)
     }
 
     fn is_up_to_date(&mut self, application: u64, needs_objects: bool) -> bool {
@@ -93,14 +93,14 @@ impl Slot {
     ) -> AttemptResult<RemoteSession> {
         {
             let mut state = locked(&self.state);
-            if let Some(remote) = self.existing_remote(&mut state, number, host)?
+            if let Some(remote) = self.find_remote_session(&mut state, number, host)?
                 && state.is_up_to_date(remote.application, needs_objects)
             {
                 return Ok(remote);
             }
         }
         let _recovery = locked(&self.recovery);
-        let remote = self.remote_session(number, host)?;
+        let remote = self.get_or_open_remote_session(number, host)?;
         self.catch_up(remote.application)?;
         self.sync_login(remote.application)?;
         if needs_objects {
@@ -109,23 +109,27 @@ impl Slot {
         Ok(remote)
     }
 
-    fn existing_remote(
+    fn find_remote_session(
         &self,
         state: &mut ClientSlotState,
         number: u64,
         host: usize,
     ) -> Result<Option<RemoteSession>> {
         let session = state.session(number)?;
-        session.retain_remotes(|application| self.hosts.has_application(application));
+        session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
         Ok(session.remote(host).copied())
     }
 
     /// Returns a session's server-side session at a host, and opens it if necessary. The caller must hold the
     /// `recovery` lock.
-    pub(crate) fn remote_session(&self, number: u64, host: usize) -> AttemptResult<RemoteSession> {
+    pub(crate) fn get_or_open_remote_session(
+        &self,
+        number: u64,
+        host: usize,
+    ) -> AttemptResult<RemoteSession> {
         let flags = {
             let mut state = locked(&self.state);
-            if let Some(remote) = self.existing_remote(&mut state, number, host)? {
+            if let Some(remote) = self.find_remote_session(&mut state, number, host)? {
                 return Ok(remote);
             }
             state.session(number)?.flags
@@ -134,7 +138,7 @@ impl Slot {
         if self.hosts.is_in_backoff(host) && self.hosts.can_fail_over(host) {
             return Err(CallError::ApplicationEnded);
         }
-        let remote = self.open_remote(flags, host)?;
+        let remote = self.open_remote_session(flags, host)?;
         let state = &mut *locked(&self.state);
         let Some(session) = state.sessions.get_mut(&number) else {
             state.spare.push((flags, remote));
@@ -146,12 +150,12 @@ impl Slot {
 
     /// Opens a server-side session at a host, or reuses a spare one. For a new application, also opens the anchor
     /// session. The caller must hold the `recovery` lock.
-    pub(crate) fn open_remote(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
+    pub(crate) fn open_remote_session(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
         let known = {
             let mut state = locked(&self.state);
             state.spare.retain(|(_, remote)| self.hosts.has_application(remote.application));
             let fits = |(spare, remote): &(CK_FLAGS, RemoteSession)| {
-                *spare == flags && host_of(remote.application) == host
+                *spare == flags && host_index_of(remote.application) == host
             };
             if let Some(index) = state.spare.iter().position(fits) {
                 return Ok(state.spare.swap_remove(index).1);
@@ -162,7 +166,7 @@ impl Slot {
         };
         let open = |flags| {
             let words = vec![self.config.service_slot, flags, 0, 0, SCRATCH_ADDRESS];
-            Request { wants_trailer: true, ..request(Function::C_OpenSession, words, 8) }
+            Request { wants_trailer: true, ..build_request(Function::C_OpenSession, words, 8) }
         };
         // Open the anchor session as read-write, because an officer cannot log in while a read-only session exists.
         let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));

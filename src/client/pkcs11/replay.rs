@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 
 /// Returns the requests that cancel exactly the operations in `flags`, which may include the search (CKF_FIND_OBJECTS).
 /// The caller fills in the session handle.
-pub fn cancellations(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
+pub fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
     // C_SessionCancel with CKF_VERIFY would cancel both the C_VerifyInit and the C_VerifySignatureInit operation. To
     // cancel only one, call its Init function with a null mechanism.
     let others = flags & !(CKF_VERIFY | VERIFY_SIGNATURE);
@@ -42,7 +42,7 @@ pub struct Replay {
 
 impl Replay {
     /// Checks the response to the entry with this index. Returns `DataInvalid` if it has unexpected output.
-    pub fn check(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
+    pub fn check_response(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
         let (operation, expected) = self.expected[index];
         if expected.is_none() && response.output().next().is_some() {
             return Err(Error::DataInvalid);
@@ -51,12 +51,15 @@ impl Replay {
             if operation & self.essential != 0 && self.error.is_none() {
                 response.log_reasons();
             }
-            self.fail(operation, if response.code == CKR_OK { CKR_DEVICE_ERROR } else { response.code });
+            self.mark_failed(
+                operation,
+                if response.code == CKR_OK { CKR_DEVICE_ERROR } else { response.code },
+            );
         }
         Ok(())
     }
 
-    pub fn fail(&mut self, operations: OperationSet, code: CK_RV) {
+    pub fn mark_failed(&mut self, operations: OperationSet, code: CK_RV) {
         self.failed |= operations;
         if operations & self.essential != 0 {
             self.error.get_or_insert(code);
@@ -65,7 +68,7 @@ impl Replay {
 
     /// Returns the error code for a call whose operation could not be rebuilt. The host's response to such a call is
     /// meaningless.
-    pub fn error_for(&self, call: &Call<'_>) -> Option<CK_RV> {
+    pub fn error_for_call(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),

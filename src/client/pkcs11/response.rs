@@ -8,9 +8,9 @@ use crate::protocol::{Reader, Writer};
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Error, Result};
 
-const FIELD_STATUS: usize = 1;
-const FIELD_OBJECT: usize = 2;
-const FIELD_REASON: usize = 3;
+const TRAILER_TAG_STATUS: usize = 1;
+const TRAILER_TAG_OBJECT: usize = 2;
+const TRAILER_TAG_REASON: usize = 3;
 
 /// A response that was checked to be well-formed.
 pub struct Response<'a> {
@@ -54,7 +54,7 @@ pub struct SealedObject<'a> {
 }
 
 impl OperationStatus {
-    fn sets(self) -> [OperationSet; 5] {
+    fn to_sets(self) -> [OperationSet; 5] {
         [self.active, self.private, self.replaceable, self.awaiting_pin, self.in_message]
     }
 
@@ -64,11 +64,11 @@ impl OperationStatus {
 
     /// Returns the status restricted to these operations.
     pub fn restricted_to(self, operations: OperationSet) -> Self {
-        Self::from_sets(self.sets().map(|set| set & operations))
+        Self::from_sets(self.to_sets().map(|set| set & operations))
     }
 
     pub fn union(self, other: Self) -> Self {
-        let (own, other) = (self.sets(), other.sets());
+        let (own, other) = (self.to_sets(), other.to_sets());
         Self::from_sets(std::array::from_fn(|index| own[index] | other[index]))
     }
 }
@@ -120,18 +120,18 @@ impl<'a> Trailer<'a> {
         for _ in 0..reader.count()? {
             let (tag, mut field) = (reader.count()?, Reader(reader.bytes()?));
             match tag {
-                FIELD_STATUS => {
+                TRAILER_TAG_STATUS => {
                     let mut sets = [0; 5];
                     for set in &mut sets {
                         *set = field.count()? as OperationSet;
                     }
                     trailer.status = Some(OperationStatus::from_sets(sets).restricted_to(sets[0]));
                 }
-                FIELD_OBJECT => {
+                TRAILER_TAG_OBJECT => {
                     let (handle, is_private) = (field.word()?, field.count()? != 0);
                     trailer.objects.push(SealedObject { handle, is_private, sealed: field.0 });
                 }
-                FIELD_REASON => {
+                TRAILER_TAG_REASON => {
                     let error = Error::of(field.word()? as CK_RV);
                     trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
                 }
@@ -150,17 +150,17 @@ impl<'a> Trailer<'a> {
         };
         to.count(self.status.iter().len() + self.objects.len() + self.reasons.len());
         if let Some(status) = self.status {
-            header(to, FIELD_STATUS, 5 * 4);
-            status.sets().into_iter().for_each(|set| to.count(set as usize));
+            header(to, TRAILER_TAG_STATUS, 5 * 4);
+            status.to_sets().into_iter().for_each(|set| to.count(set as usize));
         }
         for object in &self.objects {
-            header(to, FIELD_OBJECT, 8 + 4 + object.sealed.len());
+            header(to, TRAILER_TAG_OBJECT, 8 + 4 + object.sealed.len());
             to.word(object.handle);
             to.count(object.is_private.into());
             to.raw(object.sealed);
         }
         for (error, reason) in &self.reasons {
-            header(to, FIELD_REASON, 8 + reason.len());
+            header(to, TRAILER_TAG_REASON, 8 + reason.len());
             to.word(error.code());
             to.raw(reason.as_bytes());
         }

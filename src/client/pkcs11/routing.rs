@@ -30,7 +30,7 @@ impl Slot {
             let objects_are_pinned = state.objects_are_pinned;
             let session = state.session(number)?;
             if self.hosts.count() > 1 {
-                session.retain_remotes(|application| self.hosts.has_application(application));
+                session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
             }
             needs_objects |= session.operations.uses_session_objects;
             // Only the home host has the session objects, so operations that use them must move to that host.
@@ -47,7 +47,7 @@ impl Slot {
             Some(host) => host,
             None if self.hosts.count() == 1 => 0,
             None if needs_objects => self.home_host(),
-            None => self.hosts.least_busy(),
+            None => self.hosts.least_busy_host(),
         };
         Ok(Route { host, needs_objects })
     }
@@ -59,7 +59,7 @@ impl Slot {
         if let Some(home) = before.filter(|home| !self.hosts.is_in_backoff(*home)) {
             return home;
         }
-        let next = self.hosts.preferred();
+        let next = self.hosts.preferred_host();
         let mut state = locked(&self.state);
         // Another thread may already have chosen a new home host.
         let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
@@ -69,7 +69,7 @@ impl Slot {
 
     /// Returns another host for a write that the hosts in `refused` rejected because they are partitioned from their
     /// cluster.
-    pub(crate) fn alternative_host(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
+    pub(crate) fn find_alternative_host(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
         let is_pinned =
             call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned;
         self.hosts

@@ -1,9 +1,9 @@
 //! Object searches. C_FindObjectsInit fetches all results, so a search survives a restart of the service or a failover.
 
-use crate::pkcs11::connection::{CallError, host_of};
+use crate::pkcs11::connection::{CallError, host_index_of};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::recovery::{AttemptResult, SCRATCH_ADDRESS, request};
+use crate::pkcs11::recovery::{AttemptResult, SCRATCH_ADDRESS, build_request};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::RetryBackoff;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
@@ -13,21 +13,21 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
 /// The fictitious address at which C_FindObjects returns the number of results.
-const COUNT_ADDRESS: u64 = 8;
+const RESULT_COUNT_ADDRESS: u64 = 8;
 
 /// The number of search results fetched in the first round trip. Each further round trip fetches 16 times as many, up
 /// to `MAX_BATCH_SIZE`.
 const FIRST_BATCH_SIZE: usize = 256;
 const MAX_BATCH_SIZE: usize = 1 << 16;
-const MAX_RESULTS: usize = 1 << 28;
+const MAX_SEARCH_RESULTS: usize = 1 << 28;
 
-fn find_objects_request(session: u64, batch: usize) -> Request<'static> {
-    let mut find = request(
+fn build_find_objects_request(session: u64, batch: usize) -> Request<'static> {
+    let mut find = build_request(
         Function::C_FindObjects,
-        vec![session, SCRATCH_ADDRESS, batch as u64, COUNT_ADDRESS],
+        vec![session, SCRATCH_ADDRESS, batch as u64, RESULT_COUNT_ADDRESS],
         8 * batch,
     );
-    find.memory.push(MemoryRegion { address: COUNT_ADDRESS, length: 8, content: None });
+    find.memory.push(MemoryRegion { address: RESULT_COUNT_ADDRESS, length: 8, content: None });
     find
 }
 
@@ -38,14 +38,14 @@ impl Slot {
         if locked(&self.state).session(number)?.search_results.is_some() {
             return Err(call.argument_error.unwrap_or(Error::OperationActive));
         }
-        call.follow_up = Some(find_objects_request(0, FIRST_BATCH_SIZE));
+        call.follow_up = Some(build_find_objects_request(0, FIRST_BATCH_SIZE));
         let mut backoff = RetryBackoff::new(&self.hosts);
         let mut found = loop {
             let code = self.call(call, deliver)?;
             if code != CKR_OK {
                 return Ok(code);
             }
-            match self.fetch_all(call, number) {
+            match self.fetch_all_results(call, number) {
                 Ok(found) => break found,
                 Err(CallError::Refused(error)) => return Err(error),
                 Err(_) if backoff.wait() => {}
@@ -58,10 +58,10 @@ impl Slot {
     }
 
     /// Fetches all results of the search that this call has started.
-    fn fetch_all(&self, call: &Call<'_>, number: u64) -> AttemptResult<Vec<u64>> {
+    fn fetch_all_results(&self, call: &Call<'_>, number: u64) -> AttemptResult<Vec<u64>> {
         let remote = {
             let mut state = locked(&self.state);
-            let remote = state.session(number)?.remote(host_of(call.application));
+            let remote = state.session(number)?.remote(host_index_of(call.application));
             let remote = remote
                 .filter(|remote| remote.application == call.application)
                 .ok_or(CallError::ApplicationEnded)?;
@@ -76,7 +76,7 @@ impl Slot {
             let mut appended = Ok(0);
             self.send_requests(
                 Destination::Application(remote.application),
-                &[find_objects_request(remote.handle, batch)],
+                &[build_find_objects_request(remote.handle, batch)],
                 |response| {
                     appended = self.append_handles(response, &mut found);
                 },
@@ -93,7 +93,7 @@ impl Slot {
         }
         let list = || response.output().filter(|(address, _)| *address >= SCRATCH_ADDRESS);
         let count = list().map(|(_, bytes)| bytes.len() / 8).sum();
-        if found.len() + count > MAX_RESULTS {
+        if found.len() + count > MAX_SEARCH_RESULTS {
             return Err(
                 Error::DeviceRemoved.because("the service returned an impossible number of search results")
             );
@@ -116,7 +116,7 @@ impl Slot {
     }
 
     /// Implements C_FindObjects, from the results that the client has already fetched.
-    pub fn search_results(&self, number: u64, limit: usize) -> Result<Vec<u64>> {
+    pub fn take_search_results(&self, number: u64, limit: usize) -> Result<Vec<u64>> {
         let mut state = locked(&self.state);
         let found = state.session(number)?.search_results.as_mut().ok_or(Error::OperationNotInitialized)?;
         let rest = found.len().saturating_sub(limit);

@@ -1,11 +1,11 @@
 //! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
 //! opened at a host when a call first needs it (see `recovery`).
 
-use crate::pkcs11::connection::{CallError, host_of};
+use crate::pkcs11::connection::{CallError, host_index_of};
 use crate::pkcs11::function::{Function, OperationSet};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::operations::Operations;
-use crate::pkcs11::recovery::request;
+use crate::pkcs11::recovery::build_request;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
@@ -54,7 +54,7 @@ pub struct SessionInfo {
 
 impl Session {
     fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
-        let host = remote.map_or(0, |remote| host_of(remote.application));
+        let host = remote.map_or(0, |remote| host_index_of(remote.application));
         Session {
             flags,
             remotes: remote.into_iter().collect(),
@@ -74,21 +74,21 @@ impl Session {
     }
 
     pub fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
-        self.remotes.iter_mut().find(|remote| host_of(remote.application) == host)
+        self.remotes.iter_mut().find(|remote| host_index_of(remote.application) == host)
     }
 
     /// Forgets the remote sessions whose applications have ended.
-    pub fn retain_remotes(&mut self, is_alive: impl Fn(u64) -> bool) {
+    pub fn retain_live_remote_sessions(&mut self, is_alive: impl Fn(u64) -> bool) {
         self.remotes.retain(|remote| is_alive(remote.application));
         if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
-            self.operations.make_pending(!0);
+            self.operations.mark_pending_replay(!0);
         }
     }
 
     /// Moves the session's operations to this host, where they will be replayed.
-    pub fn move_to(&mut self, host: usize) {
+    pub fn move_to_host(&mut self, host: usize) {
         if host != self.host {
-            let left = self.operations.make_pending(!0);
+            let left = self.operations.mark_pending_replay(!0);
             self.cancel_at_host(left);
             self.host = host;
         }
@@ -103,7 +103,7 @@ impl Session {
     /// Replaces the session's operations with `pending`. Returns the previous operations, which are marked as pending
     /// replay.
     pub fn replace_operations(&mut self, pending: Operations) -> Operations {
-        let left = self.operations.make_pending(!0);
+        let left = self.operations.mark_pending_replay(!0);
         self.cancel_at_host(left);
         std::mem::replace(&mut self.operations, pending)
     }
@@ -156,7 +156,7 @@ impl Slot {
         let _recovery = locked(&self.recovery);
         let mut failures = 0;
         let remote = loop {
-            match self.open_remote(flags, self.hosts.preferred()) {
+            match self.open_remote_session(flags, self.hosts.preferred_host()) {
                 Ok(remote) => break Some(remote),
                 Err(CallError::Refused(error)) => return Err(error),
                 Err(_) if self.hosts.has_ever_responded() => break None,
@@ -166,7 +166,7 @@ impl Slot {
             }
         };
         let added = locked(&self.state).add_session(number, flags, remote);
-        added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote(remote)))
+        added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote_session(remote)))
     }
 
     /// Implements C_CloseSession.
@@ -181,7 +181,7 @@ impl Slot {
             has_objects && !is_last
         };
         if may_destroy_shared_keys {
-            self.send_deferred();
+            self.send_deferred_calls();
         }
         let mut recovery = None;
         let mut state = loop {
@@ -198,14 +198,14 @@ impl Slot {
             recovery = Some(locked(&self.recovery));
         };
         let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
-        if state.objects.remove_of_session(number) || session.has_unknown_objects {
+        if state.objects.remove_session_objects(number) || session.has_unknown_objects {
             state.generation += 1;
         } else if session.is_reusable() && state.spare.len() < MAX_SPARE_SESSIONS * self.hosts.count() {
             state.spare.extend(session.remotes.iter().map(|remote| (session.flags, *remote)));
             return Ok(());
         }
         drop(state);
-        session.remotes.iter().for_each(|remote| self.close_remote(*remote));
+        session.remotes.iter().for_each(|remote| self.close_remote_session(*remote));
         // Increment the generation again, because another thread may have used one of the session's keys before the
         // server-side sessions were closed.
         locked(&self.state).generation += 1;
@@ -214,8 +214,8 @@ impl Slot {
 
     /// Closes a server-side session. Errors are ignored, because a failure means that its application has already
     /// ended.
-    pub(crate) fn close_remote(&self, remote: RemoteSession) {
-        let close = request(Function::C_CloseSession, vec![remote.handle], 0);
+    pub(crate) fn close_remote_session(&self, remote: RemoteSession) {
+        let close = build_request(Function::C_CloseSession, vec![remote.handle], 0);
         let _ = self.send_request(Destination::Application(remote.application), &close);
     }
 
@@ -229,7 +229,7 @@ impl Slot {
     fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, ClientSlotState>) {
         state.clear_sessions();
         drop(state);
-        let close = request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
+        let close = build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
         for service in self.hosts.services() {
             if let Some(application) = service.current_application() {
                 let _ = self.send_request(Destination::Application(application), &close);

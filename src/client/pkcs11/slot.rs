@@ -5,14 +5,14 @@
 
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::function::{Class, Function, OperationStep, Retry};
-use crate::pkcs11::hosts::{LoadBalancer, Machine};
+use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
 use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedState;
 use crate::pkcs11::operations::InitArguments;
 use crate::pkcs11::read_your_writes::WriteTracker;
-use crate::pkcs11::recovery::{RemoteApplication, request};
+use crate::pkcs11::recovery::{RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::RetryBackoff;
 use crate::pkcs11::sessions::{RemoteSession, Session};
@@ -90,7 +90,7 @@ pub struct Call<'a> {
     /// The host that should get the next attempt.
     pub(crate) host: Option<usize>,
     /// The machines that may have executed the call without responding.
-    pub(crate) interrupted: Vec<Machine>,
+    pub(crate) interrupted: Vec<MachineId>,
     /// The server-side application that responded to the call.
     pub(crate) application: u64,
     /// A request for the same session that is pipelined after this call.
@@ -212,7 +212,7 @@ impl Slot {
     /// Ends the applications, with their sessions and logins. Does not wait for the service.
     pub fn disconnect(&self) {
         let mut last = Writer::default();
-        request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
+        build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
         self.hosts.services().for_each(|service| service.end_application(last.written()));
         self.wipe();
     }
@@ -232,7 +232,7 @@ impl Slot {
             call.function,
             Function::C_DestroyObject | Function::C_SetAttributeValue | Function::C_GetSessionValidationFlags
         ) {
-            self.send_deferred();
+            self.send_deferred_calls();
         }
         let _exclusive = calls.as_deref().filter(|_| call.is_exclusive()).map(locked);
         match call.function {
@@ -262,7 +262,7 @@ impl Slot {
         let mut state = locked(&self.state);
         let generation = state.generation;
         let operations = &mut state.session(number)?.operations;
-        let Some(kind) = operations.deferrable(call, generation) else { return Ok(false) };
+        let Some(kind) = operations.deferrable_operations(call, generation) else { return Ok(false) };
         let mut message = Writer::default();
         message.reserve(call.request.input_length(), self.check_allocation)?;
         call.request.write(&mut message);
@@ -272,7 +272,7 @@ impl Slot {
     }
 
     /// Sends the deferred calls of all sessions, before the keys that they use can change.
-    pub(crate) fn send_deferred(&self) {
+    pub(crate) fn send_deferred_calls(&self) {
         let waiting: Vec<_> = {
             let state = locked(&self.state);
             let waiting = state.sessions.iter().filter(|(_, session)| session.operations.has_deferred());
@@ -281,7 +281,7 @@ impl Slot {
         for (number, calls) in waiting {
             // A session with a call in progress sends its deferred calls itself.
             let Ok(_exclusive) = calls.try_lock() else { continue };
-            let cancel_nothing = request(Function::C_SessionCancel, vec![0, 0], 0);
+            let cancel_nothing = build_request(Function::C_SessionCancel, vec![0, 0], 0);
             // Ignore errors: the calls then stay deferred.
             let _ = self
                 .call(&mut Call::new(Function::C_SessionCancel, cancel_nothing, Some(number)), &mut |_| {
@@ -308,14 +308,14 @@ impl Slot {
 
     fn call_with_retries(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         if call.function.class() == Class::Create {
-            call.request.idempotency_key = self.idempotency_keys.next();
+            call.request.idempotency_key = self.idempotency_keys.next_key();
         }
         // The hosts that have rejected the call as write-protected.
         let mut read_only = Vec::new();
         let mut backoff = RetryBackoff::new(&self.hosts);
         loop {
             let route = self.route(call)?;
-            let attempted = self.attempt(call, route, deliver);
+            let attempted = self.attempt_call(call, route, deliver);
             call.host = None;
             let error = match attempted {
                 Ok(CKR_OBJECT_HANDLE_INVALID)
@@ -325,7 +325,7 @@ impl Slot {
                 }
                 Ok(CKR_TOKEN_WRITE_PROTECTED) => {
                     read_only.push(route.host);
-                    call.host = self.alternative_host(call, &read_only);
+                    call.host = self.find_alternative_host(call, &read_only);
                     if call.host.is_some() {
                         continue;
                     }

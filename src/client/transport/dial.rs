@@ -27,7 +27,7 @@ impl ConnectionTimeouts {
     pub const WITH_FAILOVER: ConnectionTimeouts = ConnectionTimeouts {
         connect: Duration::from_millis(1500),
         handshake: Duration::from_secs(20),
-        health_check: health::FAILOVER_TIMEOUT,
+        health_check: health::FAILOVER_HEALTH_CHECK_TIMEOUT,
     };
 
     /// The timeouts for a host when all others have failed. They stay fairly short, because the others may have
@@ -109,7 +109,7 @@ impl Dialer {
         timeouts: ConnectionTimeouts,
     ) -> io::Result<Stream> {
         match (address, target) {
-            (Address::Unix(path), _) => self.socket(path, timeouts),
+            (Address::Unix(path), _) => self.connect_unix_socket(path, timeouts),
             (Address::Tls(host), AddressChoice::Any(urgency)) => self.host(host, urgency, timeouts),
             (Address::Tls(host), AddressChoice::Pinned(peer)) => {
                 self.connect_to_any(host, &mut vec![peer], timeouts)
@@ -132,7 +132,7 @@ impl Dialer {
             let peer = address.host().zip(dialed.as_ref().ok().and_then(Stream::peer));
             let result = handshake(dialed);
             let (Err(_), Some((host, peer))) = (&result, peer) else { return result };
-            resolver::demote(host, peer);
+            resolver::demote_address(host, peer);
             let is_last =
                 refused.contains(&peer) || refused.len() + 1 >= resolver::cached_addresses(host).len();
             if is_last || matches!(target, AddressChoice::Pinned(_)) {
@@ -183,7 +183,7 @@ impl Dialer {
     ) -> io::Result<Stream> {
         let (deadline, mut failure) = (Instant::now() + timeouts.handshake, None);
         loop {
-            let tls = self.tls()?;
+            let tls = self.create_tls_client()?;
             let timeout = timeouts.connect.min(deadline.saturating_duration_since(Instant::now()));
             let (socket, peer) = match polling::connect(addresses, timeout) {
                 Ok(connected) => connected,
@@ -193,10 +193,10 @@ impl Dialer {
             stream.monitor(HealthMonitor::for_host(host, peer, timeouts.health_check))?;
             stream.set_deadline(Some(deadline))?;
             let Err(error) = stream.connect_tls(tls) else {
-                resolver::promote(host, peer);
+                resolver::promote_address(host, peer);
                 return Ok(stream);
             };
-            resolver::demote(host, peer);
+            resolver::demote_address(host, peer);
             // Reload the addresses, because health probes during the handshake may have reordered them.
             *addresses = resolver::cached_addresses(host)
                 .into_iter()
@@ -211,17 +211,17 @@ impl Dialer {
         }
     }
 
-    fn tls(&self) -> io::Result<rustls::ClientConnection> {
+    fn create_tls_client(&self) -> io::Result<rustls::ClientConnection> {
         match self.enrolment_host_key {
-            Some(host) => tls::client(&[host], None, self.slot.service_slot),
+            Some(host) => tls::create_client_connection(&[host], None, self.slot.service_slot),
             None => {
                 let identity = self.identity()?;
-                tls::client(&identity.hosts, Some(&identity), self.slot.service_slot)
+                tls::create_client_connection(&identity.hosts, Some(&identity), self.slot.service_slot)
             }
         }
     }
 
-    fn socket(&self, path: &Path, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
+    fn connect_unix_socket(&self, path: &Path, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
         let deadline = Instant::now() + timeouts.handshake;
         let stream = socket::open(path, timeouts.connect)?;
         self.slot.account.iter().try_for_each(|wanted| socket::check_peer_account(&stream, wanted))?;

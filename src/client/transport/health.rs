@@ -4,7 +4,7 @@
 //! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
-use crate::transport::polling::{ConnectAttempt, next_finished};
+use crate::transport::polling::{ConnectAttempt, wait_for_next_attempt};
 use crate::transport::resolver;
 use crate::transport::socket::open;
 use crate::transport::stream::{NO_SIGPIPE, Stream};
@@ -30,7 +30,7 @@ pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1
 pub const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The timeout of a health check while failover to another host is possible. It allows for one lost packet.
-pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
+pub(crate) const FAILOVER_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The timeout of a health probe that only checks whether a host or address is available again.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -39,7 +39,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAddr> {
     let start = |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok();
     let (mut attempts, mut responsive) = (addresses.iter().filter_map(start).collect(), Vec::new());
-    while let Some(finished) = next_finished(&mut attempts, None) {
+    while let Some(finished) = wait_for_next_attempt(&mut attempts, None) {
         let Ok(attempt) = finished else { continue };
         if attempt.events == PollFlags::IN {
             responsive.push(attempt.address);
@@ -63,11 +63,11 @@ pub(crate) fn is_socket_unresponsive(path: &Path, timeout: Duration) -> bool {
         stream.write_all(&[STATUS_REQUEST_BYTE])?;
         stream.read(&mut [0])
     });
-    result.is_err_and(|error| clarify_timeout(error).kind() == ErrorKind::TimedOut)
+    result.is_err_and(|error| normalize_timeout_error(error).kind() == ErrorKind::TimedOut)
 }
 
 /// Turns the `WouldBlock` of an expired socket timeout, whose message is misleading, into a readable `TimedOut` error.
-pub fn clarify_timeout(error: Error) -> Error {
+pub fn normalize_timeout_error(error: Error) -> Error {
     let hangs = error.kind() == ErrorKind::WouldBlock;
     if hangs { Error::new(ErrorKind::TimedOut, "the service did not respond in time") } else { error }
 }
@@ -116,7 +116,7 @@ impl HealthMonitor {
         let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
         let is_alive = match &self.endpoint {
             Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
-            Endpoint::Host(host, address) => is_worth_waiting_for(host, *address, timeout),
+            Endpoint::Host(host, address) => is_address_responsive(host, *address, timeout),
         };
         let hangs =
             "the service is hung: no response arrived, and it failed a health check on a separate connection";
@@ -126,15 +126,15 @@ impl HealthMonitor {
 
 /// Returns whether this address of a host responds within the timeout.
 ///
-/// If another address of the same name responds, this address gets only [`FAILOVER_TIMEOUT`], so that we fail over
+/// If another address of the same name responds, this address gets only [`FAILOVER_HEALTH_CHECK_TIMEOUT`], so that we fail over
 /// quickly. The other addresses must be probed first, because they may belong to the same stalled machine.
-fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
+fn is_address_responsive(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
     // Probe twice, because a packet may be lost.
     let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
     let mut others = resolver::cached_addresses(host);
     others.retain(|other| *other != address);
-    if !others.is_empty() && timeout > FAILOVER_TIMEOUT {
-        if responds(FAILOVER_TIMEOUT) {
+    if !others.is_empty() && timeout > FAILOVER_HEALTH_CHECK_TIMEOUT {
+        if responds(FAILOVER_HEALTH_CHECK_TIMEOUT) {
             return true;
         }
         // Probe this address once more together with the others, in case the machine has just resumed.
@@ -143,15 +143,15 @@ fn is_worth_waiting_for(host: &str, address: SocketAddr, mut timeout: Duration) 
             return true;
         }
         if let Some(other) = responsive.first() {
-            resolver::demote(host, address);
-            resolver::promote(host, *other);
+            resolver::demote_address(host, address);
+            resolver::promote_address(host, *other);
             return false;
         }
-        timeout = timeout.saturating_sub(FAILOVER_TIMEOUT + PROBE_TIMEOUT);
+        timeout = timeout.saturating_sub(FAILOVER_HEALTH_CHECK_TIMEOUT + PROBE_TIMEOUT);
     }
     let is_alive = responds(timeout);
     if !is_alive {
-        resolver::demote(host, address);
+        resolver::demote_address(host, address);
     }
     is_alive
 }

@@ -82,9 +82,11 @@ impl ClientIdentity {
         let mut pem =
             "# The identity of a Strongroom client, and the public keys of its trusted hosts. Keep this file \
              secret.\n".to_owned();
-        pem += &pem_section("PRIVATE KEY", &self.key);
-        pem += &pem_section("CERTIFICATE", &self.certificate);
-        self.hosts.iter().fold(pem, |pem, host| pem + &pem_section("PUBLIC KEY", &tls::encode_spki(host)))
+        pem += &format_pem_section("PRIVATE KEY", &self.key);
+        pem += &format_pem_section("CERTIFICATE", &self.certificate);
+        self.hosts
+            .iter()
+            .fold(pem, |pem, host| pem + &format_pem_section("PUBLIC KEY", &tls::encode_spki(host)))
     }
 
     fn signing_key(&self) -> Result<std::sync::Arc<dyn rustls::sign::SigningKey>> {
@@ -97,7 +99,7 @@ impl ClientIdentity {
     }
 }
 
-fn pem_section(tag: &str, der: &[u8]) -> String {
+fn format_pem_section(tag: &str, der: &[u8]) -> String {
     let lines: String = der.chunks(48).map(|line| BASE64_STANDARD.encode(line) + "\n").collect();
     format!("-----BEGIN {tag}-----\n{lines}-----END {tag}-----\n")
 }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The head start of each address over the next one: the "Connection Attempt Delay" of RFC 8305 §5.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits until one of the sockets is ready, and returns whether one is. Polls at least once, even after the deadline.
 fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
@@ -27,7 +27,11 @@ fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<b
 }
 
 /// Waits until the socket is ready for `events`, or has an error. Returns false at the deadline.
-pub(crate) fn is_ready(socket: &Socket, events: PollFlags, deadline: Option<Instant>) -> Result<bool> {
+pub(crate) fn wait_until_ready(
+    socket: &Socket,
+    events: PollFlags,
+    deadline: Option<Instant>,
+) -> Result<bool> {
     poll_until(&mut [PollFd::new(socket, events)], deadline)
 }
 
@@ -56,7 +60,7 @@ impl ConnectAttempt {
 
 /// Waits for the next attempt that is ready, has failed or has timed out, and removes it from the list. Returns `None`
 /// if the list is empty, or if the time `until` is reached first.
-pub(crate) fn next_finished(
+pub(crate) fn wait_for_next_attempt(
     attempts: &mut Vec<ConnectAttempt>,
     until: Option<Instant>,
 ) -> Option<Result<ConnectAttempt>> {
@@ -89,7 +93,10 @@ pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(So
             }
             None => {}
         }
-        match next_finished(&mut attempts, (waiting.len() > 0).then(|| Instant::now() + ATTEMPT_DELAY)) {
+        match wait_for_next_attempt(
+            &mut attempts,
+            (waiting.len() > 0).then(|| Instant::now() + CONNECTION_ATTEMPT_DELAY),
+        ) {
             Some(Ok(ConnectAttempt { socket, address, .. })) => {
                 socket.set_nonblocking(false)?;
                 return Ok((socket, address));

@@ -15,17 +15,17 @@ use strongroom_base::lock::locked;
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The process-wide DNS cache. Its lock is never held during a lookup, and is held during a fork (`fork::guard`).
-static CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
+static DNS_CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
 
 /// Runs a lookup with a shorter timeout than the system's.
-pub type WithShortTimeout = fn(&mut dyn FnMut());
+pub type ShortTimeoutWrapper = fn(&mut dyn FnMut());
 
-static WITH_SHORT_TIMEOUT: OnceLock<WithShortTimeout> = OnceLock::new();
+static SHORT_TIMEOUT_WRAPPER: OnceLock<ShortTimeoutWrapper> = OnceLock::new();
 
 /// Installs the wrapper that shortens a lookup's timeout, which needs unsafe code. Without it, all lookups use the
 /// system's timeout.
-pub fn set_short_timeout(wrapper: WithShortTimeout) {
-    let _ = WITH_SHORT_TIMEOUT.set(wrapper);
+pub fn set_short_timeout_wrapper(wrapper: ShortTimeoutWrapper) {
+    let _ = SHORT_TIMEOUT_WRAPPER.set(wrapper);
 }
 
 /// How urgently a call needs a DNS lookup.
@@ -74,7 +74,9 @@ impl DnsCacheEntry {
     fn update(&mut self, found: Result<Vec<SocketAddr>>) -> bool {
         self.error = found.as_ref().err().map(Error::to_string);
         let Some(found) = found.ok().filter(|found| !found.is_empty()) else { return false };
-        let new = interleaved(found.iter().copied().filter(|address| !self.addresses.contains(address)));
+        let new = interleave_address_families(
+            found.iter().copied().filter(|address| !self.addresses.contains(address)),
+        );
         self.addresses.retain(|address| found.contains(address));
         self.addresses.splice(..0, new.iter().copied());
         !new.is_empty()
@@ -82,7 +84,7 @@ impl DnsCacheEntry {
 }
 
 /// Alternates between IPv6 and IPv4, starting with the family that the system prefers (RFC 8305 §4). Drops duplicates.
-fn interleaved(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_address_families(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut ranked: Vec<(usize, SocketAddr)> = Vec::new();
     for address in addresses {
         if ranked.iter().all(|(_, other)| *other != address) {
@@ -95,10 +97,10 @@ fn interleaved(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 }
 
 pub(crate) fn lock() -> MutexGuard<'static, Vec<DnsCacheEntry>> {
-    locked(&CACHE)
+    locked(&DNS_CACHE)
 }
 
-fn with_name<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T {
+fn with_cache_entry<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T {
     let mut cache = lock();
     let index = cache.iter().position(|name| name.host == host).unwrap_or_else(|| {
         let addresses = host.parse().into_iter().collect();
@@ -111,7 +113,7 @@ fn with_name<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T {
 fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
     let mut found = Ok(Vec::new());
     let mut lookup = || found = host.to_socket_addrs().map(Iterator::collect);
-    match WITH_SHORT_TIMEOUT.get().filter(|_| is_short) {
+    match SHORT_TIMEOUT_WRAPPER.get().filter(|_| is_short) {
         Some(with_short_timeout) => with_short_timeout(&mut lookup),
         None => lookup(),
     }
@@ -124,14 +126,14 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     let mut is_dns_down = false;
     for host in hosts {
         let is_new = |name: &mut DnsCacheEntry| !std::mem::replace(&mut name.is_prefetched, true);
-        if with_name(host, |name| is_new(name) && name.addresses.is_empty()) && !is_dns_down {
+        if with_cache_entry(host, |name| is_new(name) && name.addresses.is_empty()) && !is_dns_down {
             let start = Instant::now();
             let found = look_up(host, true);
             is_dns_down = found.is_err() && start.elapsed() >= SLOW_LOOKUP_THRESHOLD;
             // Record only a successful lookup. After a failure, the first call may then look the name up again, with
             // the system's longer timeout.
             if found.is_ok() {
-                with_name(host, |name| {
+                with_cache_entry(host, |name| {
                     name.last_lookup = Some((Instant::now(), start.elapsed()));
                     name.update(found)
                 });
@@ -142,15 +144,15 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
 
 /// The cached addresses of `HOST:PORT`, the most promising first. Never resolves.
 pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
-    with_name(host, |name| name.addresses.clone())
+    with_cache_entry(host, |name| name.addresses.clone())
 }
 
 /// Returns the cached addresses, or looks the name up if there are none. A failed lookup is not repeated immediately.
 pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<SocketAddr>> {
-    if with_name(host, |name| name.addresses.is_empty() && name.is_lookup_due(LookupUrgency::Urgent)) {
+    if with_cache_entry(host, |name| name.addresses.is_empty() && name.is_lookup_due(LookupUrgency::Urgent)) {
         resolve(host, urgency == LookupUrgency::Optional);
     }
-    with_name(host, |name| match name.addresses.is_empty() {
+    with_cache_entry(host, |name| match name.addresses.is_empty() {
         true => Err(Error::new(
             ErrorKind::NotFound,
             name.error.as_deref().unwrap_or("the host name does not resolve to an address"),
@@ -161,7 +163,7 @@ pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<Socket
 
 /// Whether [`refresh`] would look the name up now.
 pub(crate) fn is_lookup_due(host: &str, urgency: LookupUrgency) -> bool {
-    with_name(host, |name| name.is_lookup_due(urgency))
+    with_cache_entry(host, |name| name.is_lookup_due(urgency))
 }
 
 /// Looks up a name whose cached addresses have failed, unless that was done recently. Returns whether it has new addresses.
@@ -175,43 +177,43 @@ pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
         }
         is_due
     };
-    with_name(host, claim) && resolve(host, true)
+    with_cache_entry(host, claim) && resolve(host, true)
 }
 
 fn resolve(host: &str, is_short: bool) -> bool {
     let start = Instant::now();
     let found = look_up(host, is_short);
-    with_name(host, |name| {
+    with_cache_entry(host, |name| {
         name.last_lookup = Some((Instant::now(), start.elapsed()));
         name.update(found)
     })
 }
 
 /// Moves an address that has responded to the front of the list.
-pub(crate) fn promote(host: &str, address: SocketAddr) {
-    with_name(host, |name| name.addresses.sort_by_key(|other| *other != address));
+pub(crate) fn promote_address(host: &str, address: SocketAddr) {
+    with_cache_entry(host, |name| name.addresses.sort_by_key(|other| *other != address));
 }
 
 /// Moves an address that has failed to the end of the list.
-pub(crate) fn demote(host: &str, address: SocketAddr) {
-    with_name(host, |name| name.addresses.sort_by_key(|other| *other == address));
+pub(crate) fn demote_address(host: &str, address: SocketAddr) {
+    with_cache_entry(host, |name| name.addresses.sort_by_key(|other| *other == address));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn list(text: &str) -> Vec<SocketAddr> {
+    fn parse_addresses(text: &str) -> Vec<SocketAddr> {
         text.split(' ').map(|address| address.parse().unwrap()).collect()
     }
 
     #[test]
     fn lookup_prepends_new_addresses_and_failure_keeps_the_cache() {
         let mut name = DnsCacheEntry::default();
-        assert!(name.update(Ok(list("[::1]:1 [::1]:2 [::1]:1 127.0.0.1:3"))));
-        assert_eq!(name.addresses, list("[::1]:1 127.0.0.1:3 [::1]:2"));
+        assert!(name.update(Ok(parse_addresses("[::1]:1 [::1]:2 [::1]:1 127.0.0.1:3"))));
+        assert_eq!(name.addresses, parse_addresses("[::1]:1 127.0.0.1:3 [::1]:2"));
         assert!(!name.update(Err(ErrorKind::TimedOut.into())) && !name.update(Ok(Vec::new())));
-        assert!(name.update(Ok(list("[::1]:2 127.0.0.1:3 127.0.0.1:4"))));
-        assert_eq!(name.addresses, list("127.0.0.1:4 127.0.0.1:3 [::1]:2"));
+        assert!(name.update(Ok(parse_addresses("[::1]:2 127.0.0.1:3 127.0.0.1:4"))));
+        assert_eq!(name.addresses, parse_addresses("127.0.0.1:4 127.0.0.1:3 [::1]:2"));
     }
 }

@@ -1,7 +1,7 @@
 //! A connection between a client and a service, at either end: a Unix socket, or TLS over TCP.
 
 use crate::transport::health::HealthMonitor;
-use crate::transport::polling::is_ready;
+use crate::transport::polling::wait_until_ready;
 use crate::transport::tls::to_io_error;
 use crate::transport::waiting::SpinReader;
 use rustix::event::PollFlags;
@@ -56,17 +56,18 @@ impl TimedSocket {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(Error::new(ErrorKind::TimedOut, "the connection timed out"));
             }
-            let result = match must_poll && !is_ready(&self.socket, events, self.wait_deadline(since))? {
-                true => Err(ErrorKind::WouldBlock.into()),
-                false => step(self),
-            };
+            let result =
+                match must_poll && !wait_until_ready(&self.socket, events, self.wait_deadline(since))? {
+                    true => Err(ErrorKind::WouldBlock.into()),
+                    false => step(self),
+                };
             match (result, &self.monitor) {
                 (Err(error), _) if error.kind() == ErrorKind::Interrupted => must_poll = true,
                 (Err(error), Some(monitor)) if is_timeout(&error) => {
                     // The health check opens a new connection, which can fail while this connection still works. So
                     // give up only if this socket is not ready either.
                     if let Err(error) = monitor.check(self.deadline)
-                        && !is_ready(&self.socket, events, Some(Instant::now()))?
+                        && !wait_until_ready(&self.socket, events, Some(Instant::now()))?
                     {
                         self.silent_since = since;
                         return Err(error);
@@ -74,7 +75,7 @@ impl TimedSocket {
                     since = Some(Instant::now());
                 }
                 (Err(error), None) if is_timeout(&error) => {
-                    return Err(crate::transport::health::clarify_timeout(error));
+                    return Err(crate::transport::health::normalize_timeout_error(error));
                 }
                 (done, _) => return done,
             }

@@ -49,7 +49,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 pub const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ED25519;
 
 /// Verifies the peer's handshake signature with the key in its certificate.
-pub fn verify(
+pub fn verify_handshake_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
@@ -60,7 +60,7 @@ pub fn verify(
 
 /// Creates a TLS client connection that trusts only these host keys. Without an identity, it can only be used for
 /// enrolment.
-pub(crate) fn client(
+pub(crate) fn create_client_connection(
     hosts: &[PublicKey],
     identity: Option<&ClientIdentity>,
     slot: u64,
@@ -160,7 +160,7 @@ impl ServerCertVerifier for PinnedKeyVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify(message, certificate, signature)
+        verify_handshake_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -22,18 +22,18 @@ impl InputGenerator {
     fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
-    fn below(&mut self, end: usize) -> usize {
-        self.0.below(end)
+    fn next_below(&mut self, end: usize) -> usize {
+        self.0.next_below(end)
     }
     fn choose<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
+        of[self.next_below(of.len())]
     }
     fn bytes(&mut self, length: usize) -> Vec<u8> {
         (0..length).map(|_| (self.next_u64() >> 32) as u8).collect()
     }
     /// Returns up to `max` random bytes.
     fn up_to(&mut self, max: usize) -> Vec<u8> {
-        let length = self.below(max + 1);
+        let length = self.next_below(max + 1);
         self.bytes(length)
     }
     fn array<const N: usize>(&mut self) -> [u8; N] {
@@ -43,8 +43,8 @@ impl InputGenerator {
     fn flip_bit(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut out = bytes.to_vec();
         if !out.is_empty() {
-            let position = self.below(out.len());
-            out[position] ^= 1 << self.below(8);
+            let position = self.next_below(out.len());
+            out[position] ^= 1 << self.next_below(8);
         }
         out
     }

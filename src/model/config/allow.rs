@@ -100,13 +100,13 @@ impl AllowSwitch {
 pub struct AllowedSwitches(u32);
 
 /// The bit that stores `approved_only`. It is higher than the bits that store the switches.
-const APPROVED_ONLY: u32 = 1 << 31;
+const APPROVED_ONLY_BIT: u32 = 1 << 31;
 
 impl AllowedSwitches {
     /// Adds `approved_only`. Fails if a switch is on that allows something FIPS 140-3 does not approve.
     pub(super) fn approved_only(self) -> ConfigResult<AllowedSwitches> {
         match self.switches().find(|switch| switch.is_unapproved()) {
-            None => Ok(AllowedSwitches(self.0 | APPROVED_ONLY)),
+            None => Ok(AllowedSwitches(self.0 | APPROVED_ONLY_BIT)),
             Some(switch) => Err(format!(
                 "approved_only = true and allow.{} = true contradict each other: {}",
                 switch.name(),
@@ -116,10 +116,10 @@ impl AllowedSwitches {
     }
 
     pub const fn is_approved_only(self) -> bool {
-        self.0 & APPROVED_ONLY != 0
+        self.0 & APPROVED_ONLY_BIT != 0
     }
 
-    pub const fn and(self, switch: AllowSwitch) -> AllowedSwitches {
+    pub const fn with_switch(self, switch: AllowSwitch) -> AllowedSwitches {
         AllowedSwitches(self.0 | 1 << switch as u32)
     }
 
@@ -137,7 +137,7 @@ impl AllowedSwitches {
     }
 
     /// Returns the names of the enabled switches for the audit log, preceded by `approved_only` if that is set.
-    pub fn rules(self) -> String {
+    pub fn names_for_audit_log(self) -> String {
         let approved = self.is_approved_only().then_some("approved_only");
         approved.into_iter().chain(self.switches().map(AllowSwitch::name)).collect::<Vec<_>>().join(" ")
     }
@@ -146,9 +146,9 @@ impl AllowedSwitches {
 /// The `[slot.allow]` table as parsed from the file, before validation.
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(transparent)]
-pub(super) struct FileAllow(BTreeMap<String, bool>);
+pub(super) struct RawAllowTable(BTreeMap<String, bool>);
 
-impl FileAllow {
+impl RawAllowTable {
     pub fn validate(self) -> ConfigResult<AllowedSwitches> {
         self.0.into_iter().try_fold(AllowedSwitches::default(), |allowed, (name, on)| {
             let switch = AllowSwitch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
@@ -156,7 +156,7 @@ impl FileAllow {
                 let known = known.join(", ");
                 format!("allow: unknown switch {name:?}; the valid switches are {known}")
             })?;
-            Ok(if on { allowed.and(*switch) } else { allowed })
+            Ok(if on { allowed.with_switch(*switch) } else { allowed })
         })
     }
 }

@@ -1,10 +1,10 @@
 //! The TOML schema of the configuration file, and its validation into a [`super::Config`].
 
 use super::address::ListenAddress;
-use super::allow::FileAllow;
-use super::kms::FileKms;
+use super::allow::RawAllowTable;
+use super::kms::RawKmsConfig;
 use super::paths::{data_directory, resolve_path, variable};
-use super::service::{Addresses, FileService};
+use super::service::{RawServiceAddresses, RawServiceConfig};
 use super::{
     Address, ClusterConfig, Config, ConfigResult, Defaults, Durability, KdfCost, PassphraseSource,
     RemoteSlot, ResetPolicy, SealConfig, SlotConfig,
@@ -22,11 +22,11 @@ pub(super) struct File {
     trace: Option<PathBuf>,
     log_level: Option<log::LevelFilter>,
     #[serde(default)]
-    slot: Vec<FileSlot>,
+    slot: Vec<RawSlotConfig>,
     #[serde(default)]
-    service: FileService,
+    service: RawServiceConfig,
     #[serde(default)]
-    kms: FileKms,
+    kms: RawKmsConfig,
 }
 
 impl File {
@@ -47,9 +47,9 @@ impl Config {
     pub(super) fn from_file(file: File, directory: &Path) -> ConfigResult<Config> {
         let (mut slots, mut remote) = (Vec::new(), Vec::new());
         let has_no_slots = file.slot.is_empty();
-        let file_slots = if has_no_slots { vec![FileSlot::default()] } else { file.slot };
+        let file_slots = if has_no_slots { vec![RawSlotConfig::default()] } else { file.slot };
         for (position, slot) in file_slots.into_iter().enumerate() {
-            match slot.remote(position, directory)? {
+            match slot.to_remote_slot(position, directory)? {
                 Some(slot) => remote.push(slot),
                 None => slots.push(slot.validate(position, directory)?),
             }
@@ -85,10 +85,10 @@ impl Config {
 
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
-struct FileSlot {
+struct RawSlotConfig {
     id: Option<u64>,
     path: Option<PathBuf>,
-    service: Option<Addresses>,
+    service: Option<RawServiceAddresses>,
     service_slot: Option<u64>,
     service_account: Option<String>,
     service_identity: Option<PathBuf>,
@@ -98,7 +98,7 @@ struct FileSlot {
     default_officer: Option<String>,
     max_failures: Option<u32>,
     min_pin_length: Option<usize>,
-    reset_policy: Option<PolicyName>,
+    reset_policy: Option<ResetPolicyName>,
     reset_threshold: Option<u32>,
     audit_syslog: Option<PathBuf>,
     defaults: Option<Defaults>,
@@ -107,17 +107,17 @@ struct FileSlot {
     #[serde(default)]
     approved_only: bool,
     #[serde(default)]
-    allow: FileAllow,
+    allow: RawAllowTable,
     #[serde(default)]
-    seal: FileSeal,
+    seal: RawSealConfig,
     #[serde(default)]
-    kdf: FileKdf,
-    cluster: Option<FileCluster>,
+    kdf: RawKdfConfig,
+    cluster: Option<RawClusterConfig>,
 }
 
 #[derive(Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
-struct FileCluster {
+struct RawClusterConfig {
     endpoints: Vec<String>,
     ca: PathBuf,
     certificate: PathBuf,
@@ -134,7 +134,7 @@ struct FileCluster {
 }
 
 /// Validates the `metrics` address of a table: it must be a loopback address unless `from_network` is set.
-pub(super) fn metrics_address(
+pub(super) fn validate_metrics_address(
     table: &str,
     metrics: Option<ListenAddress>,
     from_network: bool,
@@ -148,7 +148,7 @@ pub(super) fn metrics_address(
     Ok(metrics)
 }
 
-impl FileCluster {
+impl RawClusterConfig {
     fn validate(self, directory: &Path) -> ConfigResult<ClusterConfig> {
         let wrong = |reason: &str| format!("cluster: {reason}");
         if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
@@ -167,14 +167,14 @@ impl FileCluster {
             user,
             prefix: self.prefix.unwrap_or_else(|| "strongroom/".into()),
             durability: self.durability.unwrap_or(Durability::Quorum),
-            quorum_timeout_ms: value_in_range(
+            quorum_timeout_ms: validate_range_or_default(
                 "quorum_timeout_ms",
                 self.quorum_timeout_ms,
                 5000,
                 100,
                 600_000,
             )?,
-            metrics: metrics_address("cluster", self.metrics, self.metrics_from_network)?,
+            metrics: validate_metrics_address("cluster", self.metrics, self.metrics_from_network)?,
             background: self.background.unwrap_or(true),
         })
     }
@@ -182,29 +182,30 @@ impl FileCluster {
 
 #[derive(Clone, Copy, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
-enum PolicyName {
+enum ResetPolicyName {
     Keeps,
     Quorum,
     Destroys,
 }
 
-fn reset_policy(name: Option<PolicyName>, threshold: Option<u32>) -> ConfigResult<ResetPolicy> {
+fn parse_reset_policy(name: Option<ResetPolicyName>, threshold: Option<u32>) -> ConfigResult<ResetPolicy> {
     match (name, threshold) {
-        (Some(PolicyName::Quorum), threshold) => {
-            let (min, max) = (*ResetPolicy::THRESHOLDS.start(), *ResetPolicy::THRESHOLDS.end());
+        (Some(ResetPolicyName::Quorum), threshold) => {
+            let (min, max) =
+                (*ResetPolicy::QUORUM_THRESHOLD_RANGE.start(), *ResetPolicy::QUORUM_THRESHOLD_RANGE.end());
             Ok(ResetPolicy::Quorum {
-                threshold: value_in_range("reset_threshold", threshold, min, min, max)?,
+                threshold: validate_range_or_default("reset_threshold", threshold, min, min, max)?,
             })
         }
         (_, Some(_)) => Err("reset_threshold needs reset_policy = \"quorum\"".into()),
-        (Some(PolicyName::Destroys), None) => Ok(ResetPolicy::Destroys),
-        (Some(PolicyName::Keeps) | None, None) => Ok(ResetPolicy::Keeps),
+        (Some(ResetPolicyName::Destroys), None) => Ok(ResetPolicy::Destroys),
+        (Some(ResetPolicyName::Keeps) | None, None) => Ok(ResetPolicy::Keeps),
     }
 }
 
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
-struct FileSeal {
+struct RawSealConfig {
     key_file: Option<PathBuf>,
     credential: Option<String>,
     passphrase_file: Option<PathBuf>,
@@ -212,13 +213,13 @@ struct FileSeal {
 
 #[derive(Default, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
-struct FileKdf {
+struct RawKdfConfig {
     memory_kib: Option<u32>,
     passes: Option<u32>,
 }
 
 /// Returns the value, or the default if absent. Fails if it is outside `min..=max`.
-pub(super) fn value_in_range<T: PartialOrd + std::fmt::Display>(
+pub(super) fn validate_range_or_default<T: PartialOrd + std::fmt::Display>(
     name: &str,
     value: Option<T>,
     default: T,
@@ -232,7 +233,7 @@ pub(super) fn value_in_range<T: PartialOrd + std::fmt::Display>(
     Ok(value)
 }
 
-impl FileSeal {
+impl RawSealConfig {
     fn validate(self, token: &Path, directory: &Path) -> ConfigResult<SealConfig> {
         match (self.key_file, self.credential, self.passphrase_file) {
             (Some(key), None, None) => Ok(SealConfig::KeyFile(resolve_path(directory, &key))),
@@ -252,10 +253,10 @@ impl FileSeal {
 /// The maximum number of remote slots. It is limited because a session handle must encode its slot.
 const MAX_REMOTE_SLOTS: usize = 100;
 
-impl FileSlot {
+impl RawSlotConfig {
     /// Returns the slot's configuration if it is a remote slot, or `None` if it is local. A remote slot accepts no
     /// token options, because the server configures the token.
-    fn remote(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
+    fn to_remote_slot(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
                 (None, None, None) => Ok(None),
@@ -265,13 +266,13 @@ impl FileSlot {
                 }
             };
         };
-        let only = FileSlot {
+        let only = RawSlotConfig {
             id: self.id,
             service: self.service.clone(),
             service_slot: self.service_slot,
             service_account: self.service_account.clone(),
             service_identity: self.service_identity.clone(),
-            ..FileSlot::default()
+            ..RawSlotConfig::default()
         };
         if *self != only {
             return Err("a remote slot accepts only `id` and the options that begin with `service`".into());
@@ -288,16 +289,22 @@ impl FileSlot {
             _ => return Err("service_account applies only to a Unix socket, not to TLS hosts".into()),
         }
         Ok(Some(RemoteSlot {
-            id: value_in_range("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
+            id: validate_range_or_default("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
             service,
             identity: self.service_identity.as_ref().map(|file| resolve_path(directory, file)),
             account: self.service_account.clone(),
-            service_slot: value_in_range("service_slot", self.service_slot, 0, 0, i32::MAX as u64)?,
+            service_slot: validate_range_or_default(
+                "service_slot",
+                self.service_slot,
+                0,
+                0,
+                i32::MAX as u64,
+            )?,
         }))
     }
 
     fn validate(self, position: usize, directory: &Path) -> ConfigResult<SlotConfig> {
-        let id = value_in_range("slot id", self.id, position as u64, 0, i32::MAX as u64)?;
+        let id = validate_range_or_default("slot id", self.id, position as u64, 0, i32::MAX as u64)?;
         let path = match self.path {
             Some(path) => resolve_path(directory, &path),
             None => data_directory().join(format!("token-{id}.db")),
@@ -311,19 +318,25 @@ impl FileSlot {
             seal,
             default_user: self.default_user.unwrap_or_else(|| "user".into()),
             default_officer: self.default_officer.unwrap_or_else(|| "so".into()),
-            max_failures: value_in_range("max_failures", self.max_failures, 5, 1, 1000)?,
+            max_failures: validate_range_or_default("max_failures", self.max_failures, 5, 1, 1000)?,
             cluster: self.cluster.map(|cluster| cluster.validate(directory)).transpose()?,
             defaults: self.defaults,
             // Without `token_ivs`, a slot with `approved_only` could not encrypt with AES-GCM by C_Encrypt.
             token_ivs: self.token_ivs || self.approved_only,
             allow: if self.approved_only { allow.approved_only()? } else { allow },
             audit_syslog: self.audit_syslog.map(|socket| resolve_path(directory, &socket)),
-            min_pin_length: value_in_range("min_pin_length", self.min_pin_length, 4, 4, 255)?,
+            min_pin_length: validate_range_or_default("min_pin_length", self.min_pin_length, 4, 4, 255)?,
             kdf: KdfCost {
-                memory_kib: value_in_range("kdf.memory_kib", self.kdf.memory_kib, 65536, 8192, 4 << 20)?,
-                passes: value_in_range("kdf.passes", self.kdf.passes, 3, 1, 64)?,
+                memory_kib: validate_range_or_default(
+                    "kdf.memory_kib",
+                    self.kdf.memory_kib,
+                    65536,
+                    8192,
+                    4 << 20,
+                )?,
+                passes: validate_range_or_default("kdf.passes", self.kdf.passes, 3, 1, 64)?,
             },
-            reset_policy: reset_policy(self.reset_policy, self.reset_threshold)?,
+            reset_policy: parse_reset_policy(self.reset_policy, self.reset_threshold)?,
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::ConfigResult;
 use super::address::ListenAddress;
-use super::file::metrics_address;
+use super::file::validate_metrics_address;
 use super::paths::resolve_path;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ pub struct KmsAccessRule {
 
 impl KmsAccessRule {
     /// Whether this rule applies to the key.
-    fn is_for(&self, store: &str, key: &str) -> bool {
+    fn applies_to_key(&self, store: &str, key: &str) -> bool {
         self.store == store && self.key.as_ref().is_none_or(|own| own == key)
     }
 
@@ -70,8 +70,8 @@ impl KmsAccessRule {
 }
 
 /// Returns whether a KMS principal may use a key. Every rule that applies to the key must list the principal.
-pub fn may_use(allowed: &[KmsAccessRule], (store, key): (&str, &str), principal: &str) -> bool {
-    allowed.iter().filter(|one| one.is_for(store, key)).all(|one| one.matches_principal(principal))
+pub fn principal_may_use_key(allowed: &[KmsAccessRule], (store, key): (&str, &str), principal: &str) -> bool {
+    allowed.iter().filter(|one| one.applies_to_key(store, key)).all(|one| one.matches_principal(principal))
 }
 
 impl Default for KmsConfig {
@@ -105,7 +105,7 @@ impl Default for ClientNames {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct FileKms {
+pub(super) struct RawKmsConfig {
     address: Option<ListenAddress>,
     certificate: Option<PathBuf>,
     private_key: Option<PathBuf>,
@@ -121,7 +121,7 @@ pub(super) struct FileKms {
     allow: Vec<KmsAccessRule>,
 }
 
-impl FileKms {
+impl RawKmsConfig {
     pub fn validate(self, directory: &Path) -> ConfigResult<KmsConfig> {
         let client_names = match self.client_name {
             ClientNames::One(name) => vec![name],
@@ -138,7 +138,7 @@ impl FileKms {
             private_key: resolve(self.private_key),
             client_ca: resolve(self.client_ca),
             client_names,
-            metrics: metrics_address("kms", self.metrics, self.metrics_from_network)?,
+            metrics: validate_metrics_address("kms", self.metrics, self.metrics_from_network)?,
             users: self.user.into_iter().map(user).collect(),
             allowed: self.allow,
         })

@@ -2,7 +2,7 @@
 
 use super::ConfigResult;
 use super::address::ListenAddress;
-use super::file::{metrics_address, value_in_range};
+use super::file::{validate_metrics_address, validate_range_or_default};
 use super::paths::resolve_path;
 use crate::config::{Address, MAX_HOSTS};
 use serde::Deserialize;
@@ -64,12 +64,12 @@ impl Default for ServiceConfig {
 /// A slot's `service` option as written in the file: one address or a list.
 #[derive(Clone, Deserialize, PartialEq)]
 #[serde(untagged, expecting = "an address, or a list of addresses")]
-pub(super) enum Addresses {
+pub(super) enum RawServiceAddresses {
     One(String),
     Several(Vec<String>),
 }
 
-impl Addresses {
+impl RawServiceAddresses {
     pub fn validate(&self, directory: &Path) -> ConfigResult<Vec<Address>> {
         let address = |text: &String| {
             let address = match text.split_once(':') {
@@ -87,8 +87,8 @@ impl Addresses {
             })
         };
         let all: Vec<Address> = match self {
-            Addresses::One(text) => vec![address(text)?],
-            Addresses::Several(texts) => texts.iter().map(address).collect::<ConfigResult<_>>()?,
+            RawServiceAddresses::One(text) => vec![address(text)?],
+            RawServiceAddresses::Several(texts) => texts.iter().map(address).collect::<ConfigResult<_>>()?,
         };
         let are_hosts = all.iter().all(|address| matches!(address, Address::Tls(_)));
         if !(1..=if are_hosts { MAX_HOSTS } else { 1 }).contains(&all.len()) {
@@ -103,7 +103,7 @@ impl Addresses {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct FileService {
+pub(super) struct RawServiceConfig {
     socket: Option<PathBuf>,
     listen: Option<ListenAddress>,
     connections: Option<u32>,
@@ -117,23 +117,23 @@ pub(super) struct FileService {
     client: Vec<ClientConfig>,
 }
 
-impl FileService {
+impl RawServiceConfig {
     pub fn validate(self, directory: &Path) -> ConfigResult<ServiceConfig> {
         let defaults = ServiceConfig::default();
         let optional = |name, value: Option<u32>, min, max| {
-            value.map(|value| value_in_range(name, Some(value), value, min, max)).transpose()
+            value.map(|value| validate_range_or_default(name, Some(value), value, min, max)).transpose()
         };
         Ok(ServiceConfig {
             socket: self.socket.map_or(defaults.socket, |socket| resolve_path(directory, &socket)),
             listen: self.listen.map(|address| address.0),
-            connections: value_in_range(
+            connections: validate_range_or_default(
                 "service.connections",
                 self.connections,
                 defaults.connections,
                 1,
                 100_000,
             )?,
-            request_mib: value_in_range(
+            request_mib: validate_range_or_default(
                 "service.request_mib",
                 self.request_mib,
                 defaults.request_mib,
@@ -142,7 +142,7 @@ impl FileService {
             )?,
             memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,
             login_hours: optional("service.login_hours", self.login_hours, 1, 8760)?,
-            metrics: metrics_address("service", self.metrics, self.metrics_from_network)?,
+            metrics: validate_metrics_address("service", self.metrics, self.metrics_from_network)?,
             clients: self.client,
         })
     }

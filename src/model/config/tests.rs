@@ -112,7 +112,7 @@ fn cluster_requires_tls_and_defaults_to_quorum() {
 }
 
 #[test]
-fn foreign_parameters_are_ignored() {
+fn nss_initialization_parameters_are_ignored() {
     assert_eq!(find(Some("configdir='sql:/nowhere' certPrefix=''")), find(None));
     assert_eq!(find(Some("config=/some/where.toml")), Some("/some/where.toml".into()));
 }
@@ -181,7 +181,10 @@ fn approved_only_conflicts_with_unapproved_switches() {
     assert!(!slot("approved_only = false").unwrap().allow.is_approved_only());
     let strict = slot("approved_only = true\n[slot.allow]\nloosening = true").unwrap();
     assert!(strict.allow.is_approved_only() && strict.allow.has(AllowSwitch::Loosening) && strict.token_ivs);
-    assert_eq!((&*strict.allow.names(), &*strict.allow.rules()), ("loosening", "approved_only loosening"));
+    assert_eq!(
+        (&*strict.allow.names(), &*strict.allow.names_for_audit_log()),
+        ("loosening", "approved_only loosening")
+    );
     for switch in AllowSwitch::ALL {
         let both = slot(&format!("approved_only = true\n[slot.allow]\n{} = true", switch.name()));
         assert_eq!(both.is_err(), switch.is_unapproved(), "{}", switch.name());
@@ -201,6 +204,6 @@ fn kms_access_rules_deny_unlisted_principals() {
         (("nile", "other"), "arn:b:role/any", false),
         (("rhine", "pay"), "arn:b:role/any", true),
     ] {
-        assert_eq!(may_use(&allowed, key, principal), may, "{key:?} {principal}");
+        assert_eq!(principal_may_use_key(&allowed, key, principal), may, "{key:?} {principal}");
     }
 }

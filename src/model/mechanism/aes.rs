@@ -1,9 +1,11 @@
 //! AES (PKCS#11 3.2 §6.13, §6.14): block modes, CMAC, key wrap; GCM is in `gcm`.
 
 use super::blocks::{BlockMode, BufferedBlockCipher};
-use super::gcm::{gcm, gcm_for_data};
-use super::operation::{BufferedTransform, MacVerify, Stream, run};
-use super::{Key, Mechanism, MessageShape, ParamShape, Params, Transform, cmac::cmac, row, secret};
+use super::gcm::{gcm, start_gcm_for_data};
+use super::operation::{BufferedTransform, MacVerifier, Stream, run_transform};
+use super::{
+    Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, cmac::start_cmac, row, secret,
+};
 use crate::config::AllowSwitch;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -11,26 +13,26 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::BlockCipher;
 use strongroom_crypto::{Direction, Mode, Secret};
 
-const KEYS: &[u64] = &[CKK_AES];
-const SIZES: (u64, u64) = (16, 32);
-const BLOCK: usize = 16;
+const KEY_TYPES: &[u64] = &[CKK_AES];
+const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
+const BLOCK_SIZE: usize = 16;
 
-impl BlockMode<BLOCK> for BlockCipher {
+impl BlockMode<BLOCK_SIZE> for BlockCipher {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         BlockCipher::update(self, input, out)
     }
 }
 
-fn ecb(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_ecb(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Ecb, direction, key.value(), &[])?, direction))
 }
 
-fn cbc(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_cbc(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction))
 }
 
-fn cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(BufferedBlockCipher::start_padded(
         BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?,
@@ -39,7 +41,7 @@ fn cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dy
     ))
 }
 
-fn ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Ctr { counter_bits, block } = params else { return Err(Error::MechanismParamInvalid) };
     let mode = Mode::Ctr { counter_bits };
     let mut cipher = BlockCipher::new(mode, direction, key.value(), &block)?;
@@ -48,13 +50,13 @@ fn ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Tr
 
 /// Starts AES key wrap as a cipher: RFC 5649 if `padded`, otherwise RFC 3394. Only the default initial value is
 /// accepted.
-fn key_wrap(
+fn start_key_wrap(
     key: Arc<Key>,
     params: &Params,
     padded: bool,
     direction: Direction,
 ) -> Result<Box<dyn Transform>> {
-    check_iv(params, padded)?;
+    check_key_wrap_iv(params, padded)?;
     let copy = |output: &[u8], out: &mut [u8]| {
         out.get_mut(..output.len()).ok_or(Error::GeneralError)?.copy_from_slice(output);
         Ok(output.len())
@@ -64,7 +66,7 @@ fn key_wrap(
             |input| input.next_multiple_of(8) + 8,
             move |input, out| copy(&key.aes_key_wrap()?.wrap(padded, input)?, out),
         )),
-        Direction::Decrypt => Box::new(BufferedTransform::unpadding(
+        Direction::Decrypt => Box::new(BufferedTransform::with_padding_removal(
             if padded { 7 } else { 0 },
             |input| input.saturating_sub(8),
             move |input, out| copy(&key.aes_key_wrap()?.unwrap(padded, input)?, out),
@@ -72,14 +74,18 @@ fn key_wrap(
     })
 }
 
-pub(super) fn wrap_plain(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    key_wrap(key, &params, false, direction)
+pub(super) fn start_unpadded_key_wrap(
+    key: Arc<Key>,
+    params: Params,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    start_key_wrap(key, &params, false, direction)
 }
 
 /// Wraps a key by RFC 3394, which needs at least 16 bytes in multiples of 8, so the key is padded with zeros (PKCS#11
 /// 3.2 §6.13.7).
-pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    check_iv(&params, false)?;
+pub(super) fn wrap_key_zero_padded(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+    check_key_wrap_iv(&params, false)?;
     if plain.len() >= 16 && plain.len().is_multiple_of(8) {
         return key.aes_key_wrap()?.wrap(false, plain);
     }
@@ -89,7 +95,7 @@ pub(super) fn wrap_key_plain(key: &Arc<Key>, params: Params, plain: &[u8]) -> Re
 }
 
 /// Fails if the parameter specifies an IV other than the default initial value of AES key wrap.
-fn check_iv(params: &Params, padded: bool) -> Result<()> {
+fn check_key_wrap_iv(params: &Params, padded: bool) -> Result<()> {
     let standard: &[u8] = if padded { &[0xa6, 0x59, 0x59, 0xa6] } else { &[0xa6; 8] };
     match params {
         Params::None => Ok(()),
@@ -99,23 +105,27 @@ fn check_iv(params: &Params, padded: bool) -> Result<()> {
 }
 
 fn wrap_key_padded(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    check_iv(&params, true)?;
+    check_key_wrap_iv(&params, true)?;
     key.aes_key_wrap()?.wrap(true, plain)
 }
 
 fn unwrap_key(key: &Arc<Key>, params: &Params, padded: bool, wrapped: &[u8]) -> Result<Secret> {
-    check_iv(params, padded)?;
+    check_key_wrap_iv(params, padded)?;
     key.aes_key_wrap()?.unwrap(padded, wrapped)
 }
 
-pub(super) fn wrap_padded(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    key_wrap(key, &params, true, direction)
+pub(super) fn start_padded_key_wrap(
+    key: Arc<Key>,
+    params: Params,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    start_key_wrap(key, &params, true, direction)
 }
 
 /// Starts RFC 3394 key wrap with PKCS#7 padding, which adds 1 to 8 bytes to reach a multiple of 8. Unwrapping
 /// authenticates the data before the padding is checked, so there is no padding oracle. `max_padding` is the longest
 /// padding that unwrapping accepts.
-fn key_wrap_pkcs7(
+fn start_pkcs7_key_wrap_with_limit(
     key: Arc<Key>,
     params: &Params,
     direction: Direction,
@@ -137,7 +147,7 @@ fn key_wrap_pkcs7(
                 Ok(output.len())
             },
         )),
-        Direction::Decrypt => Box::new(BufferedTransform::unpadding(
+        Direction::Decrypt => Box::new(BufferedTransform::with_padding_removal(
             max_padding - 1,
             |input| input.saturating_sub(9),
             move |input, out| {
@@ -158,18 +168,22 @@ fn key_wrap_pkcs7(
     })
 }
 
-pub(super) fn wrap_pkcs7(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    key_wrap_pkcs7(key, &params, direction, 8)
-}
-
-/// Wraps and unwraps like AWS CloudHSM's mechanism. Its documentation says that it adds "at least 8 bytes", so up to
-/// 16 are removed.
-pub(super) fn wrap_pkcs5_cloudhsm(
+pub(super) fn start_pkcs7_key_wrap(
     key: Arc<Key>,
     params: Params,
     direction: Direction,
 ) -> Result<Box<dyn Transform>> {
-    key_wrap_pkcs7(key, &params, direction, 16)
+    start_pkcs7_key_wrap_with_limit(key, &params, direction, 8)
+}
+
+/// Wraps and unwraps like AWS CloudHSM's mechanism. Its documentation says that it adds "at least 8 bytes", so up to
+/// 16 are removed.
+pub(super) fn start_cloudhsm_pkcs5_key_wrap(
+    key: Arc<Key>,
+    params: Params,
+    direction: Direction,
+) -> Result<Box<dyn Transform>> {
+    start_pkcs7_key_wrap_with_limit(key, &params, direction, 16)
 }
 
 /// Defines the mechanism table row for a cipher that can also wrap keys.
@@ -178,43 +192,43 @@ macro_rules! wrapping {
         wrapping!($id, $shape, $approved, $cipher, $cipher $(, $field: $value)*)
     };
     ($id:ident, $shape:expr, $approved:expr, $cipher:ident, $of_data:ident $(, $field:ident: $value:expr)*) => {
-        row!($id, $shape, KEYS, SIZES, $approved,
+        row!($id, $shape, KEY_TYPES, KEY_SIZE_RANGE, $approved,
             $($field: $value,)*
             cipher: $of_data,
-            wrap: |key, params, plain| run($cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
-            unwrap: |key, params, wrapped| run($cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))
+            wrap: |key, params, plain| run_transform($cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
+            unwrap: |key, params, wrapped| run_transform($cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_AES_KEY_GEN, ParamShape::None, KEYS, SIZES, true, generate: |_, template| {
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_AES_KEY_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate: |_, template| {
         secret::generate(template, |length| matches!(length, 16 | 24 | 32))
     }),
-    row!(CKM_AES_ECB, ParamShape::None, KEYS, SIZES, true, cipher: ecb),
-    wrapping!(CKM_AES_CBC, ParamShape::Iv(BLOCK), true, cbc,
+    row!(CKM_AES_ECB, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, cipher: start_ecb),
+    wrapping!(CKM_AES_CBC, ParamShape::Iv(BLOCK_SIZE), true, start_cbc,
         wrap_needs: AllowSwitch::UnauthenticatedWrap, unwrap_needs: AllowSwitch::UnauthenticatedWrap),
-    wrapping!(CKM_AES_CBC_PAD, ParamShape::Iv(BLOCK), true, cbc_pad,
+    wrapping!(CKM_AES_CBC_PAD, ParamShape::Iv(BLOCK_SIZE), true, start_cbc_pad,
         wrap_needs: AllowSwitch::UnauthenticatedWrap, unwrap_needs: AllowSwitch::UnauthenticatedWrap),
-    row!(CKM_AES_CTR, ParamShape::Ctr, KEYS, SIZES, true, cipher: ctr),
-    wrapping!(CKM_AES_GCM, ParamShape::Gcm, true, gcm, gcm_for_data,
-        message: MessageShape::Gcm, wrap_needs: AllowSwitch::CallerNonceWrap),
-    row!(CKM_AES_CMAC, ParamShape::None, KEYS, SIZES, true,
-        sign: |key, params| cmac(key, params, false),
-        verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, false)?)))),
-    row!(CKM_AES_CMAC_GENERAL, ParamShape::MacLength, KEYS, SIZES, true,
-        sign: |key, params| cmac(key, params, true),
-        verify: |key, params| Ok(Box::new(MacVerify(cmac(key, params, true)?)))),
-    row!(CKM_AES_KEY_WRAP, ParamShape::OptionalIv(8), KEYS, SIZES, true,
-        cipher: wrap_plain,
-        wrap: wrap_key_plain,
+    row!(CKM_AES_CTR, ParamShape::Ctr, KEY_TYPES, KEY_SIZE_RANGE, true, cipher: start_ctr),
+    wrapping!(CKM_AES_GCM, ParamShape::Gcm, true, gcm, start_gcm_for_data,
+        message: MessageParamsType::Gcm, wrap_needs: AllowSwitch::CallerNonceWrap),
+    row!(CKM_AES_CMAC, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true,
+        sign: |key, params| start_cmac(key, params, false),
+        verify: |key, params| Ok(Box::new(MacVerifier(start_cmac(key, params, false)?)))),
+    row!(CKM_AES_CMAC_GENERAL, ParamShape::MacLength, KEY_TYPES, KEY_SIZE_RANGE, true,
+        sign: |key, params| start_cmac(key, params, true),
+        verify: |key, params| Ok(Box::new(MacVerifier(start_cmac(key, params, true)?)))),
+    row!(CKM_AES_KEY_WRAP, ParamShape::OptionalIv(8), KEY_TYPES, KEY_SIZE_RANGE, true,
+        cipher: start_unpadded_key_wrap,
+        wrap: wrap_key_zero_padded,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, false, wrapped)),
-    row!(CKM_AES_KEY_WRAP_KWP, ParamShape::OptionalIv(4), KEYS, SIZES, true,
-        cipher: wrap_padded,
+    row!(CKM_AES_KEY_WRAP_KWP, ParamShape::OptionalIv(4), KEY_TYPES, KEY_SIZE_RANGE, true,
+        cipher: start_padded_key_wrap,
         wrap: wrap_key_padded,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
-    row!(CKM_AES_KEY_WRAP_PAD, ParamShape::OptionalIv(4), KEYS, SIZES, true,
-        cipher: wrap_padded,
+    row!(CKM_AES_KEY_WRAP_PAD, ParamShape::OptionalIv(4), KEY_TYPES, KEY_SIZE_RANGE, true,
+        cipher: start_padded_key_wrap,
         wrap: wrap_key_padded,
         unwrap: |key, params, wrapped| unwrap_key(key, &params, true, wrapped)),
-    wrapping!(CKM_AES_KEY_WRAP_PKCS7, ParamShape::OptionalIv(8), true, wrap_pkcs7),
+    wrapping!(CKM_AES_KEY_WRAP_PKCS7, ParamShape::OptionalIv(8), true, start_pkcs7_key_wrap),
 ];

@@ -1,8 +1,8 @@
 //! Less common modes of AES (PKCS#11 3.2 §6.10, §6.13): CFB, OFB, CCM, GMAC.
 
-use super::gcm::check_gcm;
-use super::operation::{BufferedTransform, MacVerify, Stream, run};
-use super::{Key, Mechanism, MessageShape, ParamShape, Params, Transform, row};
+use super::gcm::check_gcm_params;
+use super::operation::{BufferedTransform, MacVerifier, Stream, run_transform};
+use super::{Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, row};
 use crate::config::AllowSwitch;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::{BlockCipher, ccm};
 use strongroom_crypto::{Direction, Mode};
 
-const KEYS: &[u64] = &[CKK_AES];
-const SIZES: (u64, u64) = (16, 32);
+const KEY_TYPES: &[u64] = &[CKK_AES];
+const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
 
 fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
@@ -21,7 +21,7 @@ fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result
 
 /// Starts AES-CCM. It needs the data length up front, so input is buffered and must match the length in the parameter.
 /// With `wraps`, the data is a key, whose length the parameter does not specify (§6.13.4).
-fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> Result<Box<dyn Transform>> {
+fn start_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> Result<Box<dyn Transform>> {
     let Params::Ccm { data_length, nonce, aad, tag_length } = params else {
         return Err(Error::MechanismParamInvalid);
     };
@@ -64,9 +64,9 @@ fn aes_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -> 
 }
 
 /// Starts GMAC: the GCM tag over additional data only. The input is that data, so the parameter must not contain any.
-fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+fn start_gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
-    check_gcm(&iv, tag_bits)?;
+    check_gcm_params(&iv, tag_bits)?;
     if !aad.is_empty() {
         return Err(Error::MechanismParamInvalid);
     }
@@ -82,27 +82,27 @@ fn gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
 
 macro_rules! stream {
     ($id:ident, $mode:ident) => {
-        row!($id, ParamShape::Iv(16), KEYS, SIZES, true,
+        row!($id, ParamShape::Iv(16), KEY_TYPES, KEY_SIZE_RANGE, true,
             cipher: |key, params, direction| stream(&key, params, Mode::$mode, direction))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
+pub const MECHANISMS: &[Mechanism] = &[
     stream!(CKM_AES_CFB128, Cfb128),
     stream!(CKM_AES_CFB8, Cfb8),
     stream!(CKM_AES_CFB1, Cfb1),
     stream!(CKM_AES_OFB, Ofb),
-    row!(CKM_AES_CCM, ParamShape::Ccm, KEYS, SIZES, true,
-        message: MessageShape::Ccm,
+    row!(CKM_AES_CCM, ParamShape::Ccm, KEY_TYPES, KEY_SIZE_RANGE, true,
+        message: MessageParamsType::Ccm,
         wrap_needs: AllowSwitch::CallerNonceWrap,
-    cipher: |key, params, direction| aes_ccm(key, params, direction, false),
-    wrap: |key, params, plain| run(aes_ccm(Arc::clone(key), params, Direction::Encrypt, true)?, plain),
+    cipher: |key, params, direction| start_ccm(key, params, direction, false),
+    wrap: |key, params, plain| run_transform(start_ccm(Arc::clone(key), params, Direction::Encrypt, true)?, plain),
     unwrap: |key, params, wrapped| {
-        run(aes_ccm(Arc::clone(key), params, Direction::Decrypt, true)?, wrapped)
+        run_transform(start_ccm(Arc::clone(key), params, Direction::Decrypt, true)?, wrapped)
     }),
     // FIPS approves GMAC only with nonces that the token generates. Here the caller chooses the nonce, so it is not
     // approved.
-    row!(CKM_AES_GMAC, ParamShape::Gcm, KEYS, SIZES, false,
-        sign: gmac,
-        verify: |key, params| Ok(Box::new(MacVerify(gmac(key, params)?)))),
+    row!(CKM_AES_GMAC, ParamShape::Gcm, KEY_TYPES, KEY_SIZE_RANGE, false,
+        sign: start_gmac,
+        verify: |key, params| Ok(Box::new(MacVerifier(start_gmac(key, params)?)))),
 ];

@@ -20,16 +20,16 @@ const MIN_LEGACY_STRENGTH: u64 = 80;
 
 /// The error for something that is not approved, and the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unapproved(pub Error, pub &'static str);
+pub struct ApprovalFailure(pub Error, pub &'static str);
 
-impl Unapproved {
+impl ApprovalFailure {
     /// Converts to the error that a slot with `approved_only` returns.
-    pub fn refused(self) -> Error {
+    pub fn into_error(self) -> Error {
         self.0.because(format_args!("{} (the slot has `approved_only = true`)", self.1))
     }
 }
 
-type Verdict = Result<(), Unapproved>;
+type ApprovalResult = Result<(), ApprovalFailure>;
 
 /// An operation to check for approval (a "service" in FIPS 140-3).
 pub struct FipsService<'a> {
@@ -43,8 +43,8 @@ pub struct FipsService<'a> {
 }
 
 impl FipsService<'_> {
-    pub fn check(&self) -> Verdict {
-        mechanism(self.mechanism)?;
+    pub fn check(&self) -> ApprovalResult {
+        check_mechanism(self.mechanism)?;
         check_params(self.params, self.usage)?;
         if let Some(key) = self.key {
             self.check_key(key)?;
@@ -57,24 +57,25 @@ impl FipsService<'_> {
         if raw && !matches!(self.derived_key_type, None | Some(CKK_GENERIC_SECRET | CKK_HKDF)) {
             let reason =
                 "the result of a key agreement without a KDF must be a generic secret or an HKDF key";
-            return Err(Unapproved(Error::TemplateInconsistent, reason));
+            return Err(ApprovalFailure(Error::TemplateInconsistent, reason));
         }
         Ok(())
     }
 
     /// Checks the key's type and strength, and the parameter rules that depend on the key.
-    fn check_key(&self, key: &Key) -> Verdict {
-        check_key_type(key.object()).map_err(|reason| Unapproved(Error::KeyFunctionNotPermitted, reason))?;
-        let bits = strength::bits(key);
+    fn check_key(&self, key: &Key) -> ApprovalResult {
+        check_key_type(key.object())
+            .map_err(|reason| ApprovalFailure(Error::KeyFunctionNotPermitted, reason))?;
+        let bits = strength::key_strength(key);
         if bits < if applies_protection(self.usage) { MIN_STRENGTH_TO_PROTECT } else { MIN_LEGACY_STRENGTH } {
-            return Err(Unapproved(Error::KeySizeRange, "the key is too weak for this operation"));
+            return Err(ApprovalFailure(Error::KeySizeRange, "the key is too weak for this operation"));
         }
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
         if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
         {
-            return Err(Unapproved(Error::KeySizeRange, "the hash is weaker than the key"));
+            return Err(ApprovalFailure(Error::KeySizeRange, "the hash is weaker than the key"));
         }
-        let refused = |reason| Err(Unapproved(Error::MechanismParamInvalid, reason));
+        let refused = |reason| Err(ApprovalFailure(Error::MechanismParamInvalid, reason));
         match self.params {
             // FIPS 186-5 has Ed25519, Ed25519ph, Ed448 and Ed448ph, but no Ed25519ctx.
             Params::Eddsa { prehash: false, context } if key.size() == 255 && !context.is_empty() => {
@@ -98,16 +99,16 @@ fn applies_protection(usage: u64) -> bool {
 }
 
 /// Checks that the mechanism itself is FIPS-approved, regardless of the key and parameters.
-pub fn mechanism(row: &Mechanism) -> Verdict {
+pub fn check_mechanism(row: &Mechanism) -> ApprovalResult {
     if !row.approved {
-        return Err(Unapproved(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
+        return Err(ApprovalFailure(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }
     let outside = |key_type: &u64| matches!(*key_type, CKK_SLH_DSA | CKK_HSS);
     // CKM_PUB_KEY_FROM_PRIV_KEY computes nothing, so it does not need the module.
-    let outside = row.public_half.is_none() && row.keys.iter().any(outside)
+    let outside = row.derive_public_key.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
     if strongroom_crypto::IS_FIPS_BUILD && outside {
-        return Err(Unapproved(Error::MechanismInvalid, "the FIPS module has no such mechanism"));
+        return Err(ApprovalFailure(Error::MechanismInvalid, "the FIPS module has no such mechanism"));
     }
     Ok(())
 }
@@ -135,9 +136,9 @@ fn is_approved_tls_hash(hash: Hash) -> bool {
 }
 
 /// Checks the approval rules for mechanism parameters that do not depend on the key.
-fn check_params(params: &Params, usage: u64) -> Verdict {
+fn check_params(params: &Params, usage: u64) -> ApprovalResult {
     let new = applies_protection(usage);
-    let (right, reason) = match params {
+    let (is_approved, reason) = match params {
         Params::MacLength(length) => (*length >= 4, "a MAC must have at least 32 bits"),
         Params::Pss { hash, mgf, .. } if new && !(hash.is_nist() && mgf.is_nist()) => {
             (false, "signatures must use SHA-2 or SHA-3")
@@ -185,12 +186,12 @@ fn check_params(params: &Params, usage: u64) -> Verdict {
         ),
         _ => return Ok(()),
     };
-    if right { Ok(()) } else { Err(Unapproved(Error::MechanismParamInvalid, reason)) }
+    if is_approved { Ok(()) } else { Err(ApprovalFailure(Error::MechanismParamInvalid, reason)) }
 }
 
 /// Checks that the key's type and curve are approved for any use at all. The error is the reason.
 fn check_key_type(object: &Object) -> Result<(), &'static str> {
-    let right = match object.key_type() {
+    let is_approved = match object.key_type() {
         Some(CKK_EC) => {
             let nist = [Curve::P224, Curve::P256, Curve::P384, Curve::P521];
             key::curve(object).is_ok_and(|curve| nist.contains(&curve))
@@ -208,20 +209,20 @@ fn check_key_type(object: &Object) -> Result<(), &'static str> {
         Some(CKK_SHA3_224_HMAC | CKK_SHA3_256_HMAC | CKK_SHA3_384_HMAC | CKK_SHA3_512_HMAC) => true,
         _ => false,
     };
-    if right { Ok(()) } else { Err("the key type is not FIPS-approved") }
+    if is_approved { Ok(()) } else { Err("the key type is not FIPS-approved") }
 }
 
 /// Checks that a new object is approved. Public keys need only the legacy strength, because they may be needed to
 /// verify old signatures.
-pub fn object(object: &Object) -> Verdict {
+pub fn object(object: &Object) -> ApprovalResult {
     if object.key_type().is_none() {
         return Ok(());
     }
-    check_key_type(object).map_err(|reason| Unapproved(Error::AttributeValueInvalid, reason))?;
+    check_key_type(object).map_err(|reason| ApprovalFailure(Error::AttributeValueInvalid, reason))?;
     let min_strength =
         if object.class() == CKO_PUBLIC_KEY { MIN_LEGACY_STRENGTH } else { MIN_STRENGTH_TO_PROTECT };
-    if strength::of_object(object) < min_strength {
-        return Err(Unapproved(Error::KeySizeRange, "the key is too weak"));
+    if strength::object_strength(object) < min_strength {
+        return Err(ApprovalFailure(Error::KeySizeRange, "the key is too weak"));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::{BlockCipher, xts};
 use strongroom_crypto::{Direction, Mode, Secret, types};
 
-const BLOCK: usize = 16;
+const BLOCK_SIZE: usize = 16;
 
 /// Wraps the CTS or XTS function `f` in a transform that buffers all input, because these modes need the whole message
 /// at once.
@@ -24,7 +24,7 @@ fn buffered_cipher(
     Box::new(BufferedTransform::new(
         |input| input,
         move |input, out| {
-            if input.len() < BLOCK {
+            if input.len() < BLOCK_SIZE {
                 return Err(wrong_length);
             }
             f(input, &mut out[..input.len()])?;
@@ -33,55 +33,55 @@ fn buffered_cipher(
     ))
 }
 
-fn cts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_cts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(buffered_cipher(direction, move |input, out| {
         let mut cipher = BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?;
-        match (input.len() % BLOCK, direction) {
+        match (input.len() % BLOCK_SIZE, direction) {
             (0, _) => cipher.update(input, out),
-            (tail, Direction::Encrypt) => seal(&mut cipher, tail, input, out),
-            (tail, Direction::Decrypt) => open(&mut cipher, &key, tail, input, out),
+            (tail, Direction::Encrypt) => encrypt_cts(&mut cipher, tail, input, out),
+            (tail, Direction::Decrypt) => decrypt_cts(&mut cipher, &key, tail, input, out),
         }
     }))
 }
 
 /// Encrypts with CBC-CS1. The final partial block of `tail` bytes is padded with zeros, and the second-to-last
 /// ciphertext block is truncated to `tail` bytes.
-fn seal(cipher: &mut BlockCipher, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
+fn encrypt_cts(cipher: &mut BlockCipher, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
     let (whole, rest) = input.split_at(input.len() - tail);
     cipher.update(whole, &mut out[..whole.len()])?;
-    let (mut last, mut sealed) = ([0; BLOCK], [0; BLOCK]);
+    let (mut last, mut sealed) = ([0; BLOCK_SIZE], [0; BLOCK_SIZE]);
     last[..tail].copy_from_slice(rest);
     cipher.update(&last, &mut sealed)?;
-    out[input.len() - BLOCK..].copy_from_slice(&sealed);
+    out[input.len() - BLOCK_SIZE..].copy_from_slice(&sealed);
     Ok(())
 }
 
 /// Decrypts with CBC-CS1. Decrypting the last block in ECB mode recovers the bytes that were cut from the block before
 /// it. With that block restored, ordinary CBC decryption applies.
-fn open(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
-    let (whole, rest) = input.split_at(input.len() - BLOCK - tail);
+fn decrypt_cts(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
+    let (whole, rest) = input.split_at(input.len() - BLOCK_SIZE - tail);
     let (cut, last) = rest.split_at(tail);
-    let mut previous = [0; BLOCK];
+    let mut previous = [0; BLOCK_SIZE];
     BlockCipher::new(Mode::Ecb, Direction::Decrypt, key.value(), &[])?.update(last, &mut previous)?;
     previous[..tail].copy_from_slice(cut);
     let (begin, end) = out.split_at_mut(whole.len());
     cipher.update(whole, begin)?;
-    let mut plain = [0; 2 * BLOCK];
+    let mut plain = [0; 2 * BLOCK_SIZE];
     cipher.update(&[&previous, last].concat(), &mut plain)?;
-    end.copy_from_slice(&plain[..BLOCK + tail]);
+    end.copy_from_slice(&plain[..BLOCK_SIZE + tail]);
     Ok(())
 }
 
 /// Starts AES-XTS for one data unit, such as a disk sector. The parameter is the data unit's sequence number.
-fn aes_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(unit) = params else { return Err(Error::MechanismParamInvalid) };
-    let unit: [u8; BLOCK] = unit[..].try_into().map_err(|_| Error::MechanismParamInvalid)?;
+    let unit: [u8; BLOCK_SIZE] = unit[..].try_into().map_err(|_| Error::MechanismParamInvalid)?;
     Ok(buffered_cipher(direction, move |input, out| xts::run_unit(direction, key.value(), &unit, input, out)))
 }
 
 /// Generates an XTS key, which consists of two AES keys that must differ.
-fn generate_xts(length: usize) -> Result<Secret> {
+fn generate_xts_key(length: usize) -> Result<Secret> {
     loop {
         let key = Secret::random(length)?;
         if types::is_xts_key(&key) {
@@ -90,12 +90,12 @@ fn generate_xts(length: usize) -> Result<Secret> {
     }
 }
 
-const XTS_SIZES: (u64, u64) = (32, 64);
+const XTS_KEY_SIZE_RANGE: (u64, u64) = (32, 64);
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_AES_CTS, ParamShape::Iv(BLOCK), &[CKK_AES], (16, 32), true, cipher: cts),
-    row!(CKM_AES_XTS_KEY_GEN, ParamShape::None, &[CKK_AES_XTS], XTS_SIZES, true, generate: |_, template| {
-        generate_xts(secret::length(template, |length| matches!(length, 32 | 64))?)
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_AES_CTS, ParamShape::Iv(BLOCK_SIZE), &[CKK_AES], (16, 32), true, cipher: start_cts),
+    row!(CKM_AES_XTS_KEY_GEN, ParamShape::None, &[CKK_AES_XTS], XTS_KEY_SIZE_RANGE, true, generate: |_, template| {
+        generate_xts_key(secret::length(template, |length| matches!(length, 32 | 64))?)
     }),
-    row!(CKM_AES_XTS, ParamShape::Iv(BLOCK), &[CKK_AES_XTS], XTS_SIZES, true, cipher: aes_xts),
+    row!(CKM_AES_XTS, ParamShape::Iv(BLOCK_SIZE), &[CKK_AES_XTS], XTS_KEY_SIZE_RANGE, true, cipher: start_xts),
 ];

@@ -12,10 +12,10 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_crypto::{Direction, Mode};
 use zeroize::Zeroizing;
 
-const BLOCK: usize = 16;
-type Block = Zeroizing<[u8; BLOCK]>;
+const BLOCK_SIZE: usize = 16;
+type Block = Zeroizing<[u8; BLOCK_SIZE]>;
 
-struct Mac {
+struct ResumableCmac {
     key: Arc<Key>,
     state: Cmac,
     length: usize,
@@ -26,10 +26,10 @@ struct Mac {
     has_earlier_blocks: bool,
 }
 
-impl Mac {
+impl ResumableCmac {
     fn track_last_block(&mut self, input: &[u8]) {
         let all = self.last_length + input.len();
-        let last_length = if all == 0 { 0 } else { (all - 1) % BLOCK + 1 };
+        let last_length = if all == 0 { 0 } else { (all - 1) % BLOCK_SIZE + 1 };
         match input.len().checked_sub(last_length) {
             Some(start) => self.last[..last_length].copy_from_slice(&input[start..]),
             None => self.last[self.last_length..all].copy_from_slice(input),
@@ -38,7 +38,7 @@ impl Mac {
             (last_length, self.has_earlier_blocks || all > last_length);
     }
 
-    fn run(&self, direction: Direction, block: &mut Block) -> Result<()> {
+    fn process_ecb_block(&self, direction: Direction, block: &mut Block) -> Result<()> {
         let input = block.clone();
         BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
     }
@@ -46,7 +46,7 @@ impl Mac {
     /// Computes the single block that is equivalent to all data before the last block. Consumes the running state.
     fn equivalent_prefix_block(&mut self) -> Result<Block> {
         let mut subkey = Block::default();
-        self.run(Direction::Encrypt, &mut subkey)?;
+        self.process_ecb_block(Direction::Encrypt, &mut subkey)?;
         let mut last = self.last.clone();
         last[self.last_length..].fill(0);
         if let Some(end) = last.get_mut(self.last_length) {
@@ -54,9 +54,9 @@ impl Mac {
             subkey = double_in_field(&subkey);
         }
         let (subkey, mut block) = (double_in_field(&subkey), Zeroizing::new(self.state.finish()?));
-        self.run(Direction::Decrypt, &mut block)?;
+        self.process_ecb_block(Direction::Decrypt, &mut block)?;
         block.iter_mut().zip(&last[..]).zip(&subkey[..]).for_each(|((byte, last), key)| *byte ^= last ^ key);
-        self.run(Direction::Decrypt, &mut block)?;
+        self.process_ecb_block(Direction::Decrypt, &mut block)?;
         Ok(block)
     }
 }
@@ -67,7 +67,7 @@ fn double_in_field(block: &Block) -> Block {
     Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())
 }
 
-impl Transform for Mac {
+impl Transform for ResumableCmac {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.track_last_block(input);
         self.state.update(input).map(|()| 0)
@@ -88,9 +88,9 @@ impl Transform for Mac {
     }
 }
 
-impl Resumable for Mac {
+impl Resumable for ResumableCmac {
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
-        let mut saved = Zeroizing::new(Vec::with_capacity(2 * BLOCK));
+        let mut saved = Zeroizing::new(Vec::with_capacity(2 * BLOCK_SIZE));
         if self.has_earlier_blocks {
             saved.extend_from_slice(&self.equivalent_prefix_block()?[..]);
         }
@@ -100,7 +100,7 @@ impl Resumable for Mac {
     }
 
     fn load(&mut self, saved: &[u8]) -> Result<()> {
-        if saved.len() > 2 * BLOCK {
+        if saved.len() > 2 * BLOCK_SIZE {
             return Err(Error::SavedStateInvalid);
         }
         (self.state, self.last_length, self.has_earlier_blocks) = (Cmac::new(self.key.value())?, 0, false);
@@ -109,14 +109,14 @@ impl Resumable for Mac {
 }
 
 /// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
-pub(super) fn cmac(key: Arc<Key>, params: Params, truncate: bool) -> Result<Box<dyn Transform>> {
+pub(super) fn start_cmac(key: Arc<Key>, params: Params, truncate: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
-        Params::None if !truncate => BLOCK,
-        Params::MacLength(length) if truncate && (1..=BLOCK).contains(&length) => length,
+        Params::None if !truncate => BLOCK_SIZE,
+        Params::MacLength(length) if truncate && (1..=BLOCK_SIZE).contains(&length) => length,
         _ => return Err(Error::MechanismParamInvalid),
     };
     let (state, last) = (Cmac::new(key.value())?, Block::default());
-    Ok(Box::new(Mac { key, state, length, last, last_length: 0, has_earlier_blocks: false }))
+    Ok(Box::new(ResumableCmac { key, state, length, last, last_length: 0, has_earlier_blocks: false }))
 }
 
 #[cfg(test)]
@@ -131,8 +131,8 @@ mod tests {
         for size in [16, 24, 32] {
             let value = (CKA_VALUE, Value::Secret(vec![7; size].into()));
             let key = Arc::new(Key::new(Object::new(vec![value])));
-            let start = || cmac(Arc::clone(&key), Params::None, false).unwrap();
-            let mut whole = [0; BLOCK];
+            let start = || start_cmac(Arc::clone(&key), Params::None, false).unwrap();
+            let mut whole = [0; BLOCK_SIZE];
             start().one_shot(&data, &mut whole).unwrap();
             for cut in 0..=data.len() {
                 // Feed the prefix in one part and in several.
@@ -142,14 +142,14 @@ mod tests {
                         first.update(part, &mut []).unwrap();
                     }
                     let saved = first.resumable().unwrap().save().unwrap();
-                    assert!(saved.len() <= 2 * BLOCK);
+                    assert!(saved.len() <= 2 * BLOCK_SIZE);
                     second.resumable().unwrap().load(&saved).unwrap();
                     for mut state in [first, second] {
                         // Saving again gives the same state.
                         let again = state.resumable().unwrap().save().unwrap();
                         assert_eq!(again, saved);
                         state.update(&data[cut..], &mut []).unwrap();
-                        let mut mac = [0; BLOCK];
+                        let mut mac = [0; BLOCK_SIZE];
                         state.finish(&mut mac).unwrap();
                         assert_eq!(mac, whole, "{size} bytes of key, cut at {cut}, parts of {part}");
                     }

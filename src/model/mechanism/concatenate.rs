@@ -50,7 +50,7 @@ macro_rules! of_switch {
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
+pub const MECHANISMS: &[Mechanism] = &[
     of_switch!(CKM_CONCATENATE_BASE_AND_KEY, ParamShape::KeyHandle, |key, params, length| {
         truncate_to_key_length(Secret::from([key.value(), second_operand(&params)?].concat()), length)
     }),
@@ -76,7 +76,7 @@ mod tests {
 
     /// The example of PKCS#11 3.2 §6.43.7.
     #[test]
-    fn bits_wrap_around() {
+    fn bit_extraction_wraps_around_end_of_key() {
         let value = (CKA_VALUE, Value::Bytes(vec![0x32, 0x9f, 0x84, 0xa9]));
         let key = Key::new(Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)), value]));
         let from = |first, length| extract_bits(&key, &Params::BitPosition(first), Some(length));

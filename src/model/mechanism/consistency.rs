@@ -9,7 +9,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 
 /// Returns `DeviceError` if the public and private keys do not match. Such a pair must not be used.
-pub fn check(public: &Object, private: &Object) -> Result<()> {
+pub fn check_key_pair(public: &Object, private: &Object) -> Result<()> {
     let mechanism = match private.key_type() {
         Some(CKK_RSA) => CKM_SHA256_RSA_PKCS,
         Some(CKK_EC) => CKM_ECDSA_SHA256,
@@ -40,12 +40,12 @@ pub fn check(public: &Object, private: &Object) -> Result<()> {
 fn check_sign_verify(row: &Mechanism, public: Arc<Key>, private: Arc<Key>) -> Result<()> {
     let (sign, verify) = row.sign.zip(row.verify).ok_or(Error::GeneralError)?;
     let mut signing = sign(private, Params::None)?;
-    let mut signature = vec![0; signing.one_shot_length(MESSAGE.len())];
-    let length = signing.one_shot(MESSAGE, &mut signature)?;
-    verify(public, Params::None)?.one_shot(MESSAGE, &signature[..length])
+    let mut signature = vec![0; signing.one_shot_length(TEST_MESSAGE.len())];
+    let length = signing.one_shot(TEST_MESSAGE, &mut signature)?;
+    verify(public, Params::None)?.one_shot(TEST_MESSAGE, &signature[..length])
 }
 
-const MESSAGE: &[u8] = b"pairwise consistency";
+const TEST_MESSAGE: &[u8] = b"pairwise consistency";
 
 fn check_encapsulation(row: &Mechanism, public: &Arc<Key>, private: &Arc<Key>) -> Result<()> {
     let (encapsulate, decapsulate) = row.encapsulate.zip(row.decapsulate).ok_or(Error::GeneralError)?;

@@ -12,28 +12,28 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::dh::{Group, PRIVATE_BITS};
 use strongroom_crypto::{Secret, pkcs8};
 
-const KEYS: &[u64] = &[CKK_DH];
+const KEY_TYPES: &[u64] = &[CKK_DH];
 /// The minimum and maximum size of the prime, in bits.
-const SIZES: (u64, u64) = (2048, 8192);
+const KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 
 /// The group of a key. `DomainParamsInvalid` for a group that is not supported.
 pub(super) fn group(object: &Object) -> Result<Group> {
     Group::new(strip_leading_zeros(object.bytes(CKA_PRIME)), strip_leading_zeros(object.bytes(CKA_BASE)))
 }
 
-fn public_info(group: &Group, public: &[u8]) -> (u64, Value) {
+fn build_public_key_info_attribute(group: &Group, public: &[u8]) -> (u64, Value) {
     (CKA_PUBLIC_KEY_INFO, Value::Bytes(pkcs8::dh_public_info(group, public)))
 }
 
 /// The attributes of a private key, its group included.
-fn private_material(group: &Group, private: Secret) -> Result<KeyMaterial> {
+fn build_private_key_attributes(group: &Group, private: Secret) -> Result<KeyMaterial> {
     let public = group.public(&private)?;
     Ok(vec![
         (CKA_PRIME, Value::Bytes(group.prime().to_vec())),
         (CKA_BASE, Value::Bytes(vec![2])),
         (CKA_VALUE_BITS, Value::Ulong(bit_length(&private))),
         (CKA_VALUE, Value::Secret(private)),
-        public_info(group, &public),
+        build_public_key_info_attribute(group, &public),
     ])
 }
 
@@ -41,37 +41,37 @@ fn private_material(group: &Group, private: Secret) -> Result<KeyMaterial> {
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let (group, value) = (group(object)?, strip_leading_zeros(object.bytes(CKA_VALUE)));
     if object.class() == CKO_PRIVATE_KEY {
-        return private_material(&group, Secret::from(value));
+        return build_private_key_attributes(&group, Secret::from(value));
     }
     group.validate_public(value).map_err(|_| Error::AttributeValueInvalid)?;
-    Ok(vec![(CKA_VALUE, Value::Bytes(value.to_vec())), public_info(&group, value)])
+    Ok(vec![(CKA_VALUE, Value::Bytes(value.to_vec())), build_public_key_info_attribute(&group, value)])
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped_material(group: &Group, private: Secret) -> Result<KeyMaterial> {
-    private_material(group, private)
+pub(super) fn build_unwrapped_key_attributes(group: &Group, private: Secret) -> Result<KeyMaterial> {
+    build_private_key_attributes(group, private)
 }
 
 /// Returns the bit length of a new private key: CKA_VALUE_BITS, or [`PRIVATE_BITS`] by default. The length must be at
 /// least twice the group's security strength (SP 800-56A §5.6.1.1.1), and less than the bit length of q = (p - 1) / 2.
-fn private_bits(group: &Group, private: &Object) -> Result<usize> {
+fn choose_private_key_bits(group: &Group, private: &Object) -> Result<usize> {
     let Some(requested) = private.number(CKA_VALUE_BITS) else { return Ok(PRIVATE_BITS) };
     let size = 8 * group.length() as u64;
-    let allowed = 2 * strength::of_modulus(size)..=size - 2;
+    let allowed = 2 * strength::modulus_strength(size)..=size - 2;
     if allowed.contains(&requested) { Ok(requested as usize) } else { Err(Error::KeySizeRange) }
 }
 
 fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let group = group(public)?;
-    let secret = group.generate(private_bits(&group, private)?)?;
+    let secret = group.generate(choose_private_key_bits(&group, private)?)?;
     let value = strip_leading_zeros(&group.public(&secret)?).to_vec();
-    let info = public_info(&group, &value);
-    Ok((vec![(CKA_VALUE, Value::Bytes(value)), info], private_material(&group, secret)?))
+    let info = build_public_key_info_attribute(&group, &value);
+    Ok((vec![(CKA_VALUE, Value::Bytes(value)), info], build_private_key_attributes(&group, secret)?))
 }
 
 /// Computes the shared secret. If a shorter key is requested, the secret's leading bytes are dropped, as PKCS#11
 /// specifies.
-fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Other(BytesOrKey::Bytes(peer)) = params else { return Err(Error::MechanismParamInvalid) };
     if key.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
@@ -83,7 +83,7 @@ fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret
     truncate_shared_secret(secret, length)
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_DH_PKCS_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_DH_PKCS_DERIVE, ParamShape::PublicValue, KEYS, SIZES, true, derive: agree),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_DH_PKCS_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
+    row!(CKM_DH_PKCS_DERIVE, ParamShape::PublicValue, KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_shared_secret),
 ];

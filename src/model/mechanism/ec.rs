@@ -1,6 +1,6 @@
 //! Short Weierstrass curves (PKCS#11 3.2 §6.3): key pairs and ECDSA. ECDH is here too, also for X25519 and X448.
 
-use super::import::{ec_private_material, key_pair_material, point_octets};
+use super::import::{build_ec_private_attributes, extract_ec_point_bytes, split_key_pair_attributes};
 use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify};
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, key, montgomery, row};
 use crate::object::Object;
@@ -9,21 +9,24 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, ec};
 
-const KEYS: &[u64] = &[CKK_EC];
-const SIZES: (u64, u64) = (224, 521);
+const KEY_TYPES: &[u64] = &[CKK_EC];
+const KEY_SIZE_RANGE: (u64, u64) = (224, 521);
 /// The types of key that ECDH takes.
 const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
 
 fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let curve = key::curve(public)?;
-    Ok(key_pair_material(public, ec_private_material(curve, &ec::PrivateKey::generate(curve)?)?))
+    Ok(split_key_pair_attributes(
+        public,
+        build_ec_private_attributes(curve, &ec::PrivateKey::generate(curve)?)?,
+    ))
 }
 
 fn signature_length(key: &Key) -> Result<usize> {
     Ok(2 * key.curve()?.field_length())
 }
 
-fn sign_raw(key: Arc<Key>, _: Params) -> Result<Box<dyn Transform>> {
+fn start_raw_sign(key: Arc<Key>, _: Params) -> Result<Box<dyn Transform>> {
     let length = signature_length(&key)?;
     key.ec_private()?;
     Ok(Box::new(BufferedTransform::new(
@@ -49,18 +52,18 @@ fn verify(key: &Key, digest: &[u8], signature: &[u8]) -> Result<()> {
     public.verify(digest, &whole)
 }
 
-fn verify_raw(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
+fn start_raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     key.ec_public()?;
     Ok(Box::new(BufferedVerifier::new(move |data, signature| verify(&key, data, signature))))
 }
 
-fn sign_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
+fn start_hash_and_sign(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
     let length = signature_length(&key)?;
     key.ec_private()?;
     Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| key.ec_private()?.sign(digest, out))))
 }
 
-fn verify_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
+fn start_hash_and_verify(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
     key.ec_public()?;
     Ok(Box::new(HashThenVerify::new(hash, move |digest, signature| verify(&key, digest, signature))))
 }
@@ -68,12 +71,13 @@ fn verify_hashed(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
 /// Performs ECDH. The standard and cofactor variants give the same result, because the Weierstrass curves have cofactor
 /// 1 and X25519 clears its cofactor itself. With CKD_NULL, the secret is truncated by dropping leading bytes, as
 /// PKCS#11 specifies. A KDF outputs exactly the requested length.
-fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_ecdh_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Ecdh { kdf, shared, public } = params else { return Err(Error::MechanismParamInvalid) };
     let secret = if key.key_type() == Some(CKK_EC_MONTGOMERY) {
-        montgomery::agree(key, &public)
+        montgomery::derive_shared_secret(key, &public)
     } else {
-        let point = point_octets(key.curve()?, &public).map_err(|_| Error::MechanismParamInvalid)?;
+        let point =
+            extract_ec_point_bytes(key.curve()?, &public).map_err(|_| Error::MechanismParamInvalid)?;
         key.ec_private()?.agree(point)
     };
     let secret = secret.map_err(|error| match error {
@@ -95,15 +99,15 @@ pub(super) fn truncate_shared_secret(secret: Secret, length: Option<usize>) -> R
 
 macro_rules! hashed {
     ($id:ident, $hash:ident, $approved:expr) => {
-        row!($id, ParamShape::None, KEYS, SIZES, $approved,
-            sign: |key, _| sign_hashed(key, Hash::$hash),
-            verify: |key, _| verify_hashed(key, Hash::$hash))
+        row!($id, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, $approved,
+            sign: |key, _| start_hash_and_sign(key, Hash::$hash),
+            verify: |key, _| start_hash_and_verify(key, Hash::$hash))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_EC_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ECDSA, ParamShape::None, KEYS, SIZES, false, sign: sign_raw, verify: verify_raw),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_EC_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
+    row!(CKM_ECDSA, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, false, sign: start_raw_sign, verify: start_raw_verify),
     hashed!(CKM_ECDSA_SHA1, Sha1, false),
     hashed!(CKM_ECDSA_SHA224, Sha224, true),
     hashed!(CKM_ECDSA_SHA256, Sha256, true),
@@ -113,6 +117,6 @@ pub const ROWS: &[Mechanism] = &[
     hashed!(CKM_ECDSA_SHA3_256, Sha3_256, true),
     hashed!(CKM_ECDSA_SHA3_384, Sha3_384, true),
     hashed!(CKM_ECDSA_SHA3_512, Sha3_512, true),
-    row!(CKM_ECDH1_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, SIZES, true, derive: agree),
-    row!(CKM_ECDH1_COFACTOR_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, SIZES, true, derive: agree),
+    row!(CKM_ECDH1_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_ecdh_secret),
+    row!(CKM_ECDH1_COFACTOR_DERIVE, ParamShape::Ecdh, ECDH_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_ecdh_secret),
 ];

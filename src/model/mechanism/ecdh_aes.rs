@@ -2,7 +2,7 @@
 //! which wraps the target key (RFC 5649). The ephemeral public point precedes the wrapped key: raw, or in an OCTET
 //! STRING for CKM_ECDH_COF_AES_KEY_WRAP.
 
-use super::import::{point_octets, raw_point_octets};
+use super::import::{extract_ec_point_bytes, extract_fixed_length_point};
 use super::{Key, Mechanism, ParamShape, Params, montgomery, row};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use strongroom_crypto::der::{self, OCTET_STRING, Reader};
 use strongroom_crypto::{Secret, aes, ec};
 
 const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
-const SIZES: (u64, u64) = (224, 521);
+const KEY_SIZE_RANGE: (u64, u64) = (224, 521);
 
 /// Returns the length in bytes of the ephemeral public point that precedes the wrapped key.
 fn point_length(key: &Key) -> Result<usize> {
@@ -22,7 +22,7 @@ fn point_length(key: &Key) -> Result<usize> {
 }
 
 /// Generates an ephemeral key pair, and returns its public point and its shared secret with `key`.
-fn ephemeral_agreement(key: &Key) -> Result<(Vec<u8>, Secret)> {
+fn agree_with_ephemeral_key(key: &Key) -> Result<(Vec<u8>, Secret)> {
     if key.class() != CKO_PUBLIC_KEY {
         return Err(Error::KeyTypeInconsistent);
     }
@@ -32,12 +32,12 @@ fn ephemeral_agreement(key: &Key) -> Result<(Vec<u8>, Secret)> {
         let private = Secret::random(curve.length())?;
         return Ok((
             curve.public(&private)?,
-            curve.agree(&private, raw_point_octets(curve.length(), point)?)?,
+            curve.agree(&private, extract_fixed_length_point(curve.length(), point)?)?,
         ));
     }
     let curve = key.curve()?;
     let private = ec::PrivateKey::new(curve, &ec::PrivateKey::generate(curve)?)?;
-    Ok((private.public_point()?, private.agree(point_octets(curve, point)?)?))
+    Ok((private.public_point()?, private.agree(extract_ec_point_bytes(curve, point)?)?))
 }
 
 /// Derives the intermediate AES key. Without a KDF, the shared secret must be exactly as long as the AES key, because
@@ -54,7 +54,7 @@ fn derive_kek(params: Params, secret: &Secret) -> Result<Secret> {
 }
 
 fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
-    let (point, secret) = ephemeral_agreement(key)?;
+    let (point, secret) = agree_with_ephemeral_key(key)?;
     let wrapped = aes::key_wrap::wrap(&derive_kek(params, &secret)?, true, plain)?;
     Ok(Secret::from([&point[..], &wrapped].concat()))
 }
@@ -68,17 +68,22 @@ fn wrap_with_der_point(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<S
 fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     let parts = wrapped.split_at_checked(point_length(key)?);
     let (point, wrapped) = parts.ok_or(Error::EncryptedDataLenRange)?;
-    open(key, params, point, wrapped)
+    unwrap_with_ephemeral_point(key, params, point, wrapped)
 }
 
 fn unwrap_with_der_point(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     let mut reader = Reader::new(wrapped);
     let point = reader.take(OCTET_STRING).ok_or(Error::EncryptedDataInvalid)?;
-    open(key, params, point, reader.rest())
+    unwrap_with_ephemeral_point(key, params, point, reader.rest())
 }
 
 /// Unwraps the key. Every decryption failure returns the same error, to avoid an oracle.
-fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<Secret> {
+fn unwrap_with_ephemeral_point(
+    key: &Arc<Key>,
+    params: Params,
+    point: &[u8],
+    wrapped: &[u8],
+) -> Result<Secret> {
     if key.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
     }
@@ -86,16 +91,16 @@ fn open(key: &Arc<Key>, params: Params, point: &[u8], wrapped: &[u8]) -> Result<
         return Err(Error::EncryptedDataLenRange);
     }
     let secret = match key.key_type() {
-        Some(CKK_EC_MONTGOMERY) => montgomery::agree(key, point),
+        Some(CKK_EC_MONTGOMERY) => montgomery::derive_shared_secret(key, point),
         _ => key.ec_private()?.agree(point),
     };
     let kek = derive_kek(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
     aes::key_wrap::unwrap(&kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ECDH_AES_KEY_WRAP, ParamShape::EcdhAes, ECDH_KEY_TYPES, SIZES, true, wrap: wrap, unwrap: unwrap),
-    row!(CKM_ECDH_COF_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC], SIZES, true,
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_ECDH_AES_KEY_WRAP, ParamShape::EcdhAes, ECDH_KEY_TYPES, KEY_SIZE_RANGE, true, wrap: wrap, unwrap: unwrap),
+    row!(CKM_ECDH_COF_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC], KEY_SIZE_RANGE, true,
         wrap: wrap_with_der_point, unwrap: unwrap_with_der_point),
     row!(CKM_ECDH_X_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC_MONTGOMERY], (255, 448), false,
         wrap: wrap, unwrap: unwrap),

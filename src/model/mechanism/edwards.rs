@@ -3,7 +3,8 @@
 //! context. Setting phFlag selects Ed25519ph or Ed448ph.
 
 use super::import::{
-    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve_error,
+    build_raw_point_public_attributes, check_supplied_point, extract_fixed_length_point,
+    split_key_pair_attributes, unknown_curve_error,
 };
 use super::operation::{BufferedTransform, BufferedVerifier};
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
@@ -14,8 +15,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::edwards::{PrivateKey, PublicKey};
 use strongroom_crypto::{EdScheme, Edwards, Secret};
 
-pub(super) const KEYS: &[u64] = &[CKK_EC_EDWARDS];
-pub(super) const SIZES: (u64, u64) = (255, 448);
+pub(super) const KEY_TYPES: &[u64] = &[CKK_EC_EDWARDS];
+pub(super) const KEY_SIZE_RANGE: (u64, u64) = (255, 448);
 
 /// The curve of an Edwards key's CKA_EC_PARAMS.
 pub(super) fn curve(object: &Object) -> Result<Edwards> {
@@ -37,8 +38,9 @@ fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {
     }
 }
 
-fn private_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
-    let mut material = raw_public_material(curve.oid_der(), &PrivateKey::new(curve, &seed)?.public());
+fn build_private_key_attributes(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
+    let mut material =
+        build_raw_point_public_attributes(curve.oid_der(), &PrivateKey::new(curve, &seed)?.public());
     material.push((CKA_VALUE, Value::Secret(seed)));
     Ok(material)
 }
@@ -47,24 +49,24 @@ fn private_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {
-        let point = raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        let point = extract_fixed_length_point(curve.length(), object.bytes(CKA_EC_POINT))?;
         PublicKey::new(curve, point)?;
-        return Ok(raw_public_material(curve.oid_der(), point));
+        return Ok(build_raw_point_public_attributes(curve.oid_der(), point));
     }
-    let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
+    let material = build_private_key_attributes(curve, Secret::from(object.bytes(CKA_VALUE)))?;
     check_supplied_point(object, curve.length(), material)
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped_material(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
-    let mut material = private_material(curve, seed)?;
+pub(super) fn build_unwrapped_key_attributes(curve: Edwards, seed: Secret) -> Result<KeyMaterial> {
+    let mut material = build_private_key_attributes(curve, seed)?;
     material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     Ok(material)
 }
 
 pub(super) fn public_key(object: &Object) -> Result<PublicKey> {
     let curve = curve(object)?;
-    PublicKey::new(curve, raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?)
+    PublicKey::new(curve, extract_fixed_length_point(curve.length(), object.bytes(CKA_EC_POINT))?)
 }
 
 fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
@@ -72,17 +74,17 @@ fn generate_pair(params: Params, public: &Object, _: &Object) -> Result<(KeyMate
     if scheme(curve, params)? != EdScheme::Pure {
         return Err(Error::MechanismParamInvalid);
     }
-    Ok(key_pair_material(public, private_material(curve, PrivateKey::generate(curve)?)?))
+    Ok(split_key_pair_attributes(public, build_private_key_attributes(curve, PrivateKey::generate(curve)?)?))
 }
 
-fn length_and_scheme(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
+fn signature_length_and_scheme(key: &Key, params: Params) -> Result<(usize, EdScheme)> {
     let curve = curve(key.object()).map_err(|_| Error::KeyTypeInconsistent)?;
     Ok((curve.signature_length(), scheme(curve, params)?))
 }
 
 pub(super) fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     key.ed_private()?;
-    let (length, scheme) = length_and_scheme(&key, params)?;
+    let (length, scheme) = signature_length_and_scheme(&key, params)?;
     Ok(Box::new(BufferedTransform::new(
         move |_| length,
         move |data, out| {
@@ -94,15 +96,15 @@ pub(super) fn sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> 
 
 pub(super) fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     key.ed_public()?;
-    let (_, scheme) = length_and_scheme(&key, params)?;
+    let (_, scheme) = signature_length_and_scheme(&key, params)?;
     Ok(Box::new(BufferedVerifier::new(move |data, signature| {
         key.ed_public()?.verify_as(&scheme, data, signature)
     })))
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     // CKM_EDDSA also generates key pairs, because GnuTLS before 3.8 passes the signing mechanism to generate Ed25519
     // keys.
-    row!(CKM_EDDSA, ParamShape::Eddsa, KEYS, SIZES, true, generate_pair: generate_pair, sign: sign, verify: verify),
+    row!(CKM_EDDSA, ParamShape::Eddsa, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair, sign: sign, verify: verify),
 ];

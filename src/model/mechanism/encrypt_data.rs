@@ -7,9 +7,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::BlockCipher;
 use strongroom_crypto::{Direction, Mode, Secret};
 
-const KEYS: &[u64] = &[CKK_AES];
-const SIZES: (u64, u64) = (16, 32);
-const BLOCK: usize = 16;
+const KEY_TYPES: &[u64] = &[CKK_AES];
+const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
+const BLOCK_SIZE: usize = 16;
 
 /// Encrypts the data and returns the first `length` bytes of the ciphertext. Returns `DataLenRange` if the data is
 /// shorter than `length`.
@@ -20,7 +20,7 @@ fn derive_by_encryption(
     data: &[u8],
     length: Option<usize>,
 ) -> Result<Secret> {
-    if data.is_empty() || !data.len().is_multiple_of(BLOCK) {
+    if data.is_empty() || !data.len().is_multiple_of(BLOCK_SIZE) {
         return Err(Error::MechanismParamInvalid);
     }
     let mut out = Secret::zeroed(data.len());
@@ -32,13 +32,13 @@ fn derive_by_encryption(
     Ok(out)
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_AES_ECB_ENCRYPT_DATA, ParamShape::StringData, KEYS, SIZES, false,
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_AES_ECB_ENCRYPT_DATA, ParamShape::StringData, KEY_TYPES, KEY_SIZE_RANGE, false,
     derive: |key, params, length| match params {
         Params::Other(data) => derive_by_encryption(key, Mode::Ecb, &[], data.bytes()?, length),
         _ => Err(Error::MechanismParamInvalid),
     }),
-    row!(CKM_AES_CBC_ENCRYPT_DATA, ParamShape::CbcData, KEYS, SIZES, false,
+    row!(CKM_AES_CBC_ENCRYPT_DATA, ParamShape::CbcData, KEY_TYPES, KEY_SIZE_RANGE, false,
     derive: |key, params, length| match params {
         Params::CbcData { iv, data } => derive_by_encryption(key, Mode::Cbc, &iv, &data, length),
         _ => Err(Error::MechanismParamInvalid),

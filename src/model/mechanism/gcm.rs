@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 /// A GCM encryption. If the first message is single-part, it is encrypted directly with the key's cached context. A
 /// multi-part message, and every later message, uses `stream`.
-struct GcmSeal {
+struct GcmEncryption {
     key: Arc<Key>,
     iv: Iv,
     aad: Vec<u8>,
@@ -25,7 +25,7 @@ struct GcmSeal {
     is_restarted: bool,
 }
 
-impl GcmSeal {
+impl GcmEncryption {
     fn stream(&mut self) -> Result<&mut GcmStream> {
         let key = self.key.gcm()?;
         match &mut self.stream {
@@ -38,7 +38,7 @@ impl GcmSeal {
     }
 }
 
-impl Transform for GcmSeal {
+impl Transform for GcmEncryption {
     fn update_length(&self, input: usize) -> usize {
         input
     }
@@ -73,7 +73,7 @@ impl Transform for GcmSeal {
     }
     fn restart(&mut self, params: &mut Params) -> bool {
         let Params::Gcm { iv, aad, tag_bits } = params else { return false };
-        if check_gcm(iv, *tag_bits).is_err() || iv.is_zero() {
+        if check_gcm_params(iv, *tag_bits).is_err() || iv.is_zero() {
             return false;
         }
         self.iv.set(iv);
@@ -84,7 +84,7 @@ impl Transform for GcmSeal {
     }
 }
 
-pub(super) fn check_gcm(iv: &Iv, tag_bits: usize) -> Result<()> {
+pub(super) fn check_gcm_params(iv: &Iv, tag_bits: usize) -> Result<()> {
     if iv.is_empty() || !matches!(tag_bits, 32 | 64 | 96 | 104 | 112 | 120 | 128) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -93,7 +93,7 @@ pub(super) fn check_gcm(iv: &Iv, tag_bits: usize) -> Result<()> {
 
 /// A GCM decryption. It releases no plaintext before the tag is verified, so it either buffers its input or takes it in
 /// two passes.
-struct GcmOpen {
+struct GcmDecryption {
     key: Arc<Key>,
     iv: Iv,
     aad: Vec<u8>,
@@ -136,7 +136,7 @@ impl TwoPassDecryption {
         Ok(())
     }
 
-    fn check(&mut self, part: &[u8]) -> Result<()> {
+    fn authenticate_ciphertext_part(&mut self, part: &[u8]) -> Result<()> {
         let (mut plain, mut sealed) = (Secret::zeroed(part.len()), vec![0; part.len()]);
         self.decrypt(part, &mut plain)?;
         self.tag_stream.update(&plain, &mut sealed)?;
@@ -155,7 +155,7 @@ impl TwoPassDecryption {
     }
 }
 
-impl Transform for GcmOpen {
+impl Transform for GcmDecryption {
     fn update_length(&self, input: usize) -> usize {
         if self.two_pass.is_some() { input } else { 0 }
     }
@@ -195,7 +195,9 @@ impl Transform for GcmOpen {
         if self.two_pass.is_none() {
             self.two_pass = Some(Box::new(TwoPassDecryption::new(&self.key, &self.iv, &self.aad)?));
         }
-        self.two_pass.as_mut().map_or(Err(Error::GeneralError), |two_pass| two_pass.check(part))
+        self.two_pass
+            .as_mut()
+            .map_or(Err(Error::GeneralError), |two_pass| two_pass.authenticate_ciphertext_part(part))
     }
     fn verify_tag(&mut self, tag: &[u8]) -> Result<()> {
         let two_pass = self.two_pass.as_mut().ok_or(Error::OperationNotInitialized)?;
@@ -211,10 +213,10 @@ impl Transform for GcmOpen {
 
 pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
-    check_gcm(&iv, tag_bits)?;
+    check_gcm_params(&iv, tag_bits)?;
     let tag_length = tag_bits / 8;
     Ok(match direction {
-        Direction::Encrypt => Box::new(GcmSeal {
+        Direction::Encrypt => Box::new(GcmEncryption {
             key,
             iv,
             aad,
@@ -224,7 +226,7 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
             is_restarted: false,
         }),
         Direction::Decrypt => {
-            Box::new(GcmOpen { key, iv, aad, tag_length, parts: Zeroizing::default(), two_pass: None })
+            Box::new(GcmDecryption { key, iv, aad, tag_length, parts: Zeroizing::default(), two_pass: None })
         }
     })
 }
@@ -232,7 +234,7 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
 /// Starts GCM on data, as opposed to key wrapping. Programs written for AWS CloudHSM pass an all-zero IV and expect the
 /// token to generate one. Using those zeros for every message would reuse the nonce, so an all-zero IV is accepted at
 /// most once for a key.
-pub(super) fn gcm_for_data(
+pub(super) fn start_gcm_for_data(
     key: Arc<Key>,
     params: Params,
     direction: Direction,

@@ -8,11 +8,11 @@ use super::secret::MAX_SECRET_LENGTH;
 use super::{Mechanism, ParamShape, row};
 use strongroom_crypto::{Hash, Secret, derive};
 
-const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
+const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 macro_rules! hashed {
     ($id:ident, $hash:ident) => {
-        row!($id, ParamShape::None, BASE_KEY_TYPES, SIZES, false,
+        row!($id, ParamShape::None, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
             derive: |key, _, length| truncate_to_key_length(Secret::from(Hash::$hash.digest(key.value())), length))
     };
 }
@@ -21,12 +21,12 @@ macro_rules! hashed {
 /// security strength.
 macro_rules! shake {
     ($id:ident, $function:ident, $usual:expr) => {
-        row!($id, ParamShape::None, BASE_KEY_TYPES, SIZES, false,
+        row!($id, ParamShape::None, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
             derive: |key, _, length| Ok(derive::$function(key.value(), length.unwrap_or($usual))))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
+pub const MECHANISMS: &[Mechanism] = &[
     hashed!(CKM_SHA1_KEY_DERIVATION, Sha1),
     hashed!(CKM_SHA224_KEY_DERIVATION, Sha224),
     hashed!(CKM_SHA256_KEY_DERIVATION, Sha256),

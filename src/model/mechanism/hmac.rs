@@ -2,7 +2,7 @@
 //! the hash. The BLAKE2b mechanisms also compute HMAC rather than keyed BLAKE2b, as their names and the drafts of the
 //! next PKCS#11 version say.
 
-use super::operation::MacVerify;
+use super::operation::MacVerifier;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
@@ -12,7 +12,7 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::resumable::Resumable;
 
-struct Mac {
+struct HmacOperation {
     key: Arc<Key>,
     hash: Hash,
     length: usize,
@@ -31,7 +31,7 @@ fn length(hash: Hash, truncate: bool, params: &Params) -> Option<usize> {
     }
 }
 
-impl Mac {
+impl HmacOperation {
     fn parts(&mut self) -> &mut Hmac {
         self.parts.get_or_insert_with(|| Box::new(self.key.hmac(self.hash)))
     }
@@ -45,7 +45,7 @@ impl Mac {
     }
 }
 
-impl Transform for Mac {
+impl Transform for HmacOperation {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.parts().update(input);
         Ok(0)
@@ -75,27 +75,27 @@ impl Transform for Mac {
     }
 }
 
-fn start(hash: Hash, truncate: bool, key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+fn start_hmac(hash: Hash, truncate: bool, key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let length = length(hash, truncate, &params).ok_or(Error::MechanismParamInvalid)?;
-    Ok(Box::new(Mac { key, hash, length, truncate, parts: None }))
+    Ok(Box::new(HmacOperation { key, hash, length, truncate, parts: None }))
 }
 
-const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
+const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 macro_rules! hmac {
     ($whole:ident, $general:ident, $hash:ident, $key_type:ident, $approved:expr) => {
         [
-            row!($whole, ParamShape::None, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
-                sign: |key, params| start(Hash::$hash, false, key, params),
-                verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, false, key, params)?)))),
-            row!($general, ParamShape::MacLength, &[CKK_GENERIC_SECRET, $key_type], SIZES, $approved,
-                sign: |key, params| start(Hash::$hash, true, key, params),
-                verify: |key, params| Ok(Box::new(MacVerify(start(Hash::$hash, true, key, params)?)))),
+            row!($whole, ParamShape::None, &[CKK_GENERIC_SECRET, $key_type], KEY_SIZE_RANGE, $approved,
+                sign: |key, params| start_hmac(Hash::$hash, false, key, params),
+                verify: |key, params| Ok(Box::new(MacVerifier(start_hmac(Hash::$hash, false, key, params)?)))),
+            row!($general, ParamShape::MacLength, &[CKK_GENERIC_SECRET, $key_type], KEY_SIZE_RANGE, $approved,
+                sign: |key, params| start_hmac(Hash::$hash, true, key, params),
+                verify: |key, params| Ok(Box::new(MacVerifier(start_hmac(Hash::$hash, true, key, params)?)))),
         ]
     };
 }
 
-pub const ROWS: &[Mechanism] = const {
+pub const MECHANISMS: &[Mechanism] = const {
     &[
         hmac!(CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL, Sha1, CKK_SHA_1_HMAC, true),
         hmac!(CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, Sha224, CKK_SHA224_HMAC, true),

@@ -3,7 +3,7 @@
 //! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Without a seed, IKEv1 truncates the base key; if
 //! that key is unreadable, this needs the switch too.
 
-use super::kdf::{BASE_KEY_TYPES, SIZES};
+use super::kdf::{BASE_KEY_TYPES, KEY_SIZE_RANGE};
 use super::params::{Ike, Prf};
 use super::{Key, Mechanism, ParamShape, Params, row};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn with_prf<T>(prf: Prf, key: &[u8], f: impl FnOnce(&Keyed) -> Result<T>) -> Res
 }
 
 /// Returns the IKE parameters and the PRF input: the key values followed by the data.
-fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
+fn parse_params_and_prf_input(params: Params) -> Result<(Ike, Secret)> {
     let Params::Ike(ike) = params else { return Err(Error::MechanismParamInvalid) };
     let mut parts = ike.keys.iter().map(|key| key.bytes()).collect::<Result<Vec<_>>>()?;
     parts.push(&ike.data);
@@ -44,7 +44,7 @@ fn parameter_and_data(params: Params) -> Result<(Ike, Secret)> {
 
 /// Derives SKEYID or SKEYSEED. The key must be exactly as long as the PRF output.
 fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, whole) = parameter_and_data(params)?;
+    let (ike, whole) = parse_params_and_prf_input(params)?;
     let (key, data) = if ike.data_as_key { (&whole[..], key.value()) } else { (key.value(), &whole[..]) };
     let output = with_prf(ike.prf, key, |prf| prf.run(data))?;
     if length.is_none_or(|length| length == output.len()) { Ok(output) } else { Err(Error::KeySizeRange) }
@@ -52,7 +52,7 @@ fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Resul
 
 /// Derives SKEYID_d, SKEYID_a or SKEYID_e. The key may be at most as long as the PRF output.
 fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, whole) = parameter_and_data(params)?;
+    let (ike, whole) = parse_params_and_prf_input(params)?;
     let mut output = with_prf(ike.prf, key.value(), |prf| prf.run(&whole))?;
     if length.is_some_and(|length| length > output.len()) {
         return Err(Error::KeySizeRange);
@@ -63,7 +63,7 @@ fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -
 
 /// Expands key material with the IKEv2 function prf+ (RFC 7296 §2.13).
 fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, seed) = parameter_and_data(params)?;
+    let (ike, seed) = parse_params_and_prf_input(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
     let counter = IntegerFormat { little_endian: false, bytes: 1 };
     let fields = [Field::Chain, Field::Data(&seed), Field::Counter(counter)];
@@ -73,7 +73,7 @@ fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Res
 /// Expands IKEv1 key material (RFC 2409 §5.5 and appendix B). Without a seed, a base key that is long enough is simply
 /// truncated. Otherwise the seedless feedback chain starts from a single zero byte.
 fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, seed) = parameter_and_data(params)?;
+    let (ike, seed) = parse_params_and_prf_input(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
     with_prf(ike.prf, key.value(), |prf| {
         if length > 255 * prf.length() {
@@ -89,11 +89,11 @@ fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -
     })
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, SIZES, true, derive: derive_skeyid),
-    row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, SIZES, true, derive: derive_skeyid_subkey),
-    row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, SIZES, true, derive: derive_ike1_extended),
-    row!(CKM_IKE2_PRF_PLUS_DERIVE, ParamShape::Ike2PrfPlus, BASE_KEY_TYPES, SIZES, true, derive: derive_prf_plus),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid),
+    row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid_subkey),
+    row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_ike1_extended),
+    row!(CKM_IKE2_PRF_PLUS_DERIVE, ParamShape::Ike2PrfPlus, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_prf_plus),
 ];
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Validates imported, unwrapped and derived key material by class and key type, and computes the attributes that
 //! depend on it.
 
-use super::key::{bit_length, curve, rsa_parts, rsa_public, strip_leading_zeros};
+use super::key::{bit_length, curve, read_rsa_private_components, rsa_public, strip_leading_zeros};
 use super::secret::MAX_SECRET_LENGTH;
 use super::{KeyMaterial, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, seeded, slh_dsa};
 use crate::object::{AttributeType, Object, Value, rules};
@@ -49,28 +49,29 @@ fn public_key_info_matches(supplied: &[u8], own: &[u8]) -> bool {
 
 fn validate_key_material(object: &Object, key_type: u64) -> Result<KeyMaterial> {
     match (object.class(), key_type) {
-        (CKO_SECRET_KEY, _) => secret(key_type, Secret::from(object.bytes(CKA_VALUE))).map(KeyMaterial::from),
+        (CKO_SECRET_KEY, _) => build_secret_key_attributes(key_type, Secret::from(object.bytes(CKA_VALUE)))
+            .map(KeyMaterial::from),
         (CKO_PUBLIC_KEY, CKK_RSA) => {
             let public = rsa_public(object);
             rsa::PublicKey::new(&public)?;
-            Ok(rsa_public_material(&public))
+            Ok(build_rsa_public_attributes(&public))
         }
         (CKO_PRIVATE_KEY, CKK_RSA) => {
-            let parts = complete_rsa_key(rsa_parts(object))?;
+            let parts = complete_rsa_key(read_rsa_private_components(object))?;
             rsa::PrivateKey::new(&parts)?;
-            Ok(rsa_private_material(parts))
+            Ok(build_rsa_private_attributes(parts))
         }
         (CKO_PUBLIC_KEY, CKK_EC) => {
             let curve = curve(object)?;
-            let key = ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?;
-            Ok(ec_public_material(curve, &key.point()))
+            let key = ec::PublicKey::new(curve, extract_ec_point_bytes(curve, object.bytes(CKA_EC_POINT))?)?;
+            Ok(build_ec_public_attributes(curve, &key.point()))
         }
         (CKO_PRIVATE_KEY, CKK_EC) => {
             let curve = curve(object)?;
-            let material = ec_private_material(curve, object.bytes(CKA_VALUE))?;
+            let material = build_ec_private_attributes(curve, object.bytes(CKA_VALUE))?;
             let supplied = object.bytes(CKA_EC_POINT);
             if !supplied.is_empty() {
-                let public = ec::PublicKey::new(curve, point_octets(curve, supplied)?)?;
+                let public = ec::PublicKey::new(curve, extract_ec_point_bytes(curve, supplied)?)?;
                 check_point_matches(&material, &public.point())?;
             }
             Ok(material)
@@ -158,9 +159,9 @@ pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option
 
 /// Parses unwrapped or derived bytes into the key material of a class and key type. Returns `WrappedKeyInvalid` if they
 /// are not such a key.
-pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMaterial> {
+pub fn parse_key_material(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMaterial> {
     if class == CKO_SECRET_KEY {
-        return secret(key_type, bytes.clone()).map(KeyMaterial::from);
+        return build_secret_key_attributes(key_type, bytes.clone()).map(KeyMaterial::from);
     }
     if class != CKO_PRIVATE_KEY {
         return Err(Error::TemplateInconsistent);
@@ -169,10 +170,10 @@ pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMateri
     match (pkcs8::decode_wrapped(bytes)?, key_type) {
         (PrivateKey::Rsa(parts), CKK_RSA) => {
             rsa::PrivateKey::new(&parts).map_err(|_| Error::WrappedKeyInvalid)?;
-            Ok(rsa_private_material(parts))
+            Ok(build_rsa_private_attributes(parts))
         }
         (PrivateKey::Ec(curve, scalar, point), CKK_EC) => {
-            let mut material = checked(ec_private_material(curve, &scalar))?;
+            let mut material = checked(build_ec_private_attributes(curve, &scalar))?;
             if let Some(point) = point {
                 let public = ec::PublicKey::new(curve, &point).map_err(|_| Error::WrappedKeyInvalid)?;
                 check_point_matches(&material, &public.point()).map_err(|_| Error::WrappedKeyInvalid)?;
@@ -181,20 +182,23 @@ pub fn from_bytes(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMateri
             Ok(material)
         }
         (PrivateKey::Edwards(curve, seed), CKK_EC_EDWARDS) => {
-            checked(edwards::unwrapped_material(curve, seed))
+            checked(edwards::build_unwrapped_key_attributes(curve, seed))
         }
         (PrivateKey::Montgomery(curve, value), CKK_EC_MONTGOMERY) => {
-            checked(montgomery::unwrapped_material(curve, value))
+            checked(montgomery::build_unwrapped_key_attributes(curve, value))
         }
-        (PrivateKey::Dh(group, private), CKK_DH) => checked(dh::unwrapped_material(&group, private)),
+        (PrivateKey::Dh(group, private), CKK_DH) => {
+            checked(dh::build_unwrapped_key_attributes(&group, private))
+        }
         (PrivateKey::MlDsa(set, parts), CKK_ML_DSA) => {
-            checked(seeded::private_key::<crypto::ml_dsa::PrivateKey>(set, parts))
+            checked(seeded::validate_private_key::<crypto::ml_dsa::PrivateKey>(set, parts))
         }
-        (PrivateKey::SlhDsa(set, bytes), CKK_SLH_DSA) => {
-            checked(crypto::slh_dsa::PrivateKey::new(set, &bytes).map(|key| slh_dsa::private_material(&key)))
-        }
+        (PrivateKey::SlhDsa(set, bytes), CKK_SLH_DSA) => checked(
+            crypto::slh_dsa::PrivateKey::new(set, &bytes)
+                .map(|key| slh_dsa::build_private_key_attributes(&key)),
+        ),
         (PrivateKey::MlKem(set, parts), CKK_ML_KEM) => {
-            checked(seeded::private_key::<crypto::ml_kem::PrivateKey>(set, parts))
+            checked(seeded::validate_private_key::<crypto::ml_kem::PrivateKey>(set, parts))
         }
         _ => Err(Error::WrappedKeyInvalid),
     }
@@ -211,14 +215,14 @@ pub fn valid_key_lengths(key_type: u64) -> &'static [usize] {
     }
 }
 
-/// Returns CKA_VALUE_LEN and CKA_VALUE of a secret key. Fails as [`check_secret`] does.
-pub fn secret(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2]> {
-    check_secret(key_type, &value)?;
+/// Returns CKA_VALUE_LEN and CKA_VALUE of a secret key. Fails as [`check_secret_key_value`] does.
+pub fn build_secret_key_attributes(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2]> {
+    check_secret_key_value(key_type, &value)?;
     Ok([(CKA_VALUE_LEN, Value::Ulong(value.len() as u64)), (CKA_VALUE, Value::Secret(value))])
 }
 
 /// Returns `AttributeValueInvalid` if the value is not valid for a secret key of this type.
-pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
+pub fn check_secret_key_value(key_type: u64, value: &Secret) -> Result<()> {
     let valid = match key_type {
         CKK_AES => matches!(value.len(), 16 | 24 | 32),
         CKK_DES3 => triple_des::is_valid_key(value),
@@ -238,21 +242,21 @@ pub fn check_secret(key_type: u64, value: &Secret) -> Result<()> {
     Ok(())
 }
 
-fn public_info(info: Vec<u8>) -> (u64, Value) {
+fn build_public_key_info_attribute(info: Vec<u8>) -> (u64, Value) {
     (CKA_PUBLIC_KEY_INFO, Value::Bytes(info))
 }
 
-pub(super) fn rsa_public_material(public: &RsaPublic) -> KeyMaterial {
+pub(super) fn build_rsa_public_attributes(public: &RsaPublic) -> KeyMaterial {
     vec![
         (CKA_MODULUS_BITS, Value::Ulong(bit_length(&public.modulus))),
         (CKA_MODULUS, Value::Bytes(public.modulus.clone())),
         (CKA_PUBLIC_EXPONENT, Value::Bytes(public.public_exponent.clone())),
-        public_info(pkcs8::rsa_public_info(public)),
+        build_public_key_info_attribute(pkcs8::rsa_public_info(public)),
     ]
 }
 
-pub(super) fn rsa_private_material(parts: RsaParts) -> KeyMaterial {
-    let info = public_info(pkcs8::rsa_public_info(&parts.public));
+pub(super) fn build_rsa_private_attributes(parts: RsaParts) -> KeyMaterial {
+    let info = build_public_key_info_attribute(pkcs8::rsa_public_info(&parts.public));
     vec![
         (CKA_MODULUS, Value::Bytes(parts.public.modulus)),
         (CKA_PUBLIC_EXPONENT, Value::Bytes(parts.public.public_exponent)),
@@ -266,30 +270,30 @@ pub(super) fn rsa_private_material(parts: RsaParts) -> KeyMaterial {
     ]
 }
 
-pub(super) fn ec_public_material(curve: Curve, point: &[u8]) -> KeyMaterial {
+pub(super) fn build_ec_public_attributes(curve: Curve, point: &[u8]) -> KeyMaterial {
     vec![
         (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
-        public_info(pkcs8::ec_public_info(curve, point)),
+        build_public_key_info_attribute(pkcs8::ec_public_info(curve, point)),
     ]
 }
 
 /// Returns the attributes of an EC private key. The scalar is padded to the length of a field element.
-pub(super) fn ec_private_material(curve: Curve, scalar: &[u8]) -> Result<KeyMaterial> {
+pub(super) fn build_ec_private_attributes(curve: Curve, scalar: &[u8]) -> Result<KeyMaterial> {
     let point = ec::PrivateKey::new(curve, scalar)?.public_point()?;
     let (digits, mut value) = (strip_leading_zeros(scalar), Secret::zeroed(curve.field_length()));
     let start = value.len().checked_sub(digits.len()).ok_or(Error::AttributeValueInvalid)?;
     value[start..].copy_from_slice(digits);
-    let mut material = ec_public_material(curve, &point);
+    let mut material = build_ec_public_attributes(curve, &point);
     material.push((CKA_VALUE, Value::Secret(value)));
     Ok(material)
 }
 
 /// The public attributes of an Edwards or Montgomery key: its point, and its CKA_PUBLIC_KEY_INFO with the OID of the
 /// curve.
-pub(super) fn raw_public_material(oid: &[u8], point: &[u8]) -> KeyMaterial {
+pub(super) fn build_raw_point_public_attributes(oid: &[u8], point: &[u8]) -> KeyMaterial {
     vec![
         (CKA_EC_POINT, Value::Bytes(der::element(OCTET_STRING, &[point]))),
-        public_info(pkcs8::public_info(&[oid], point)),
+        build_public_key_info_attribute(pkcs8::public_info(&[oid], point)),
     ]
 }
 
@@ -302,13 +306,16 @@ pub(super) fn check_supplied_point(
 ) -> Result<KeyMaterial> {
     let supplied = object.bytes(CKA_EC_POINT);
     if !supplied.is_empty() {
-        check_point_matches(&material, raw_point_octets(length, supplied)?)?;
+        check_point_matches(&material, extract_fixed_length_point(length, supplied)?)?;
     }
     Ok(material)
 }
 
 /// Returns the (public, private) material of a new key pair on the curve that the public template names.
-pub(super) fn key_pair_material(public: &Object, mut private: KeyMaterial) -> (KeyMaterial, KeyMaterial) {
+pub(super) fn split_key_pair_attributes(
+    public: &Object,
+    mut private: KeyMaterial,
+) -> (KeyMaterial, KeyMaterial) {
     let is_public = |kind| matches!(kind, CKA_EC_POINT | CKA_PUBLIC_KEY_INFO);
     let public_material = private.iter().filter(|(kind, _)| is_public(*kind)).cloned().collect();
     private.push((CKA_EC_PARAMS, Value::Bytes(public.bytes(CKA_EC_PARAMS).to_vec())));
@@ -331,13 +338,13 @@ pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
 
 /// Returns the `length` bytes of an Edwards or Montgomery point. The input may be a DER OCTET STRING, as PKCS#11
 /// specifies, or raw bytes.
-pub(super) fn raw_point_octets(length: usize, bytes: &[u8]) -> Result<&[u8]> {
+pub(super) fn extract_fixed_length_point(length: usize, bytes: &[u8]) -> Result<&[u8]> {
     let inner = bytes.strip_prefix(&[OCTET_STRING, length as u8]).filter(|rest| rest.len() == length);
     Some(inner.unwrap_or(bytes)).filter(|point| point.len() == length).ok_or(Error::AttributeValueInvalid)
 }
 
 /// Returns the bytes of an EC point. The input may be a DER OCTET STRING, as PKCS#11 specifies, or raw bytes.
-pub(super) fn point_octets(curve: Curve, bytes: &[u8]) -> Result<&[u8]> {
+pub(super) fn extract_ec_point_bytes(curve: Curve, bytes: &[u8]) -> Result<&[u8]> {
     let length = curve.field_length();
     let plausible = |point: &&[u8]| point.len() == 1 + 2 * length || point.len() == 1 + length;
     let mut reader = Reader::new(bytes);

@@ -12,7 +12,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::sp800_108::{self, Field, Mode};
 use strongroom_crypto::{Secret, cancellation, derive};
 
-pub(super) const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
+pub(super) const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 /// The base key types that HKDF and SP 800-108 accept. All are HMAC key types, except the last entry, CKK_AES, which is
 /// for the AES-CMAC PRF.
@@ -24,11 +24,11 @@ pub(super) const BASE_KEY_TYPES: &[u64] = &{
     bases
 };
 
-const HMAC_KEYS: &[u64] = BASE_KEY_TYPES.split_at(BASE_KEY_TYPES.len() - 1).0;
+const HKDF_BASE_KEY_TYPES: &[u64] = BASE_KEY_TYPES.split_at(BASE_KEY_TYPES.len() - 1).0;
 
 /// Runs HKDF. With the extract step alone, the output has the length of the hash. With the expand step, the template
 /// must specify the length.
-fn hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let Params::Hkdf { extract, expand, hash, salt, info } = params else {
         return Err(Error::MechanismParamInvalid);
     };
@@ -75,7 +75,7 @@ fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<Field<'a>>> {
     }
 }
 
-fn sp800_108(
+fn derive_sp800_108(
     key: &Arc<Key>,
     params: Params,
     length: Option<usize>,
@@ -85,12 +85,12 @@ fn sp800_108(
         Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }) if key.key_type() == Some(CKK_AES) => {
             Err(Error::KeyTypeInconsistent)
         }
-        params => sp800_108_any_key_type(key, params, length, mode),
+        params => derive_sp800_108_with_any_key_type(key, params, length, mode),
     }
 }
 
 /// Like `sp800_108`, but also accepts AES keys for HMAC.
-pub(super) fn sp800_108_any_key_type(
+pub(super) fn derive_sp800_108_with_any_key_type(
     key: &Arc<Key>,
     params: Params,
     length: Option<usize>,
@@ -113,7 +113,7 @@ pub(super) fn sp800_108_any_key_type(
 /// seconds, because it is not cancelled if the client disconnects.
 const MAX_CLIENT_PBKDF2_ITERATIONS: u64 = 1 << 24;
 
-fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
+fn derive_pbkdf2(params: Params, template: &Object) -> Result<Secret> {
     let Params::Pbkdf2 { hash, password, salt, iterations } = params else {
         return Err(Error::MechanismParamInvalid);
     };
@@ -130,21 +130,21 @@ fn pbkdf2(params: Params, template: &Object) -> Result<Secret> {
         return Err(Error::MechanismParamInvalid.because(reason));
     }
     let derived = derive::pbkdf2(hash, &password, &salt, iterations, length as usize)?;
-    import::check_secret(key_type, &derived).map_err(|_| Error::KeySizeRange)?;
+    import::check_secret_key_value(key_type, &derived).map_err(|_| Error::KeySizeRange)?;
     Ok(derived)
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_HKDF_KEY_GEN, ParamShape::None, &[CKK_HKDF], SIZES, true, generate: |_, template| {
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_HKDF_KEY_GEN, ParamShape::None, &[CKK_HKDF], KEY_SIZE_RANGE, true, generate: |_, template| {
         secret::generate(template, |length| (1..=MAX_SECRET_LENGTH).contains(&length))
     }),
-    row!(CKM_HKDF_DERIVE, ParamShape::Hkdf, HMAC_KEYS, SIZES, true, derive: hkdf),
-    row!(CKM_HKDF_DATA, ParamShape::Hkdf, HMAC_KEYS, SIZES, true, derive_data: hkdf),
-    row!(CKM_SP800_108_COUNTER_KDF, ParamShape::Kdf, BASE_KEY_TYPES, SIZES, true,
-        derive: |key, params, length| sp800_108(key, params, length, |_| Mode::Counter)),
-    row!(CKM_SP800_108_FEEDBACK_KDF, ParamShape::FeedbackKdf, BASE_KEY_TYPES, SIZES, true,
-        derive: |key, params, length| sp800_108(key, params, length, |kdf| Mode::Feedback(&kdf.initial))),
-    row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, ParamShape::Kdf, BASE_KEY_TYPES, SIZES, true,
-        derive: |key, params, length| sp800_108(key, params, length, |_| Mode::DoublePipeline)),
-    row!(CKM_PKCS5_PBKD2, ParamShape::Pbkdf2, BASE_KEY_TYPES, SIZES, true, generate: pbkdf2),
+    row!(CKM_HKDF_DERIVE, ParamShape::Hkdf, HKDF_BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_hkdf),
+    row!(CKM_HKDF_DATA, ParamShape::Hkdf, HKDF_BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive_data: derive_hkdf),
+    row!(CKM_SP800_108_COUNTER_KDF, ParamShape::Kdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
+        derive: |key, params, length| derive_sp800_108(key, params, length, |_| Mode::Counter)),
+    row!(CKM_SP800_108_FEEDBACK_KDF, ParamShape::FeedbackKdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
+        derive: |key, params, length| derive_sp800_108(key, params, length, |kdf| Mode::Feedback(&kdf.initial))),
+    row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, ParamShape::Kdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
+        derive: |key, params, length| derive_sp800_108(key, params, length, |_| Mode::DoublePipeline)),
+    row!(CKM_PKCS5_PBKD2, ParamShape::Pbkdf2, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, generate: derive_pbkdf2),
 ];

@@ -1,7 +1,7 @@
 //! [`Key`]: a decrypted object together with its key material, which is parsed on first use and cached.
 
 use super::nonces::NonceUsage;
-use crate::mechanism::import::{point_octets, unknown_curve_error};
+use crate::mechanism::import::{extract_ec_point_bytes, unknown_curve_error};
 use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
 use crate::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, bit};
 use crate::object::validity::Validity;
@@ -99,7 +99,7 @@ pub(super) fn rsa_public(object: &Object) -> RsaPublic {
 }
 
 /// All parts of an RSA private key object, unchecked; those that it lacks are empty.
-pub(super) fn rsa_parts(object: &Object) -> RsaParts {
+pub(super) fn read_rsa_private_components(object: &Object) -> RsaParts {
     let part = |kind| Secret::from(strip_leading_zeros(object.bytes(kind)));
     RsaParts {
         public: rsa_public(object),
@@ -239,7 +239,7 @@ impl Key {
     }
 
     fn parsed(&self) -> Result<&ParsedKey> {
-        self.parsed.get_or_try_init(|| parse(&self.object).map(Box::new)).map(|parsed| &**parsed)
+        self.parsed.get_or_try_init(|| parse_key_material(&self.object).map(Box::new)).map(|parsed| &**parsed)
     }
 
     pub fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
@@ -370,16 +370,21 @@ impl Key {
     }
 }
 
-fn parse(object: &Object) -> Result<ParsedKey> {
+fn parse_key_material(object: &Object) -> Result<ParsedKey> {
     Ok(match (object.class(), object.key_type()) {
-        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => ParsedKey::RsaPrivate(rsa::PrivateKey::new(&rsa_parts(object))?),
+        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => {
+            ParsedKey::RsaPrivate(rsa::PrivateKey::new(&read_rsa_private_components(object))?)
+        }
         (CKO_PUBLIC_KEY, Some(CKK_RSA)) => ParsedKey::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
         (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
             ParsedKey::EcPrivate(ec::PrivateKey::new(curve(object)?, object.bytes(CKA_VALUE))?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_EC)) => {
             let curve = curve(object)?;
-            ParsedKey::EcPublic(ec::PublicKey::new(curve, point_octets(curve, object.bytes(CKA_EC_POINT))?)?)
+            ParsedKey::EcPublic(ec::PublicKey::new(
+                curve,
+                extract_ec_point_bytes(curve, object.bytes(CKA_EC_POINT))?,
+            )?)
         }
         (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
             ParsedKey::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, object.bytes(CKA_VALUE))?)
@@ -426,7 +431,9 @@ pub fn encode_for_wrapping(key: &Key) -> Result<Secret> {
     let object = key.object();
     match (object.class(), object.key_type()) {
         (CKO_SECRET_KEY, _) => Ok(Secret::from(key.value())),
-        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => pkcs8::encode(&PrivateKey::Rsa(rsa_parts(object))),
+        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => {
+            pkcs8::encode(&PrivateKey::Rsa(read_rsa_private_components(object)))
+        }
         (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
             let point = key.ec_private()?.public_point()?;
             pkcs8::encode(&PrivateKey::Ec(key.curve()?, Secret::from(key.value()), Some(point)))

@@ -8,7 +8,7 @@ use strongroom_crypto::random;
 
 /// The C structure type of a per-message parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageShape {
+pub enum MessageParamsType {
     /// CK_GCM_MESSAGE_PARAMS.
     Gcm,
     /// CK_CCM_MESSAGE_PARAMS.
@@ -19,7 +19,7 @@ pub enum MessageShape {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageParams {
-    pub shape: MessageShape,
+    pub shape: MessageParamsType,
     pub nonce: Vec<u8>,
     /// If set, the token generates the nonce, but keeps the first `fixed_bits` bits that the caller supplied.
     pub fixed_bits: Option<usize>,
@@ -45,8 +45,11 @@ impl MessageParams {
     /// unlikely to collide, so a short nonce counts as several.
     pub fn generate_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
         let Some(fixed) = self.fixed_bits else { return Ok(()) };
-        let min_bits =
-            if self.shape == MessageShape::Ccm && fixed == 0 { MIN_CCM_RANDOM_BITS } else { MIN_RANDOM_BITS };
+        let min_bits = if self.shape == MessageParamsType::Ccm && fixed == 0 {
+            MIN_CCM_RANDOM_BITS
+        } else {
+            MIN_RANDOM_BITS
+        };
         let random_bits = (8 * self.nonce.len()).checked_sub(fixed).filter(|bits| *bits >= min_bits);
         let missing = MIN_RANDOM_BITS.saturating_sub(random_bits.ok_or(Error::MechanismParamInvalid)?);
         count(1 << missing.div_ceil(2))?;
@@ -66,17 +69,17 @@ impl MessageParams {
     pub fn params(&self, aad: Vec<u8>) -> Result<Params> {
         let (nonce, tag_length) = (&self.nonce, self.tag.len());
         Ok(match self.shape {
-            MessageShape::Gcm => {
+            MessageParamsType::Gcm => {
                 let mut iv = Iv::from(&nonce[..]);
                 if self.fixed_bits.is_some() {
                     iv.set_generated(nonce);
                 }
                 Params::Gcm { iv, aad, tag_bits: 8 * tag_length }
             }
-            MessageShape::Ccm => {
+            MessageParamsType::Ccm => {
                 Params::Ccm { data_length: self.data_length, nonce: nonce.clone(), aad, tag_length }
             }
-            MessageShape::ChaCha20Poly1305 => Params::ChaCha20Poly1305 {
+            MessageParamsType::ChaCha20Poly1305 => Params::ChaCha20Poly1305 {
                 nonce: nonce[..].try_into().map_err(|_| Error::MechanismParamInvalid)?,
                 aad,
             },
@@ -89,7 +92,7 @@ mod tests {
     use super::*;
 
     fn generated_nonce(length: usize, fixed: usize) -> Result<Vec<u8>> {
-        let shape = MessageShape::Gcm;
+        let shape = MessageParamsType::Gcm;
         let mut message = MessageParams {
             shape,
             nonce: vec![0xa5; length],
@@ -105,7 +108,7 @@ mod tests {
         let mut counted = Vec::new();
         for length in [13, 12, 11, 7] {
             let mut message = MessageParams {
-                shape: MessageShape::Ccm,
+                shape: MessageParamsType::Ccm,
                 nonce: vec![0; length],
                 fixed_bits: Some(0),
                 tag: vec![],

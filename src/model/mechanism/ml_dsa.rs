@@ -5,7 +5,7 @@
 
 use super::operation::{BufferedTransform, BufferedVerifier};
 use super::seeded;
-use super::{EMPTY_ROW, Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
+use super::{EMPTY_MECHANISM, Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use strongroom_crypto::ml_dsa::{self, PrivateKey, PublicKey, Representative, SEE
 use strongroom_crypto::prehash::{PreHash, PreHasher};
 use strongroom_crypto::resumable::Resumable;
 
-pub(super) const KEYS: &[u64] = &[CKK_ML_DSA];
+pub(super) const KEY_TYPES: &[u64] = &[CKK_ML_DSA];
 /// The minimum and maximum ML-DSA key size. PKCS#11 measures it as the length of the public key in bytes.
-pub(super) const SIZES: (u64, u64) = (1312, 2592);
+pub(super) const KEY_SIZE_RANGE: (u64, u64) = (1312, 2592);
 
 seeded::parameter_sets!(CKP_ML_DSA_44: MlDsa44, CKP_ML_DSA_65: MlDsa65, CKP_ML_DSA_87: MlDsa87);
 
@@ -35,23 +35,23 @@ pub(super) fn signing_options(params: Params) -> Result<(bool, Vec<u8>, Option<H
 }
 
 /// The running computation of the message representative; `Finished` once it has been taken.
-enum Message {
+enum MessageHashState {
     Pure(ml_dsa::MuHasher),
     Hashed(PreHash, PreHasher),
     Finished,
 }
 
-impl Message {
+impl MessageHashState {
     fn update(&mut self, data: &[u8]) {
         match self {
-            Message::Pure(message) => message.update(data),
-            Message::Hashed(_, hasher) => hasher.update(data),
-            Message::Finished => {}
+            MessageHashState::Pure(message) => message.update(data),
+            MessageHashState::Hashed(_, hasher) => hasher.update(data),
+            MessageHashState::Finished => {}
         }
     }
 
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
-        if let Message::Hashed(_, hasher) = self { hasher.resumable() } else { None }
+        if let MessageHashState::Hashed(_, hasher) = self { hasher.resumable() } else { None }
     }
 
     /// Returns the message representative (μ). For a pre-hashed message, `of_digest` computes μ from the digest.
@@ -59,23 +59,23 @@ impl Message {
         &mut self,
         of_digest: impl FnOnce(PreHash, &[u8]) -> Result<Representative>,
     ) -> Result<Representative> {
-        match std::mem::replace(self, Message::Finished) {
-            Message::Pure(message) => Ok(message.finish()),
-            Message::Hashed(hash, hasher) => of_digest(hash, &hasher.finish()),
-            Message::Finished => Err(Error::GeneralError),
+        match std::mem::replace(self, MessageHashState::Finished) {
+            MessageHashState::Pure(message) => Ok(message.finish()),
+            MessageHashState::Hashed(hash, hasher) => of_digest(hash, &hasher.finish()),
+            MessageHashState::Finished => Err(Error::GeneralError),
         }
     }
 }
 
-struct Signing {
+struct SignOperation {
     key: Arc<Key>,
-    message: Message,
+    message: MessageHashState,
     context: Vec<u8>,
     deterministic: bool,
     length: usize,
 }
 
-impl Transform for Signing {
+impl Transform for SignOperation {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.message.update(input);
         Ok(0)
@@ -100,18 +100,19 @@ fn sign(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn 
     let (deterministic, context, _) = signing_options(params)?;
     let private = key.ml_dsa_private()?;
     let pure = private.message(&context)?;
-    let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
+    let message =
+        hash.map_or(MessageHashState::Pure(pure), |hash| MessageHashState::Hashed(hash, hash.start()));
     let length = private.set().signature_length();
-    Ok(Box::new(Signing { key, message, context, deterministic, length }))
+    Ok(Box::new(SignOperation { key, message, context, deterministic, length }))
 }
 
-struct Verification {
+struct VerifyOperation {
     key: Arc<Key>,
-    message: Message,
+    message: MessageHashState,
     context: Vec<u8>,
 }
 
-impl Verifier for Verification {
+impl Verifier for VerifyOperation {
     fn update(&mut self, data: &[u8]) -> Result<()> {
         self.message.update(data);
         Ok(())
@@ -130,8 +131,9 @@ impl Verifier for Verification {
 fn verify(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dyn Verifier>> {
     let (_, context, _) = signing_options(params)?;
     let pure = key.ml_dsa_public()?.message(&context)?;
-    let message = hash.map_or(Message::Pure(pure), |hash| Message::Hashed(hash, hash.start()));
-    Ok(Box::new(Verification { key, message, context }))
+    let message =
+        hash.map_or(MessageHashState::Pure(pure), |hash| MessageHashState::Hashed(hash, hash.start()));
+    Ok(Box::new(VerifyOperation { key, message, context }))
 }
 
 /// Returns the pre-hash that the parameter names, or `MechanismParamInvalid` if there is none.
@@ -207,24 +209,24 @@ fn parse_mu(data: &[u8]) -> Result<Representative> {
 
 macro_rules! hashed {
     ($id:ident, $hash:expr, $approved:expr) => {
-        row!($id, ParamShape::SignContext, KEYS, SIZES, $approved,
+        row!($id, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, $approved,
             sign: |key, params| sign(key, params, Some($hash)),
             verify: |key, params| verify(key, params, Some($hash)))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ML_DSA_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ML_DSA, ParamShape::SignContext, KEYS, SIZES, true,
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_ML_DSA_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
+    row!(CKM_ML_DSA, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, true,
         sign: |key, params| sign(key, params, None),
         verify: |key, params| verify(key, params, None)),
-    row!(CKM_HASH_ML_DSA, ParamShape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
+    row!(CKM_HASH_ML_DSA, ParamShape::HashSignContext, KEY_TYPES, KEY_SIZE_RANGE, false, sign: sign_digest, verify: verify_digest),
     Mechanism {
         id: CKM_VENDOR_DEFINED | 0x5352_0001,
         name: "CKM_STRONGROOM_ML_DSA_MU",
         params: ParamShape::SignContext,
-        keys: KEYS,
-        sizes: SIZES,
+        keys: KEY_TYPES,
+        sizes: KEY_SIZE_RANGE,
         sign: Some(|key, params| {
             sign_precomputed(key, check_external_mu_params(params)?, |_, data| parse_mu(data))
         }),
@@ -232,7 +234,7 @@ pub const ROWS: &[Mechanism] = &[
             check_external_mu_params(params)?;
             verify_precomputed(key, |_, data| parse_mu(data))
         }),
-        ..EMPTY_ROW
+        ..EMPTY_MECHANISM
     },
     hashed!(CKM_HASH_ML_DSA_SHA224, PreHash::Plain(Hash::Sha224), false),
     hashed!(CKM_HASH_ML_DSA_SHA256, PreHash::Plain(Hash::Sha256), true),

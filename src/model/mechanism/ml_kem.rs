@@ -7,9 +7,9 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ml_kem::{PrivateKey, PublicKey, SEED, Set};
 
-const KEYS: &[u64] = &[CKK_ML_KEM];
+const KEY_TYPES: &[u64] = &[CKK_ML_KEM];
 /// The minimum and maximum ML-KEM key size. PKCS#11 measures it as the length of the public key in bytes.
-const SIZES: (u64, u64) = (800, 1568);
+const KEY_SIZE_RANGE: (u64, u64) = (800, 1568);
 
 seeded::parameter_sets!(CKP_ML_KEM_512: MlKem512, CKP_ML_KEM_768: MlKem768, CKP_ML_KEM_1024: MlKem1024);
 
@@ -17,9 +17,9 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
     seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_ML_KEM_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_ML_KEM, ParamShape::None, KEYS, SIZES, true,
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_ML_KEM_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
+    row!(CKM_ML_KEM, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true,
         encapsulate: |key, _| key.ml_kem_public()?.encapsulate(),
         decapsulate: |key, _, ciphertext| key.ml_kem_private()?.decapsulate(ciphertext)),
 ];

@@ -3,7 +3,7 @@
 //! reads these rows; there is no second list.
 //!
 //! To add a mechanism, add a row to its family's file. To add a family, add a file, a `mod` line, and a line in
-//! [`FAMILIES`].
+//! [`MECHANISM_FAMILIES`].
 
 mod aes;
 mod aes_modes;
@@ -54,13 +54,13 @@ pub mod weakness;
 mod xcbc;
 
 pub use key::Key;
-pub use message::{MessageParams, MessageShape};
+pub use message::{MessageParams, MessageParamsType};
 pub use operation::{Transform, Verifier};
 pub use params::{ParamShape, Params};
 
 use crate::config::{AllowSwitch, AllowedSwitches};
 use crate::object::{AttributeType, Object, Template, Value};
-use approval::Unapproved;
+use approval::ApprovalFailure;
 use cryptoki_sys::*;
 use once_cell::sync::Lazy;
 use std::sync::Arc;
@@ -77,9 +77,9 @@ pub type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
 /// Starts a verify-recover operation, which returns the data embedded in a signature.
 pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 /// A function that generates the value of a secret key from its validated template.
-pub type Generate = fn(Params, &Object) -> Result<Secret>;
+pub type GenerateKeyFn = fn(Params, &Object) -> Result<Secret>;
 /// A function that generates (public, private) key material from the validated public and private templates.
-pub type GeneratePair = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
+pub type GenerateKeyPairFn = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 /// Like [`Unwrap`], but with implicit rejection: invalid padding yields a synthetic key, always the same one for the
@@ -119,20 +119,20 @@ pub struct Mechanism {
     pub sign: Option<StartSign>,
     pub verify: Option<StartVerify>,
     /// The C type of the per-message parameter, if the mechanism supports message-based encryption.
-    pub message: Option<MessageShape>,
+    pub message: Option<MessageParamsType>,
     /// Starts a verify-recover operation, which extracts the signed data from a signature. The matching sign-recover
     /// operation uses `sign`.
     pub recover: Option<StartRecover>,
-    pub generate: Option<Generate>,
-    pub generate_pair: Option<GeneratePair>,
+    pub generate: Option<GenerateKeyFn>,
+    pub generate_pair: Option<GenerateKeyPairFn>,
     pub wrap: Option<Wrap>,
     pub unwrap: Option<Unwrap>,
-    pub unwrap_silently: Option<UnwrapImplicitReject>,
+    pub unwrap_implicit_reject: Option<UnwrapImplicitReject>,
     pub derive: Option<Derive>,
     /// Derives a data object rather than a secret key.
     pub derive_data: Option<Derive>,
     /// Derives the public key from a private key.
-    pub public_half: Option<DerivePublicKey>,
+    pub derive_public_key: Option<DerivePublicKey>,
     pub encapsulate: Option<Encapsulate>,
     pub decapsulate: Option<Decapsulate>,
     /// The switch that must be on for this mechanism to be available.
@@ -144,7 +144,7 @@ pub struct Mechanism {
 }
 
 /// A row with no operations, used as the base of every other row.
-pub const EMPTY_ROW: Mechanism = Mechanism {
+pub const EMPTY_MECHANISM: Mechanism = Mechanism {
     id: 0,
     name: "",
     params: ParamShape::None,
@@ -161,10 +161,10 @@ pub const EMPTY_ROW: Mechanism = Mechanism {
     generate_pair: None,
     wrap: None,
     unwrap: None,
-    unwrap_silently: None,
+    unwrap_implicit_reject: None,
     derive: None,
     derive_data: None,
-    public_half: None,
+    derive_public_key: None,
     encapsulate: None,
     decapsulate: None,
     needs: None,
@@ -184,55 +184,55 @@ macro_rules! row {
             sizes: $sizes,
             approved: $approved,
             $($field: Some($function),)+
-            ..$crate::mechanism::EMPTY_ROW
+            ..$crate::mechanism::EMPTY_MECHANISM
         }
     };
 }
 use row;
 
 /// Every family, in the order of docs/reference/mechanisms.md.
-pub const FAMILIES: &[(&str, &[Mechanism])] = &[
-    ("RSA", rsa::PLAIN_ROWS),
-    ("RSA with a hash", rsa::HASHED_ROWS),
-    ("Elliptic curves", ec::ROWS),
-    ("Edwards curves", edwards::ROWS),
-    ("Montgomery curves", montgomery::ROWS),
-    ("Key wrapping with ECDH", ecdh_aes::ROWS),
-    ("Diffie-Hellman", dh::ROWS),
-    ("Public key from a private key", public::ROWS),
-    ("ML-DSA", ml_dsa::ROWS),
-    ("SLH-DSA", slh_dsa::ROWS),
-    ("HSS", hss::ROWS),
-    ("ML-KEM", ml_kem::ROWS),
-    ("AES", aes::ROWS),
-    ("Other AES modes", aes_modes::ROWS),
-    ("AES with ciphertext stealing", ciphertext_stealing::ROWS),
-    ("AES-XCBC-MAC", xcbc::ROWS),
-    ("AWS CloudHSM vendor mechanisms", cloudhsm::ROWS),
-    ("ChaCha20", chacha20::ROWS),
-    ("Generic secrets", secret::ROWS),
-    ("HMAC", hmac::ROWS),
-    ("Key derivation", kdf::ROWS),
-    ("TLS 1.2 key derivation", tls12::ROWS),
-    ("IKE key derivation", ike::ROWS),
-    ("Key derivation by hashing", hash_derive::ROWS),
-    ("Key derivation by encryption", encrypt_data::ROWS),
-    ("Key derivation by concatenation and extraction", concatenate::ROWS),
-    ("Triple DES", triple_des::ROWS),
-    ("Digests", digest::ROWS),
-    ("SHA-512/t", sha512_t::ROWS),
+pub const MECHANISM_FAMILIES: &[(&str, &[Mechanism])] = &[
+    ("RSA", rsa::BASIC_MECHANISMS),
+    ("RSA with a hash", rsa::HASH_AND_SIGN_MECHANISMS),
+    ("Elliptic curves", ec::MECHANISMS),
+    ("Edwards curves", edwards::MECHANISMS),
+    ("Montgomery curves", montgomery::MECHANISMS),
+    ("Key wrapping with ECDH", ecdh_aes::MECHANISMS),
+    ("Diffie-Hellman", dh::MECHANISMS),
+    ("Public key from a private key", public::MECHANISMS),
+    ("ML-DSA", ml_dsa::MECHANISMS),
+    ("SLH-DSA", slh_dsa::MECHANISMS),
+    ("HSS", hss::MECHANISMS),
+    ("ML-KEM", ml_kem::MECHANISMS),
+    ("AES", aes::MECHANISMS),
+    ("Other AES modes", aes_modes::MECHANISMS),
+    ("AES with ciphertext stealing", ciphertext_stealing::MECHANISMS),
+    ("AES-XCBC-MAC", xcbc::MECHANISMS),
+    ("AWS CloudHSM vendor mechanisms", cloudhsm::MECHANISMS),
+    ("ChaCha20", chacha20::MECHANISMS),
+    ("Generic secrets", secret::MECHANISMS),
+    ("HMAC", hmac::MECHANISMS),
+    ("Key derivation", kdf::MECHANISMS),
+    ("TLS 1.2 key derivation", tls12::MECHANISMS),
+    ("IKE key derivation", ike::MECHANISMS),
+    ("Key derivation by hashing", hash_derive::MECHANISMS),
+    ("Key derivation by encryption", encrypt_data::MECHANISMS),
+    ("Key derivation by concatenation and extraction", concatenate::MECHANISMS),
+    ("Triple DES", triple_des::MECHANISMS),
+    ("Digests", digest::MECHANISMS),
+    ("SHA-512/t", sha512_t::MECHANISMS),
 ];
 
 /// All rows, in table order.
 pub fn all() -> impl Iterator<Item = &'static Mechanism> {
-    FAMILIES.iter().flat_map(|(_, rows)| rows.iter())
+    MECHANISM_FAMILIES.iter().flat_map(|(_, rows)| rows.iter())
 }
 
 /// The upper bound of standard mechanism numbers. Vendor numbers start far above it.
 const STANDARD_ID_LIMIT: usize = 0x4200;
 
 /// All rows, and a table from each standard mechanism number to its row's index plus one (0: no row).
-static ROW_INDEX: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD_ID_LIMIT]>)> = Lazy::new(|| {
+static MECHANISM_INDEX: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD_ID_LIMIT]>)> = Lazy::new(|| {
     let rows: Vec<_> = all().collect();
     let mut indices = Box::new([0; STANDARD_ID_LIMIT]);
     for (row, index) in rows.iter().zip(1..=u16::MAX) {
@@ -245,7 +245,7 @@ static ROW_INDEX: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD_ID_LIMIT]>)>
 
 /// Returns the row of a mechanism, or `MechanismInvalid`. Every operation calls this, so it is a direct table lookup.
 pub fn find(id: u64) -> Result<&'static Mechanism> {
-    let (rows, indices) = &*ROW_INDEX;
+    let (rows, indices) = &*MECHANISM_INDEX;
     match usize::try_from(id).ok().and_then(|id| indices.get(id)) {
         Some(0) => Err(Error::MechanismInvalid),
         Some(index) => Ok(rows[usize::from(*index) - 1]),
@@ -277,8 +277,8 @@ impl Mechanism {
             (self.generate.is_some(), CKF_GENERATE),
             (self.generate_pair.is_some(), CKF_GENERATE_KEY_PAIR),
             (self.wrap.is_some(), CKF_WRAP),
-            (self.unwrap.is_some() || self.unwrap_silently.is_some(), CKF_UNWRAP),
-            (self.derive.or(self.derive_data).is_some() || self.public_half.is_some(), CKF_DERIVE),
+            (self.unwrap.is_some() || self.unwrap_implicit_reject.is_some(), CKF_UNWRAP),
+            (self.derive.or(self.derive_data).is_some() || self.derive_public_key.is_some(), CKF_DERIVE),
             (self.encapsulate.is_some(), CKF_ENCAPSULATE),
             (self.decapsulate.is_some(), CKF_DECAPSULATE),
             (self.keys.contains(&CKK_EC), EC_FLAGS),
@@ -295,7 +295,7 @@ impl Mechanism {
     /// disabled.
     pub fn enabled_flags(&self, allowed: AllowedSwitches) -> u64 {
         if !is_switch_on(self.needs, allowed)
-            || allowed.is_approved_only() && approval::mechanism(self).is_err()
+            || allowed.is_approved_only() && approval::check_mechanism(self).is_err()
         {
             return 0;
         }
@@ -328,7 +328,7 @@ impl Mechanism {
     /// Returns the mechanism that generates a key pair for this public template. Programs for AWS CloudHSM request
     /// Ed25519 keys with CKM_EC_KEY_PAIR_GEN; an Edwards curve in the template selects CKM_EC_EDWARDS_KEY_PAIR_GEN
     /// instead.
-    pub fn for_key_pair_template(&'static self, public: &Template) -> &'static Mechanism {
+    pub fn select_for_key_pair_template(&'static self, public: &Template) -> &'static Mechanism {
         let is_edwards = |(kind, value): &(AttributeType, Value)| {
             *kind == CKA_EC_PARAMS
                 && value.bytes().is_some_and(|params| Edwards::from_params(params).is_some())
@@ -343,7 +343,7 @@ impl Mechanism {
     /// `[slot.allow]` switch is off, or if the token is in approved-only mode and the mechanism is not approved.
     pub fn check_enabled(&self, allowed: AllowedSwitches, flag: u64) -> Result<()> {
         if allowed.is_approved_only() {
-            approval::mechanism(self).map_err(Unapproved::refused)?;
+            approval::check_mechanism(self).map_err(ApprovalFailure::into_error)?;
         }
         let of_flag = match flag {
             CKF_WRAP => self.wrap_needs,

@@ -1,7 +1,8 @@
 //! X25519 and X448 key agreement keys (PKCS#11 3.2 §6.3, RFC 7748). Their ECDH mechanism is in `ec`.
 
 use super::import::{
-    check_supplied_point, key_pair_material, raw_point_octets, raw_public_material, unknown_curve_error,
+    build_raw_point_public_attributes, check_supplied_point, extract_fixed_length_point,
+    split_key_pair_attributes, unknown_curve_error,
 };
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row};
 use crate::object::{Object, Value};
@@ -9,7 +10,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Montgomery, Secret};
 
-const KEYS: &[u64] = &[CKK_EC_MONTGOMERY];
+const KEY_TYPES: &[u64] = &[CKK_EC_MONTGOMERY];
 
 /// The curve of a Montgomery key's CKA_EC_PARAMS: RFC 8410's OID, or a curve's name.
 pub(super) fn curve(object: &Object) -> Result<Montgomery> {
@@ -17,8 +18,8 @@ pub(super) fn curve(object: &Object) -> Result<Montgomery> {
     Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }
 
-fn private_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
-    let mut material = raw_public_material(curve.oid_der(), &curve.public(&value)?);
+fn build_private_key_attributes(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
+    let mut material = build_raw_point_public_attributes(curve.oid_der(), &curve.public(&value)?);
     material.push((CKA_VALUE, Value::Secret(value)));
     Ok(material)
 }
@@ -27,35 +28,38 @@ fn private_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let curve = curve(object)?;
     if object.class() == CKO_PUBLIC_KEY {
-        let point = raw_point_octets(curve.length(), object.bytes(CKA_EC_POINT))?;
+        let point = extract_fixed_length_point(curve.length(), object.bytes(CKA_EC_POINT))?;
         // Reject small-order points, which make every shared secret zero.
         curve.agree(&vec![9; curve.length()], point).map_err(|_| Error::AttributeValueInvalid)?;
-        return Ok(raw_public_material(curve.oid_der(), point));
+        return Ok(build_raw_point_public_attributes(curve.oid_der(), point));
     }
-    let material = private_material(curve, Secret::from(object.bytes(CKA_VALUE)))?;
+    let material = build_private_key_attributes(curve, Secret::from(object.bytes(CKA_VALUE)))?;
     check_supplied_point(object, curve.length(), material)
 }
 
 /// The attributes of an unwrapped private key.
-pub(super) fn unwrapped_material(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
-    let mut material = private_material(curve, value)?;
+pub(super) fn build_unwrapped_key_attributes(curve: Montgomery, value: Secret) -> Result<KeyMaterial> {
+    let mut material = build_private_key_attributes(curve, value)?;
     material.push((CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())));
     Ok(material)
 }
 
 fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let curve = curve(public)?;
-    Ok(key_pair_material(public, private_material(curve, Secret::random(curve.length())?)?))
+    Ok(split_key_pair_attributes(
+        public,
+        build_private_key_attributes(curve, Secret::random(curve.length())?)?,
+    ))
 }
 
 /// Computes the shared secret with a peer. The peer's point may be raw or in a DER OCTET STRING.
-pub(super) fn agree(key: &Key, peer: &[u8]) -> Result<Secret> {
+pub(super) fn derive_shared_secret(key: &Key, peer: &[u8]) -> Result<Secret> {
     let curve = curve(key.object())?;
-    let peer = raw_point_octets(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
+    let peer = extract_fixed_length_point(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
     curve.agree(key.value(), peer)
 }
 
-pub const ROWS: &[Mechanism] = &[row!(
-    CKM_EC_MONTGOMERY_KEY_PAIR_GEN, ParamShape::None, KEYS, (255, 448), false,
+pub const MECHANISMS: &[Mechanism] = &[row!(
+    CKM_EC_MONTGOMERY_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, (255, 448), false,
     generate_pair: generate_pair
 )];

@@ -132,7 +132,7 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
 
     /// Like `new`, but for a function `f` that removes padding, so that its output may be up to `padding` bytes shorter
     /// than `length` predicts. `f` may be called more than once.
-    pub fn unpadding(padding: usize, length: L, f: W) -> Self {
+    pub fn with_padding_removal(padding: usize, length: L, f: W) -> Self {
         Self { padding, ..Self::new(length, f) }
     }
 }
@@ -258,9 +258,9 @@ fn compare_macs(expected: &[u8], signature: &[u8]) -> Result<()> {
 }
 
 /// Verifies a MAC by recomputing it and comparing in constant time.
-pub struct MacVerify(pub Box<dyn Transform>);
+pub struct MacVerifier(pub Box<dyn Transform>);
 
-impl Verifier for MacVerify {
+impl Verifier for MacVerifier {
     fn update(&mut self, data: &[u8]) -> Result<()> {
         self.0.update(data, &mut []).map(drop)
     }
@@ -280,7 +280,7 @@ impl Verifier for MacVerify {
 }
 
 /// Runs a transform over all of `input` and returns the output, for wrapping and unwrapping.
-pub fn run(mut transform: Box<dyn Transform>, input: &[u8]) -> Result<Secret> {
+pub fn run_transform(mut transform: Box<dyn Transform>, input: &[u8]) -> Result<Secret> {
     let mut out = Secret::zeroed(transform.one_shot_length(input.len()));
     let written = transform.one_shot(input, &mut out)?;
     out.truncate(written);

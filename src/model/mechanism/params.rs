@@ -256,7 +256,7 @@ impl Params {
     }
 
     /// Returns the inputs that may be key handles, so that the session can replace the handles with key values.
-    pub fn inputs<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
+    pub fn key_handle_inputs_mut<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
         match self {
             Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
             Params::Other(input) => vec![input],

@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::der::Reader;
 use strongroom_crypto::pkcs8;
 
-const KEYS: &[u64] =
+const KEY_TYPES: &[u64] =
     &[CKK_RSA, CKK_EC, CKK_EC_EDWARDS, CKK_EC_MONTGOMERY, CKK_DH, CKK_ML_DSA, CKK_SLH_DSA, CKK_ML_KEM];
 
 /// Attributes that a public key takes from its private key, unless the caller's template says otherwise: (public,
@@ -48,6 +48,6 @@ fn public_key_templates(key: &Key) -> Result<(Template, Template)> {
     Ok((material, INHERITED_ATTRIBUTES.into_iter().filter_map(same).collect()))
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_PUB_KEY_FROM_PRIV_KEY, ParamShape::None, KEYS, (0, 0), true, public_half: public_key_templates),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_PUB_KEY_FROM_PRIV_KEY, ParamShape::None, KEY_TYPES, (0, 0), true, derive_public_key: public_key_templates),
 ];

@@ -1,9 +1,9 @@
 //! RSA mechanisms (PKCS#11 3.2 §6.1). Generated keys have at least 2048 bits. Imported keys may be as small as 1024
 //! bits, to support old signatures and archives.
 
-use super::import::{rsa_private_material, rsa_public_material};
+use super::import::{build_rsa_private_attributes, build_rsa_public_attributes};
 use super::key::strip_leading_zeros;
-use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify, run};
+use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify, run_transform};
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, row, rsa_aes};
 use crate::config::AllowSwitch;
 use crate::object::Object;
@@ -13,17 +13,19 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::portable::x931;
 use strongroom_crypto::{Direction, Hash, RsaParts, Secret, rsa};
 
-const KEYS: &[u64] = &[CKK_RSA];
-const GENERATED_SIZES: (u64, u64) = (2048, 8192);
+const KEY_TYPES: &[u64] = &[CKK_RSA];
+const GENERATED_KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 /// Sizes of generated keys must be multiples of this many bits, as AWS-LC requires.
 const KEY_SIZE_STEP: u64 = 128;
-const ACCEPTED_SIZES: (u64, u64) = (1024, 8192);
+const ACCEPTED_KEY_SIZE_RANGE: (u64, u64) = (1024, 8192);
 
-type Generator = fn(usize, &[u8]) -> Result<RsaParts>;
+type RsaKeyGeneratorFn = fn(usize, &[u8]) -> Result<RsaParts>;
 
-fn generate_pair(public: &Object, generator: Generator) -> Result<(KeyMaterial, KeyMaterial)> {
+fn generate_pair(public: &Object, generator: RsaKeyGeneratorFn) -> Result<(KeyMaterial, KeyMaterial)> {
     let bits = public.number(CKA_MODULUS_BITS).ok_or(Error::TemplateIncomplete)?;
-    if !(GENERATED_SIZES.0..=GENERATED_SIZES.1).contains(&bits) || !bits.is_multiple_of(KEY_SIZE_STEP) {
+    if !(GENERATED_KEY_SIZE_RANGE.0..=GENERATED_KEY_SIZE_RANGE.1).contains(&bits)
+        || !bits.is_multiple_of(KEY_SIZE_STEP)
+    {
         return Err(Error::KeySizeRange);
     }
     let supplied_exponent = public.bytes(CKA_PUBLIC_EXPONENT);
@@ -34,7 +36,7 @@ fn generate_pair(public: &Object, generator: Generator) -> Result<(KeyMaterial, 
         return Err(Error::TemplateInconsistent);
     }
     let parts = generator(bits as usize, exponent)?;
-    Ok((rsa_public_material(&parts.public), rsa_private_material(parts)))
+    Ok((build_rsa_public_attributes(&parts.public), build_rsa_private_attributes(parts)))
 }
 
 /// Generates a key pair according to ANSI X9.31. The size must be a multiple of 256 bits, and the exponent at least
@@ -86,7 +88,7 @@ fn start_decryption(
     f: impl Fn(&rsa::PrivateKey, &[u8]) -> Result<Secret> + Send + 'static,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_private()?.length();
-    Ok(Box::new(BufferedTransform::unpadding(
+    Ok(Box::new(BufferedTransform::with_padding_removal(
         length,
         move |_| length.saturating_sub(overhead),
         move |data, out| {
@@ -125,7 +127,7 @@ fn pad_left(data: &[u8], length: usize) -> Result<Vec<u8>> {
     Ok(block)
 }
 
-fn pkcs1_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_pkcs1_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     match direction {
         Direction::Encrypt => start_public_operation(key, |key, data, out| key.encrypt_pkcs1(data, out)),
         Direction::Decrypt => start_decryption(key, 11, |key, data| key.decrypt_pkcs1(data, &[])),
@@ -140,7 +142,7 @@ fn pkcs1_unwrap(key: &Arc<Key>, wrapped: &[u8], lengths: &[usize]) -> Result<Sec
     private.decrypt_pkcs1(wrapped, lengths).map_err(to_ciphertext_error)
 }
 
-fn raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     match direction {
         Direction::Encrypt => {
             start_public_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out))
@@ -153,7 +155,7 @@ fn raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn 
     }
 }
 
-fn oaep_cipher(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
+fn start_oaep_cipher(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Oaep { hash, mgf, label } = params else { return Err(Error::MechanismParamInvalid) };
     match direction {
         Direction::Encrypt => {
@@ -198,7 +200,7 @@ fn start_verify_recover(
     f: fn(&rsa::PublicKey, &[u8]) -> Result<Vec<u8>>,
 ) -> Result<Box<dyn Transform>> {
     let length = key.rsa_public()?.length();
-    Ok(Box::new(BufferedTransform::unpadding(
+    Ok(Box::new(BufferedTransform::with_padding_removal(
         length,
         move |_| length - overhead,
         move |signature, out| {
@@ -211,7 +213,7 @@ fn start_verify_recover(
 
 /// Validates the PSS parameters, and returns the hash, the MGF1 hash and the salt length. If the mechanism prescribes a
 /// hash (`fixed`), the parameters must name the same one. The salt must fit within the key's modulus.
-fn pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, usize)> {
+fn validate_pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, Hash, usize)> {
     let Params::Pss { hash, mgf, salt_length } = params else { return Err(Error::MechanismParamInvalid) };
     let encoded_length = key.size().saturating_sub(1).div_ceil(8) as usize;
     let fits = salt_length.saturating_add(hash.length() + 2) <= encoded_length;
@@ -223,49 +225,49 @@ fn pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result<(Hash, H
 }
 
 fn pss_sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
-    let (hash, mgf, salt) = pss_params(&key, params, None)?;
+    let (hash, mgf, salt) = validate_pss_params(&key, params, None)?;
     start_private_operation(key, move |key, digest, out| key.sign_pss(hash, mgf, salt, digest, out))
 }
 
 fn pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
-    let (hash, mgf, salt) = pss_params(&key, params, None)?;
+    let (hash, mgf, salt) = validate_pss_params(&key, params, None)?;
     start_verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
 }
 
 /// Encodes a digest as a DigestInfo, and returns a stack buffer and the length used.
-fn digest_info(hash: Hash, digest: &[u8]) -> ([u8; 96], usize) {
+fn encode_digest_info(hash: Hash, digest: &[u8]) -> ([u8; 96], usize) {
     let (prefix, mut info) = (hash.digest_info_prefix(), [0; 96]);
     info[..prefix.len()].copy_from_slice(prefix);
     info[prefix.len()..prefix.len() + digest.len()].copy_from_slice(digest);
     (info, prefix.len() + digest.len())
 }
 
-fn hashed_sign(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
+fn start_pkcs1_hash_and_sign(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Transform>> {
     let length = key.rsa_private()?.length();
     Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| {
-        let (info, size) = digest_info(hash, digest);
+        let (info, size) = encode_digest_info(hash, digest);
         key.rsa_private()?.sign_pkcs1(&info[..size], out)
     })))
 }
 
-fn hashed_verify(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
+fn start_pkcs1_hash_and_verify(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>> {
     key.rsa_public()?;
     Ok(Box::new(HashThenVerify::new(hash, move |digest, signature| {
-        let (info, size) = digest_info(hash, digest);
+        let (info, size) = encode_digest_info(hash, digest);
         key.rsa_public()?.verify_pkcs1(&info[..size], signature)
     })))
 }
 
-fn hashed_pss_sign(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Transform>> {
-    let (_, mgf, salt) = pss_params(&key, params, Some(hash))?;
+fn start_pss_hash_and_sign(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Transform>> {
+    let (_, mgf, salt) = validate_pss_params(&key, params, Some(hash))?;
     let length = key.rsa_private()?.length();
     Ok(Box::new(HashThenSign::new(hash, length, move |digest, out| {
         key.rsa_private()?.sign_pss(hash, mgf, salt, digest, out)
     })))
 }
 
-fn hashed_pss_verify(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Verifier>> {
-    let (_, mgf, salt) = pss_params(&key, params, Some(hash))?;
+fn start_pss_hash_and_verify(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dyn Verifier>> {
+    let (_, mgf, salt) = validate_pss_params(&key, params, Some(hash))?;
     key.rsa_public()?;
     Ok(Box::new(HashThenVerify::new(hash, move |digest, signature| {
         key.rsa_public()?.verify_pss(hash, mgf, salt, digest, signature)
@@ -275,48 +277,48 @@ fn hashed_pss_verify(key: Arc<Key>, params: Params, hash: Hash) -> Result<Box<dy
 macro_rules! hashed {
     ($pkcs1:ident, $pss:ident, $hash:ident, $approved:expr) => {
         [
-            row!($pkcs1, ParamShape::None, KEYS, ACCEPTED_SIZES, $approved,
-                sign: |key, _| hashed_sign(key, Hash::$hash),
-                verify: |key, _| hashed_verify(key, Hash::$hash)),
-            row!($pss, ParamShape::Pss, KEYS, ACCEPTED_SIZES, $approved,
-                sign: |key, params| hashed_pss_sign(key, params, Hash::$hash),
-                verify: |key, params| hashed_pss_verify(key, params, Hash::$hash)),
+            row!($pkcs1, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, $approved,
+                sign: |key, _| start_pkcs1_hash_and_sign(key, Hash::$hash),
+                verify: |key, _| start_pkcs1_hash_and_verify(key, Hash::$hash)),
+            row!($pss, ParamShape::Pss, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, $approved,
+                sign: |key, params| start_pss_hash_and_sign(key, params, Hash::$hash),
+                verify: |key, params| start_pss_hash_and_verify(key, params, Hash::$hash)),
         ]
     };
 }
 
-const PLAIN: [[Mechanism; 1]; 7] = [
-    [row!(CKM_RSA_PKCS_KEY_PAIR_GEN, ParamShape::None, KEYS, GENERATED_SIZES, true,
+const BASIC_MECHANISM_GROUPS: [[Mechanism; 1]; 7] = [
+    [row!(CKM_RSA_PKCS_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, GENERATED_KEY_SIZE_RANGE, true,
         generate_pair: |_, public, _| generate_pair(public, rsa::PrivateKey::generate))],
-    [row!(CKM_RSA_X9_31_KEY_PAIR_GEN, ParamShape::None, KEYS, GENERATED_SIZES, true,
+    [row!(CKM_RSA_X9_31_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, GENERATED_KEY_SIZE_RANGE, true,
         generate_pair: |_, public, _| generate_pair(public, generate_x931))],
-    [row!(CKM_RSA_PKCS, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
+    [row!(CKM_RSA_PKCS, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false,
         sign: |key, _| start_private_operation(key, |key, data, out| key.sign_pkcs1(data, out)),
         verify: pkcs1_verify,
         recover: |key, _| start_verify_recover(key, 11, rsa::PublicKey::recover_pkcs1),
-        cipher: pkcs1_cipher,
-        wrap: |key, params, plain| run(pkcs1_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
-        unwrap_silently: pkcs1_unwrap,
+        cipher: start_pkcs1_cipher,
+        wrap: |key, params, plain| run_transform(start_pkcs1_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
+        unwrap_implicit_reject: pkcs1_unwrap,
         wrap_needs: AllowSwitch::UnauthenticatedWrap,
         unwrap_needs: AllowSwitch::UnauthenticatedWrap)],
-    [row!(CKM_RSA_X_509, ParamShape::None, KEYS, ACCEPTED_SIZES, false,
+    [row!(CKM_RSA_X_509, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false,
         sign: |key, _| start_private_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
         verify: raw_verify,
         recover: |key, _| start_verify_recover(key, 0, recover_raw),
-        cipher: raw_cipher)],
-    [row!(CKM_RSA_PKCS_OAEP, ParamShape::Oaep, KEYS, ACCEPTED_SIZES, true,
-        cipher: oaep_cipher,
-        wrap: |key, params, plain| run(oaep_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
-        unwrap: |key, params, wrapped| run(oaep_cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))],
+        cipher: start_raw_cipher)],
+    [row!(CKM_RSA_PKCS_OAEP, ParamShape::Oaep, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, true,
+        cipher: start_oaep_cipher,
+        wrap: |key, params, plain| run_transform(start_oaep_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
+        unwrap: |key, params, wrapped| run_transform(start_oaep_cipher(Arc::clone(key), params, Direction::Decrypt)?, wrapped))],
     [
-        row!(CKM_RSA_AES_KEY_WRAP, ParamShape::RsaAes, KEYS, ACCEPTED_SIZES, true, wrap: rsa_aes::wrap, unwrap: rsa_aes::unwrap),
+        row!(CKM_RSA_AES_KEY_WRAP, ParamShape::RsaAes, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, true, wrap: rsa_aes::wrap, unwrap: rsa_aes::unwrap),
     ],
     [
-        row!(CKM_RSA_PKCS_PSS, ParamShape::Pss, KEYS, ACCEPTED_SIZES, false, sign: pss_sign, verify: pss_verify),
+        row!(CKM_RSA_PKCS_PSS, ParamShape::Pss, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false, sign: pss_sign, verify: pss_verify),
     ],
 ];
 
-const HASHED: [[Mechanism; 2]; 9] = [
+const HASH_AND_SIGN_MECHANISM_GROUPS: [[Mechanism; 2]; 9] = [
     hashed!(CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, Sha1, false),
     hashed!(CKM_SHA224_RSA_PKCS, CKM_SHA224_RSA_PKCS_PSS, Sha224, true),
     hashed!(CKM_SHA256_RSA_PKCS, CKM_SHA256_RSA_PKCS_PSS, Sha256, true),
@@ -328,5 +330,5 @@ const HASHED: [[Mechanism; 2]; 9] = [
     hashed!(CKM_SHA3_512_RSA_PKCS, CKM_SHA3_512_RSA_PKCS_PSS, Sha3_512, true),
 ];
 
-pub const PLAIN_ROWS: &[Mechanism] = PLAIN.as_flattened();
-pub const HASHED_ROWS: &[Mechanism] = HASHED.as_flattened();
+pub const BASIC_MECHANISMS: &[Mechanism] = BASIC_MECHANISM_GROUPS.as_flattened();
+pub const HASH_AND_SIGN_MECHANISMS: &[Mechanism] = HASH_AND_SIGN_MECHANISM_GROUPS.as_flattened();

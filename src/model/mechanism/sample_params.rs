@@ -7,7 +7,7 @@ use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Hash, Secret};
 
 /// Returns valid parameters for the mechanism `row`, for an input of `length` bytes.
-pub fn params_for(row: &Mechanism, length: usize) -> Params {
+pub fn sample_params_for(row: &Mechanism, length: usize) -> Params {
     match row.params {
         // GMAC passes its input as the additional authenticated data, so the parameter must not contain any.
         ParamShape::Gcm if row.id == CKM_AES_GMAC => gcm(&[3; 12], b"", 120),

@@ -64,20 +64,20 @@ macro_rules! parameter_sets {
             if object.class() == CKO_PUBLIC_KEY {
                 let public = object.bytes(CKA_VALUE);
                 PublicKey::new(set, public)?;
-                return Ok(seeded::public_material(set.oid_der(), public.to_vec()));
+                return Ok(seeded::build_public_key_attributes(set.oid_der(), public.to_vec()));
             }
-            seeded::private_key::<PrivateKey>(set, seeded::parts(object))
+            seeded::validate_private_key::<PrivateKey>(set, seeded::parts(object))
         }
     };
 }
 pub(super) use parameter_sets;
 
-pub(super) fn public_material(oid: &[u8], public: Vec<u8>) -> KeyMaterial {
+pub(super) fn build_public_key_attributes(oid: &[u8], public: Vec<u8>) -> KeyMaterial {
     let info = pkcs8::public_info(&[oid], &public);
     vec![(CKA_PUBLIC_KEY_INFO, Value::Bytes(info)), (CKA_VALUE, Value::Bytes(public))]
 }
 
-pub(super) fn private_material(
+pub(super) fn build_private_key_attributes(
     (number, oid): (u64, &[u8]),
     value: Secret,
     public: &[u8],
@@ -99,7 +99,7 @@ pub(super) fn parts(object: &Object) -> SeedAndValue {
 
 /// Builds the material of a private key from its seed or expanded key. Returns `TemplateIncomplete` if both are
 /// missing, and `AttributeValueInvalid` if the components are inconsistent.
-pub(super) fn private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Result<KeyMaterial> {
+pub(super) fn validate_private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Result<KeyMaterial> {
     let key = match (&parts.seed, &parts.value) {
         (Some(seed), _) => K::from_seed(set, seed)?,
         (None, Some(value)) => K::from_expanded(set, value)?,
@@ -111,7 +111,7 @@ pub(super) fn private_key<K: SeededKey>(set: K::Set, parts: SeedAndValue) -> Res
     {
         return Err(Error::AttributeValueInvalid);
     }
-    Ok(private_material(key.set(), value, &public, parts.seed))
+    Ok(build_private_key_attributes(key.set(), value, &public, parts.seed))
 }
 
 /// Generates a key pair from a random seed of `length` bytes, and returns the (public, private) attributes.
@@ -119,6 +119,6 @@ pub(super) fn generate_pair<K: SeededKey>(set: K::Set, length: usize) -> Result<
     let seed = Secret::random(length)?;
     let key = K::from_seed(set, &seed)?;
     let public = key.public()?;
-    let private = private_material(key.set(), key.expanded()?, &public, Some(seed));
-    Ok((public_material(key.set().1, public), private))
+    let private = build_private_key_attributes(key.set(), key.expanded()?, &public, Some(seed));
+    Ok((build_public_key_attributes(key.set().1, public), private))
 }

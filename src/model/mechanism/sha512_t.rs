@@ -3,7 +3,7 @@
 
 use super::concatenate::truncate_to_key_length;
 use super::kdf::BASE_KEY_TYPES;
-use super::operation::MacVerify;
+use super::operation::MacVerifier;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
@@ -62,14 +62,14 @@ fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     truncate_to_key_length(whole, length)
 }
 
-const KEYS: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
-const SIZES: (u64, u64) = (1, MAX_SECRET_LENGTH);
+const KEY_TYPES: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
+const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
-pub const ROWS: &[Mechanism] = &[
+pub const MECHANISMS: &[Mechanism] = &[
     row!(CKM_SHA512_T, ParamShape::MacLength, &[], (0, 0), false, digest: |params| digest(&params)),
-    row!(CKM_SHA512_T_HMAC, ParamShape::MacLength, KEYS, SIZES, false,
+    row!(CKM_SHA512_T_HMAC, ParamShape::MacLength, KEY_TYPES, KEY_SIZE_RANGE, false,
         sign: |key, params| hmac(&key, &params),
-        verify: |key, params| Ok(Box::new(MacVerify(hmac(&key, &params)?)))),
-    row!(CKM_SHA512_T_KEY_DERIVATION, ParamShape::MacLength, BASE_KEY_TYPES, SIZES, false,
+        verify: |key, params| Ok(Box::new(MacVerifier(hmac(&key, &params)?)))),
+    row!(CKM_SHA512_T_KEY_DERIVATION, ParamShape::MacLength, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
         derive: |key, params, length| derive(key, &params, length)),
 ];

@@ -14,19 +14,22 @@ use strongroom_crypto::prehash::{PreHash, PreHasher};
 use strongroom_crypto::resumable::Resumable;
 use strongroom_crypto::slh_dsa::{self, PrivateKey, PublicKey, Set};
 
-const KEYS: &[u64] = &[CKK_SLH_DSA];
+const KEY_TYPES: &[u64] = &[CKK_SLH_DSA];
 /// The minimum and maximum SLH-DSA key size. PKCS#11 measures it as the length of the public key in bytes.
-const SIZES: (u64, u64) = (32, 64);
+const KEY_SIZE_RANGE: (u64, u64) = (32, 64);
 
 /// Returns the object's parameter set. Fails with `TemplateIncomplete` if it has none, and with
 /// `ParameterSetNotSupported` if the set is unknown.
 pub(super) fn parameter_set(object: &Object) -> Result<Set> {
     let wanted = object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)?;
-    Set::ALL.into_iter().find(|set| number(*set) == wanted).ok_or(Error::ParameterSetNotSupported)
+    Set::ALL
+        .into_iter()
+        .find(|set| parameter_set_constant(*set) == wanted)
+        .ok_or(Error::ParameterSetNotSupported)
 }
 
 /// Returns the CKA_PARAMETER_SET value of a parameter set.
-pub fn number(set: Set) -> u64 {
+pub fn parameter_set_constant(set: Set) -> u64 {
     match set {
         Set::Sha2_128s => CKP_SLH_DSA_SHA2_128S,
         Set::Sha2_128f => CKP_SLH_DSA_SHA2_128F,
@@ -44,9 +47,14 @@ pub fn number(set: Set) -> u64 {
 }
 
 /// The attributes of a private key.
-pub(super) fn private_material(key: &PrivateKey) -> KeyMaterial {
+pub(super) fn build_private_key_attributes(key: &PrivateKey) -> KeyMaterial {
     let (set, value) = (key.set(), key.bytes().clone());
-    seeded::private_material((number(set), &set.oid_der()), value, key.public(), None)
+    seeded::build_private_key_attributes(
+        (parameter_set_constant(set), &set.oid_der()),
+        value,
+        key.public(),
+        None,
+    )
 }
 
 /// Validates an imported key, and returns the attributes that are computed from it.
@@ -54,18 +62,18 @@ pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let (set, value) = (parameter_set(object)?, object.bytes(CKA_VALUE));
     if object.class() == CKO_PUBLIC_KEY {
         PublicKey::new(set, value)?;
-        return Ok(seeded::public_material(&set.oid_der(), value.to_vec()));
+        return Ok(seeded::build_public_key_attributes(&set.oid_der(), value.to_vec()));
     }
     if value.is_empty() {
         return Err(Error::TemplateIncomplete);
     }
-    PrivateKey::new(set, value).map(|key| private_material(&key))
+    PrivateKey::new(set, value).map(|key| build_private_key_attributes(&key))
 }
 
 fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let key = PrivateKey::generate(parameter_set(public)?)?;
-    let public_material = seeded::public_material(&key.set().oid_der(), key.public().to_vec());
-    Ok((public_material, private_material(&key)))
+    let public_material = seeded::build_public_key_attributes(&key.set().oid_der(), key.public().to_vec());
+    Ok((public_material, build_private_key_attributes(&key)))
 }
 
 /// Signs `prefix` followed by the data. If the data is a digest, `digest` is its required length.
@@ -119,24 +127,24 @@ fn verify_digest(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
 }
 
 /// An operation that hashes the message, and passes the digest to the signing or verification operation in `then`.
-struct Hashing<T> {
+struct PreHashOperation<T> {
     hasher: Option<PreHasher>,
     then: T,
 }
 
-impl<T> Hashing<T> {
+impl<T> PreHashOperation<T> {
     fn update(&mut self, data: &[u8]) {
         self.hasher.iter_mut().for_each(|hasher| hasher.update(data));
     }
     fn digest(&mut self) -> Result<Vec<u8>> {
         self.hasher.take().map(PreHasher::finish).ok_or(Error::GeneralError)
     }
-    fn state(&mut self) -> Option<&mut dyn Resumable> {
+    fn resumable_state(&mut self) -> Option<&mut dyn Resumable> {
         self.hasher.as_mut()?.resumable()
     }
 }
 
-impl Transform for Hashing<Box<dyn Transform>> {
+impl Transform for PreHashOperation<Box<dyn Transform>> {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.update(input);
         Ok(0)
@@ -149,11 +157,11 @@ impl Transform for Hashing<Box<dyn Transform>> {
         self.then.one_shot(&digest, out)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
-        self.state()
+        self.resumable_state()
     }
 }
 
-impl Verifier for Hashing<Box<dyn Verifier>> {
+impl Verifier for PreHashOperation<Box<dyn Verifier>> {
     fn update(&mut self, data: &[u8]) -> Result<()> {
         self.update(data);
         Ok(())
@@ -163,33 +171,33 @@ impl Verifier for Hashing<Box<dyn Verifier>> {
         self.then.one_shot(&digest, signature)
     }
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {
-        self.state()
+        self.resumable_state()
     }
 }
 
 fn sign_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Transform>> {
     let (deterministic, context, _) = signing_options(params)?;
     let then = sign_with_prefix(key, slh_dsa::prehash_prefix(&context, hash)?, deterministic, None)?;
-    Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
+    Ok(Box::new(PreHashOperation { hasher: Some(hash.start()), then }))
 }
 
 fn verify_hashed(key: Arc<Key>, params: Params, hash: PreHash) -> Result<Box<dyn Verifier>> {
     let then = verify_with_prefix(key, slh_dsa::prehash_prefix(&signing_options(params)?.1, hash)?, None)?;
-    Ok(Box::new(Hashing { hasher: Some(hash.start()), then }))
+    Ok(Box::new(PreHashOperation { hasher: Some(hash.start()), then }))
 }
 
 macro_rules! hashed {
     ($id:ident, $hash:expr, $approved:expr) => {
-        row!($id, ParamShape::SignContext, KEYS, SIZES, $approved,
+        row!($id, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, $approved,
             sign: |key, params| sign_hashed(key, params, $hash),
             verify: |key, params| verify_hashed(key, params, $hash))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_SLH_DSA_KEY_PAIR_GEN, ParamShape::None, KEYS, SIZES, true, generate_pair: generate_pair),
-    row!(CKM_SLH_DSA, ParamShape::SignContext, KEYS, SIZES, true, sign: sign, verify: verify),
-    row!(CKM_HASH_SLH_DSA, ParamShape::HashSignContext, KEYS, SIZES, false, sign: sign_digest, verify: verify_digest),
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_SLH_DSA_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
+    row!(CKM_SLH_DSA, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, true, sign: sign, verify: verify),
+    row!(CKM_HASH_SLH_DSA, ParamShape::HashSignContext, KEY_TYPES, KEY_SIZE_RANGE, false, sign: sign_digest, verify: verify_digest),
     hashed!(CKM_HASH_SLH_DSA_SHA224, PreHash::Plain(Hash::Sha224), false),
     hashed!(CKM_HASH_SLH_DSA_SHA256, PreHash::Plain(Hash::Sha256), true),
     hashed!(CKM_HASH_SLH_DSA_SHA384, PreHash::Plain(Hash::Sha384), true),

@@ -15,28 +15,28 @@ fn strength_for_size(size: u64, table: &[(u64, u64)]) -> u64 {
 }
 
 /// The strength of an RSA or Diffie-Hellman key, by the bits of its modulus.
-pub(super) fn of_modulus(size: u64) -> u64 {
+pub(super) fn modulus_strength(size: u64) -> u64 {
     strength_for_size(size, &[(1024, 80), (2048, 112), (3072, 128), (7680, 192), (15360, 256)])
 }
 
 /// Returns the strength of a secret key of `size` bytes. Does not apply to XTS keys, which consist of two AES keys.
-pub fn of_secret(size: u64) -> u64 {
+pub fn secret_key_strength(size: u64) -> u64 {
     (8 * size).min(MAX_STRENGTH)
 }
 
 /// The strength of a key. An unknown type counts as the strongest, so that wrapping it is refused rather than allowed.
-pub fn bits(key: &Key) -> u64 {
-    of_type_and_size(key.class(), key.key_type(), key.size())
+pub fn key_strength(key: &Key) -> u64 {
+    strength_for_type_and_size(key.class(), key.key_type(), key.size())
 }
 
 /// Like `bits`, but for an `Object` that has not been made into a `Key` yet.
-pub fn of_object(object: &Object) -> u64 {
-    of_type_and_size(object.class(), object.key_type(), size(object))
+pub fn object_strength(object: &Object) -> u64 {
+    strength_for_type_and_size(object.class(), object.key_type(), size(object))
 }
 
-fn of_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
+fn strength_for_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
     match key_type {
-        Some(CKK_RSA | CKK_DH) => of_modulus(size),
+        Some(CKK_RSA | CKK_DH) => modulus_strength(size),
         Some(CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY) => {
             strength_for_size(size, &[(160, 80), (224, 112), (255, 128), (384, 192), (448, 224), (512, 256)])
         }
@@ -47,7 +47,7 @@ fn of_type_and_size(class: u64, key_type: Option<u64>, size: u64) -> u64 {
         // An XTS key consists of two AES keys, and only the first encrypts the data, so half of the bits count.
         Some(CKK_AES_XTS) => 4 * size,
         Some(CKK_SLH_DSA) => strength_for_size(size, &[(32, 128), (48, 192), (64, 256)]),
-        _ if class == CKO_SECRET_KEY => of_secret(size),
+        _ if class == CKO_SECRET_KEY => secret_key_strength(size),
         _ => MAX_STRENGTH,
     }
 }
@@ -57,18 +57,21 @@ mod tests {
     use super::*;
     use crate::object::Value;
 
-    fn secret(key_type: u64, length: usize) -> u64 {
+    fn strength_of_test_secret(key_type: u64, length: usize) -> u64 {
         let class = (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY));
         let value = (CKA_VALUE, Value::Bytes(vec![1; length]));
-        bits(&Key::new(Object::new(vec![class, (CKA_KEY_TYPE, Value::Ulong(key_type)), value])))
+        key_strength(&Key::new(Object::new(vec![class, (CKA_KEY_TYPE, Value::Ulong(key_type)), value])))
     }
 
     #[test]
     fn strengths_match_sp_800_57() {
-        assert_eq!([16, 24, 32].map(|length| secret(CKK_AES, length)), [128, 192, 256]);
-        assert_eq!((secret(CKK_DES3, 24), secret(CKK_GENERIC_SECRET, 5)), (112, 40));
-        assert_eq!(secret(CKK_GENERIC_SECRET, 1000), 256);
-        assert_eq!([32, 64].map(|length| secret(CKK_AES_XTS, length)), [128, 256]);
-        assert_eq!([512, 1024, 2047, 2048, 4096, 8192].map(of_modulus), [0, 80, 80, 112, 128, 192]);
+        assert_eq!([16, 24, 32].map(|length| strength_of_test_secret(CKK_AES, length)), [128, 192, 256]);
+        assert_eq!(
+            (strength_of_test_secret(CKK_DES3, 24), strength_of_test_secret(CKK_GENERIC_SECRET, 5)),
+            (112, 40)
+        );
+        assert_eq!(strength_of_test_secret(CKK_GENERIC_SECRET, 1000), 256);
+        assert_eq!([32, 64].map(|length| strength_of_test_secret(CKK_AES_XTS, length)), [128, 256]);
+        assert_eq!([512, 1024, 2047, 2048, 4096, 8192].map(modulus_strength), [0, 80, 80, 112, 128, 192]);
     }
 }

@@ -1,6 +1,6 @@
 //! The table of mechanisms for docs/reference/mechanisms.md and `strongroom mechanism list`.
 
-use super::{FAMILIES, Mechanism, all};
+use super::{MECHANISM_FAMILIES, Mechanism, all};
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -50,7 +50,7 @@ fn products_by_mechanism() -> BTreeMap<&'static str, Vec<&'static str>> {
 }
 
 /// Lists the operations that a mechanism supports, as text.
-pub fn operations(row: &Mechanism) -> String {
+pub fn format_operations(row: &Mechanism) -> String {
     let words = [
         (CKF_GENERATE, "generate"),
         (CKF_GENERATE_KEY_PAIR, "generate pair"),
@@ -73,7 +73,7 @@ pub fn operations(row: &Mechanism) -> String {
 }
 
 /// The key sizes, in the standard's unit for the mechanism.
-pub fn sizes(row: &Mechanism) -> String {
+pub fn format_key_sizes(row: &Mechanism) -> String {
     let steps = match row.id {
         CKM_RSA_PKCS_KEY_PAIR_GEN => " in steps of 128",
         CKM_RSA_X9_31_KEY_PAIR_GEN => " in steps of 256",
@@ -88,7 +88,7 @@ pub fn sizes(row: &Mechanism) -> String {
 
 /// Describes the `[slot.allow]` switch that the mechanism needs, and names the operation if only wrapping or unwrapping
 /// needs it.
-pub fn required_switch(row: &Mechanism) -> String {
+pub fn format_required_switch(row: &Mechanism) -> String {
     let of_wrap = match (row.wrap_needs, row.unwrap_needs) {
         (Some(switch), Some(_)) => Some((switch, " to wrap and unwrap")),
         (Some(switch), None) => Some((switch, " to wrap")),
@@ -112,17 +112,22 @@ fn add_to_matching_row<'a, Cells: PartialEq>(
 
 /// Renders two Markdown tables: Strongroom's mechanisms, and the mechanisms that only other products support.
 /// Mechanisms of one family with identical properties share a row.
-pub fn markdown() -> String {
+pub fn render_markdown_tables() -> String {
     let mut text =
         String::from("| mechanism | can | key sizes | FIPS-approved | needs |\n|---|---|---|---|---|\n");
-    for (_, family) in FAMILIES {
+    for (_, family) in MECHANISM_FAMILIES {
         let mut rows = Vec::new();
         for row in *family {
             let approved = if row.approved { "yes" } else { "" };
             add_to_matching_row(
                 &mut rows,
                 row.name,
-                [operations(row), sizes(row), approved.to_owned(), required_switch(row)],
+                [
+                    format_operations(row),
+                    format_key_sizes(row),
+                    approved.to_owned(),
+                    format_required_switch(row),
+                ],
             );
         }
         for (names, cells) in rows {
@@ -154,12 +159,12 @@ mod tests {
             .split("<!-- mechanisms -->\n")
             .nth(1)
             .and_then(|rest| rest.split("<!-- /mechanisms -->").next());
-        assert_eq!(inner, Some(&*super::markdown()), "run: ci/mechanisms --table");
+        assert_eq!(inner, Some(&*super::render_markdown_tables()), "run: ci/mechanisms --table");
     }
 
     #[test]
     fn every_unsupported_mechanism_has_a_reason() {
-        let table = super::markdown();
+        let table = super::render_markdown_tables();
         let (_, rows) = table.split_once("| why not |\n").expect("what others have");
         assert!(!rows.contains("|  |\n"), "say why in UNSUPPORTED_REASONS: {rows}");
     }

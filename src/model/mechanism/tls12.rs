@@ -7,7 +7,7 @@
 //! - The protocol version is the start of a pre-master secret. It is returned only if it is a valid version, and only
 //!   for session objects, which handshake secrets are.
 
-use super::operation::{BufferedTransform, MacVerify};
+use super::operation::{BufferedTransform, MacVerifier};
 use super::params::TlsSecretParams;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
@@ -33,7 +33,7 @@ pub const MASTER_SECRET_MECHANISMS: &[u64] = &[
 
 /// Whether a mechanism is one of the TLS 1.2 derivations, whose labels never collide with those of TLS's MACs.
 pub fn is_tls_derivation(mechanism: &Mechanism) -> bool {
-    mechanism.derive.is_some() && ROWS.iter().any(|row| row.id == mechanism.id)
+    mechanism.derive.is_some() && MECHANISMS.iter().any(|row| row.id == mechanism.id)
 }
 
 /// The PRF labels of TLS Finished messages. Their MACs are sent to the peer, so no key may be derived with these
@@ -58,7 +58,7 @@ fn derive_master_secret(key: &Key, params: &Params, with_version: bool) -> Resul
 }
 
 /// Exports keying material for another protocol (RFC 5705).
-fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
+fn export_keying_material(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = params else {
         return Err(Error::MechanismParamInvalid);
     };
@@ -71,7 +71,7 @@ fn export(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
 }
 
 /// Derives the TLS key block: the MAC keys, the encryption keys, and the IVs if the parameter requests them.
-fn key_block(key: &Key, params: &Params) -> Result<Secret> {
+fn derive_key_block(key: &Key, params: &Params) -> Result<Secret> {
     let Params::TlsKeys(keys) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(tls12::prf(&key.hmac(keys.hash), &keys.seed, 2 * (keys.mac + keys.key + keys.iv)))
 }
@@ -90,34 +90,34 @@ fn finished(key: Arc<Key>, params: &Params) -> Result<Box<dyn Transform>> {
     )))
 }
 
-const KEYS: &[u64] = &[CKK_GENERIC_SECRET];
+const KEY_TYPES: &[u64] = &[CKK_GENERIC_SECRET];
 const MASTER_SECRET_SIZES: (u64, u64) = (MASTER_SECRET_LENGTH as u64, MASTER_SECRET_LENGTH as u64);
-const ANY_SIZE: (u64, u64) = (1, MAX_SECRET_LENGTH);
+const ANY_KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 macro_rules! finished {
     ($id:ident) => {
-        row!($id, ParamShape::TlsMac, KEYS, MASTER_SECRET_SIZES, true,
+        row!($id, ParamShape::TlsMac, KEY_TYPES, MASTER_SECRET_SIZES, true,
             sign: |key, params| finished(key, &params),
-            verify: |key, params| Ok(Box::new(MacVerify(finished(key, &params)?))))
+            verify: |key, params| Ok(Box::new(MacVerifier(finished(key, &params)?))))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
-    row!(CKM_TLS12_MASTER_KEY_DERIVE, ParamShape::TlsMaster, KEYS, MASTER_SECRET_SIZES, false,
+pub const MECHANISMS: &[Mechanism] = &[
+    row!(CKM_TLS12_MASTER_KEY_DERIVE, ParamShape::TlsMaster, KEY_TYPES, MASTER_SECRET_SIZES, false,
         derive: |key, params, _| derive_master_secret(key, &params, true)),
-    row!(CKM_TLS12_MASTER_KEY_DERIVE_DH, ParamShape::TlsMasterDh, KEYS, ANY_SIZE, false,
+    row!(CKM_TLS12_MASTER_KEY_DERIVE_DH, ParamShape::TlsMasterDh, KEY_TYPES, ANY_KEY_SIZE_RANGE, false,
         derive: |key, params, _| derive_master_secret(key, &params, false)),
-    row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, ParamShape::TlsExtendedMaster, KEYS, MASTER_SECRET_SIZES, true,
+    row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, ParamShape::TlsExtendedMaster, KEY_TYPES, MASTER_SECRET_SIZES, true,
         derive: |key, params, _| derive_master_secret(key, &params, true)),
-    row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH, ParamShape::TlsExtendedMasterDh, KEYS, ANY_SIZE, true,
+    row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH, ParamShape::TlsExtendedMasterDh, KEY_TYPES, ANY_KEY_SIZE_RANGE, true,
         derive: |key, params, _| derive_master_secret(key, &params, false)),
-    row!(CKM_TLS12_KEY_AND_MAC_DERIVE, ParamShape::TlsKeys, KEYS, MASTER_SECRET_SIZES, true,
+    row!(CKM_TLS12_KEY_AND_MAC_DERIVE, ParamShape::TlsKeys, KEY_TYPES, MASTER_SECRET_SIZES, true,
         needs: AllowSwitch::TlsVectors,
-        derive: |key, params, _| key_block(key, &params)),
-    row!(CKM_TLS12_KEY_SAFE_DERIVE, ParamShape::TlsSafeKeys, KEYS, MASTER_SECRET_SIZES, true,
-        derive: |key, params, _| key_block(key, &params)),
-    row!(CKM_TLS_KDF, ParamShape::TlsKdf, KEYS, MASTER_SECRET_SIZES, true, derive: |key, params, length| export(key, &params, length)),
-    row!(CKM_TLS12_KDF, ParamShape::TlsKdf, KEYS, MASTER_SECRET_SIZES, true, derive: |key, params, length| export(key, &params, length)),
+        derive: |key, params, _| derive_key_block(key, &params)),
+    row!(CKM_TLS12_KEY_SAFE_DERIVE, ParamShape::TlsSafeKeys, KEY_TYPES, MASTER_SECRET_SIZES, true,
+        derive: |key, params, _| derive_key_block(key, &params)),
+    row!(CKM_TLS_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: |key, params, length| export_keying_material(key, &params, length)),
+    row!(CKM_TLS12_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: |key, params, length| export_keying_material(key, &params, length)),
     finished!(CKM_TLS_MAC),
     finished!(CKM_TLS12_MAC),
 ];

@@ -1,7 +1,7 @@
 //! Triple DES (PKCS#11 3.2 §6.16), available only with the switch `triple_des`. It cannot wrap keys.
 
 use super::blocks::{BlockMode, BufferedBlockCipher};
-use super::operation::MacVerify;
+use super::operation::MacVerifier;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use crate::config::AllowSwitch;
 use cryptoki_sys::*;
@@ -9,8 +9,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::triple_des::{self, BLOCK, BlockCipher, Cmac};
 use strongroom_crypto::{Direction, Mode};
 
-const KEYS: &[u64] = &[CKK_DES3];
-const SIZES: (u64, u64) = (24, 24);
+const KEY_TYPES: &[u64] = &[CKK_DES3];
+const KEY_SIZE_RANGE: (u64, u64) = (24, 24);
 
 impl BlockMode<BLOCK> for BlockCipher {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
@@ -38,12 +38,12 @@ fn start_block_cipher(
     })
 }
 
-struct Mac {
+struct TripleDesCmac {
     state: Cmac,
     length: usize,
 }
 
-impl Transform for Mac {
+impl Transform for TripleDesCmac {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         self.state.update(input);
         Ok(0)
@@ -58,22 +58,22 @@ impl Transform for Mac {
 }
 
 /// Starts a CMAC. With `truncate`, the parameter specifies the MAC's length.
-fn cmac(key: &Key, params: &Params, truncate: bool) -> Result<Box<dyn Transform>> {
+fn start_cmac(key: &Key, params: &Params, truncate: bool) -> Result<Box<dyn Transform>> {
     let length = match params {
         Params::None if !truncate => BLOCK,
         Params::MacLength(length) if truncate && (1..=BLOCK).contains(length) => *length,
         _ => return Err(Error::MechanismParamInvalid),
     };
-    Ok(Box::new(Mac { state: Cmac::new(key.triple_des()?), length }))
+    Ok(Box::new(TripleDesCmac { state: Cmac::new(key.triple_des()?), length }))
 }
 
 macro_rules! of_switch {
     ($id:ident, $shape:expr $(, $field:ident: $function:expr)+) => {
-        row!($id, $shape, KEYS, SIZES, false, needs: AllowSwitch::TripleDes $(, $field: $function)+)
+        row!($id, $shape, KEY_TYPES, KEY_SIZE_RANGE, false, needs: AllowSwitch::TripleDes $(, $field: $function)+)
     };
 }
 
-pub const ROWS: &[Mechanism] = &[
+pub const MECHANISMS: &[Mechanism] = &[
     of_switch!(CKM_DES3_KEY_GEN, ParamShape::None, generate: |_, _| triple_des::generate()),
     of_switch!(CKM_DES3_ECB, ParamShape::None,
         cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Ecb, direction, false)),
@@ -82,9 +82,9 @@ pub const ROWS: &[Mechanism] = &[
     of_switch!(CKM_DES3_CBC_PAD, ParamShape::Iv(BLOCK),
         cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Cbc, direction, true)),
     of_switch!(CKM_DES3_CMAC, ParamShape::None,
-        sign: |key, params| cmac(&key, &params, false),
-        verify: |key, params| Ok(Box::new(MacVerify(cmac(&key, &params, false)?)))),
+        sign: |key, params| start_cmac(&key, &params, false),
+        verify: |key, params| Ok(Box::new(MacVerifier(start_cmac(&key, &params, false)?)))),
     of_switch!(CKM_DES3_CMAC_GENERAL, ParamShape::MacLength,
-        sign: |key, params| cmac(&key, &params, true),
-        verify: |key, params| Ok(Box::new(MacVerify(cmac(&key, &params, true)?)))),
+        sign: |key, params| start_cmac(&key, &params, true),
+        verify: |key, params| Ok(Box::new(MacVerifier(start_cmac(&key, &params, true)?)))),
 ];

@@ -17,7 +17,7 @@ pub fn find_weakness(object: &Object) -> Option<&'static str> {
     if bit_length(&public.public_exponent) < 17 {
         return Some("its public exponent is below 65537");
     }
-    if is_roca(&public.modulus) {
+    if has_roca_fingerprint(&public.modulus) {
         return Some("its modulus has the ROCA fingerprint (CVE-2017-15361)");
     }
     if object.class() != CKO_PRIVATE_KEY {
@@ -28,7 +28,7 @@ pub fn find_weakness(object: &Object) -> Option<&'static str> {
         return Some("its private exponent is small (Wiener)");
     }
     // FIPS 186-5 A.1.3 requires |p - q| > 2^(nlen/2 - 100).
-    let apart = bit_length(&difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
+    let apart = bit_length(&absolute_difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
     (apart + 100 <= half).then_some("its primes are close together (Fermat)")
 }
 
@@ -36,7 +36,7 @@ fn remainder(number: &[u8], divisor: u32) -> u32 {
     number.iter().fold(0, |rest, byte| (rest << 8 | u32::from(*byte)) % divisor)
 }
 
-fn is_roca(modulus: &[u8]) -> bool {
+fn has_roca_fingerprint(modulus: &[u8]) -> bool {
     ROCA_PRIMES.iter().all(|prime| {
         let (wanted, mut power) = (remainder(modulus, *prime), 1);
         (0..*prime).any(|_| {
@@ -47,7 +47,7 @@ fn is_roca(modulus: &[u8]) -> bool {
 }
 
 /// Returns |a - b| for two big-endian integers.
-fn difference(a: &[u8], b: &[u8]) -> Vec<u8> {
+fn absolute_difference(a: &[u8], b: &[u8]) -> Vec<u8> {
     let (a, b) = (strip_leading_zeros(a), strip_leading_zeros(b));
     let (large, small) = if (a.len(), a) >= (b.len(), b) { (a, b) } else { (b, a) };
     let mut result = large.to_vec();
@@ -64,20 +64,23 @@ fn difference(a: &[u8], b: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mechanism::import::rsa_private_material;
+    use crate::mechanism::import::build_rsa_private_attributes;
     use crate::object::Value;
     use strongroom_crypto::rsa::PrivateKey;
 
     #[test]
     fn difference_is_absolute() {
-        assert_eq!(difference(&[1, 0, 0], &[0xff]), [0, 0xff, 1]);
-        assert_eq!(difference(&[0, 0xff], &[1, 0, 0]), [0, 0xff, 1]);
-        assert_eq!(bit_length(&difference(&[7, 7], &[7, 7])), 0);
+        assert_eq!(absolute_difference(&[1, 0, 0], &[0xff]), [0, 0xff, 1]);
+        assert_eq!(absolute_difference(&[0, 0xff], &[1, 0, 0]), [0, 0xff, 1]);
+        assert_eq!(bit_length(&absolute_difference(&[7, 7], &[7, 7])), 0);
     }
 
-    fn key(exponent: &[u8], change: impl FnOnce(&mut Object)) -> Option<&'static str> {
+    fn find_weakness_in_modified_key(
+        exponent: &[u8],
+        change: impl FnOnce(&mut Object),
+    ) -> Option<&'static str> {
         let parts = PrivateKey::generate(2048, exponent).unwrap();
-        let mut object = Object::new(rsa_private_material(parts));
+        let mut object = Object::new(build_rsa_private_attributes(parts));
         object.set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY));
         object.set(CKA_KEY_TYPE, Value::Ulong(CKK_RSA));
         change(&mut object);
@@ -86,16 +89,16 @@ mod tests {
 
     #[test]
     fn generated_key_passes_and_each_weakness_is_detected() {
-        assert_eq!(key(&[1, 0, 1], |_| {}), None);
-        assert!(key(&[3], |_| {}).unwrap().contains("65537"));
+        assert_eq!(find_weakness_in_modified_key(&[1, 0, 1], |_| {}), None);
+        assert!(find_weakness_in_modified_key(&[3], |_| {}).unwrap().contains("65537"));
         let small = |object: &mut Object| object.set(CKA_PRIVATE_EXPONENT, Value::Bytes(vec![0xff; 128]));
-        assert!(key(&[1, 0, 1], small).unwrap().contains("Wiener"));
+        assert!(find_weakness_in_modified_key(&[1, 0, 1], small).unwrap().contains("Wiener"));
         let close = |object: &mut Object| {
             let mut prime = object.bytes(CKA_PRIME_1).to_vec();
             prime[100] ^= 1;
             object.set(CKA_PRIME_2, Value::Bytes(prime));
         };
-        assert!(key(&[1, 0, 1], close).unwrap().contains("Fermat"));
+        assert!(find_weakness_in_modified_key(&[1, 0, 1], close).unwrap().contains("Fermat"));
         // Build a modulus with the ROCA fingerprint: it is congruent to 1, which is 65537^0, modulo each of the primes.
         let pattern = |object: &mut Object| {
             let product = ROCA_PRIMES.iter().fold(1u128, |product, prime| product * u128::from(*prime));
@@ -106,6 +109,6 @@ mod tests {
             modulus.rotate_right(240);
             object.set(CKA_MODULUS, Value::Bytes(modulus));
         };
-        assert!(key(&[1, 0, 1], pattern).unwrap().contains("ROCA"));
+        assert!(find_weakness_in_modified_key(&[1, 0, 1], pattern).unwrap().contains("ROCA"));
     }
 }

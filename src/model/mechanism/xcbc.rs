@@ -1,7 +1,7 @@
 //! AES-XCBC-MAC and AES-XCBC-MAC-96 (PKCS#11 3.2 §6.13.7; RFC 3566), with 128-bit keys as the RFC specifies. Plain
 //! CBC-MAC (CKM_AES_MAC) is not supported, because it can be forged when messages vary in length.
 
-use super::operation::MacVerify;
+use super::operation::MacVerifier;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -40,8 +40,8 @@ macro_rules! xcbc {
     ($id:ident, $length:expr) => {
         row!($id, ParamShape::None, &[CKK_AES], (16, 16), false,
             sign: |key, params| Ok(Box::new(Mac::new(&key, &params, $length)?)),
-            verify: |key, params| Ok(Box::new(MacVerify(Box::new(Mac::new(&key, &params, $length)?)))))
+            verify: |key, params| Ok(Box::new(MacVerifier(Box::new(Mac::new(&key, &params, $length)?)))))
     };
 }
 
-pub const ROWS: &[Mechanism] = &[xcbc!(CKM_AES_XCBC_MAC, BLOCK), xcbc!(CKM_AES_XCBC_MAC_96, 12)];
+pub const MECHANISMS: &[Mechanism] = &[xcbc!(CKM_AES_XCBC_MAC, BLOCK), xcbc!(CKM_AES_XCBC_MAC_96, 12)];

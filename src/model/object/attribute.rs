@@ -140,7 +140,7 @@ pub fn name(kind: AttributeType) -> Option<&'static str> {
 
 /// Strips the leading zeros of big integer attributes, and returns other attributes unchanged. Numbers copied from a
 /// certificate have a sign byte, and some programs pad to whole words.
-pub fn normalize(kind: AttributeType, bytes: &[u8]) -> &[u8] {
+pub fn normalize_big_integer(kind: AttributeType, bytes: &[u8]) -> &[u8] {
     let is_number = matches!(
         kind,
         CKA_MODULUS
@@ -154,25 +154,25 @@ pub fn normalize(kind: AttributeType, bytes: &[u8]) -> &[u8] {
             | CKA_PRIME
             | CKA_BASE
     );
-    if is_number { trim_integer(bytes) } else { bytes }
+    if is_number { trim_leading_zeros(bytes) } else { bytes }
 }
 
 /// A big-endian number without leading zeros. Zero keeps one byte, because an empty value means that there is no
 /// number.
-pub fn trim_integer(bytes: &[u8]) -> &[u8] {
+pub fn trim_leading_zeros(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     &bytes[zeros.min(bytes.len().saturating_sub(1))..]
 }
 
 /// Reads a CK_ULONG of this platform.
-fn ulong(bytes: &[u8]) -> Option<u64> {
+fn parse_ck_ulong(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(CK_ULONG::from_ne_bytes)
 }
 
 impl Value {
     /// Parses a value from C, in native byte order and with the platform's CK_ULONG. Returns `AttributeTypeInvalid` for
     /// an unknown type, and `AttributeValueInvalid` for a wrong length. Any nonzero CK_BBOOL is true. Big integers pass
-    /// through [`normalize`]. The `pkcs11` crate reads nested templates.
+    /// through [`normalize_big_integer`]. The `pkcs11` crate reads nested templates.
     pub fn from_c(kind: AttributeType, bytes: &[u8]) -> Result<Value> {
         let invalid = Error::AttributeValueInvalid;
         Ok(match shape(kind).ok_or(Error::AttributeTypeInvalid)? {
@@ -180,9 +180,9 @@ impl Value {
                 [byte] => Value::Bool(*byte != 0),
                 _ => return Err(invalid),
             },
-            AttributeShape::Ulong => Value::Ulong(ulong(bytes).ok_or(invalid)?),
-            AttributeShape::Bytes => Value::Bytes(normalize(kind, bytes).to_vec()),
-            AttributeShape::Secret => Value::Secret(Secret::from(normalize(kind, bytes))),
+            AttributeShape::Ulong => Value::Ulong(parse_ck_ulong(bytes).ok_or(invalid)?),
+            AttributeShape::Bytes => Value::Bytes(normalize_big_integer(kind, bytes).to_vec()),
+            AttributeShape::Secret => Value::Secret(Secret::from(normalize_big_integer(kind, bytes))),
             AttributeShape::Date if bytes.is_empty() => Value::Date(None),
             AttributeShape::Date => {
                 let date: [u8; 8] = bytes.try_into().map_err(|_| invalid)?;
@@ -193,7 +193,8 @@ impl Value {
                 }
             }
             AttributeShape::Mechanisms => {
-                let numbers = bytes.chunks(size_of::<CK_ULONG>()).map(ulong).collect::<Option<Vec<_>>>();
+                let numbers =
+                    bytes.chunks(size_of::<CK_ULONG>()).map(parse_ck_ulong).collect::<Option<Vec<_>>>();
                 Value::Mechanisms(numbers.ok_or(invalid)?)
             }
             AttributeShape::Template => return Err(invalid),

@@ -43,8 +43,8 @@ pub enum CertificateStatus {
 impl CertificateStatus {
     /// Returns the status at `now`, or `None` if this is not an X.509 certificate.
     pub fn of(der: &[u8], now: SystemTime) -> Option<CertificateStatus> {
-        let [begins, ends] = validity(der)?;
-        Some(match timestamp(now) {
+        let [begins, ends] = parse_validity_period(der)?;
+        Some(match format_generalized_time(now) {
             now if now < begins => CertificateStatus::NotYetValid,
             now if now > ends => CertificateStatus::Expired,
             _ => CertificateStatus::Valid,
@@ -63,15 +63,15 @@ impl CertificateStatus {
 }
 
 /// A certificate's label without [`CertificateStatus::label_suffix`].
-pub fn without_period_suffix(label: &str) -> &str {
+pub fn strip_validity_suffix(label: &str) -> &str {
     let mut suffixes = [CertificateStatus::NotYetValid, CertificateStatus::Expired]
         .into_iter()
         .map(CertificateStatus::label_suffix);
     suffixes.find_map(|suffix| label.strip_suffix(suffix)).unwrap_or(label)
 }
 
-/// Formats a time as YYYYMMDDHHMMSSZ, like [`validity`], so that times can be compared as strings.
-pub fn timestamp(at: SystemTime) -> Vec<u8> {
+/// Formats a time as YYYYMMDDHHMMSSZ, like [`parse_validity_period`], so that times can be compared as strings.
+pub fn format_generalized_time(at: SystemTime) -> Vec<u8> {
     // Clamp the time, because RFC 3339 cannot represent years after 9999, and `humantime` cannot format years before
     // 1970.
     let last = UNIX_EPOCH + std::time::Duration::from_secs(253_402_300_799);
@@ -82,17 +82,17 @@ pub fn timestamp(at: SystemTime) -> Vec<u8> {
 /// Whether the basic constraints of an X.509 certificate say that it is a CA's (RFC 5280 §4.2.1.9).
 pub fn is_ca(der: &[u8]) -> bool {
     const BOOLEAN: u8 = 0x01;
-    const EXTENSIONS: u8 = 0xa3;
-    const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
+    const EXTENSIONS_TAG: u8 = 0xa3;
+    const BASIC_CONSTRAINTS_OID: &[u8] = &[0x55, 0x1d, 0x13];
     let ca_flag = || {
         let mut body = Reader::new(der).sequence()?.sequence()?;
-        while let Some(tag) = body.peek().filter(|tag| *tag != EXTENSIONS) {
+        while let Some(tag) = body.peek().filter(|tag| *tag != EXTENSIONS_TAG) {
             body.take(tag)?;
         }
-        let mut extensions = Reader::new(body.take(EXTENSIONS)?).sequence()?;
+        let mut extensions = Reader::new(body.take(EXTENSIONS_TAG)?).sequence()?;
         loop {
             let mut extension = extensions.sequence()?;
-            if extension.take(OID)? == BASIC_CONSTRAINTS {
+            if extension.take(OID)? == BASIC_CONSTRAINTS_OID {
                 if extension.peek() == Some(BOOLEAN) {
                     extension.take(BOOLEAN)?;
                 }
@@ -104,7 +104,7 @@ pub fn is_ca(der: &[u8]) -> bool {
 }
 
 /// Returns notBefore and notAfter as YYYYMMDDHHMMSSZ, or `None` if this is not an X.509 certificate.
-pub fn validity(der: &[u8]) -> Option<[Vec<u8>; 2]> {
+pub fn parse_validity_period(der: &[u8]) -> Option<[Vec<u8>; 2]> {
     let mut body = Reader::new(der).sequence()?.sequence()?;
     if body.peek() == Some(0xa0) {
         body.take(0xa0)?;

@@ -9,7 +9,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Hash, Mode, aes, triple_des};
 
-fn compute(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
+fn compute_check_value(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
     Ok(match key_type {
         Some(CKK_AES) => aes::encrypt_block(value, &[0; 16])?[..3].to_vec(),
         Some(CKK_DES3) => {
@@ -24,12 +24,12 @@ fn compute(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
 
 /// Returns the check value for an object that does not store one. It is computed for a secret key, and empty for any
 /// other object.
-pub fn default_for(object: &Object) -> Value {
+pub fn default_check_value(object: &Object) -> Value {
     let value = object.bytes(CKA_VALUE);
     if object.class() != CKO_SECRET_KEY || value.is_empty() {
         return Value::Bytes(Vec::new());
     }
-    Value::Bytes(compute(object.key_type(), value).unwrap_or_default())
+    Value::Bytes(compute_check_value(object.key_type(), value).unwrap_or_default())
 }
 
 /// Validates or sets the check value of a new object. Returns `AttributeValueInvalid` if the caller supplied a wrong
@@ -40,10 +40,10 @@ pub fn validate_or_set(object: &mut Object) -> Result<()> {
         return Ok(());
     }
     match supplied {
-        Some(supplied) if !supplied.has_same_value(&default_for(object)) => {
+        Some(supplied) if !supplied.has_same_value(&default_check_value(object)) => {
             return Err(Error::AttributeValueInvalid);
         }
-        None if object.is_token() => object.set(CKA_CHECK_VALUE, default_for(object)),
+        None if object.is_token() => object.set(CKA_CHECK_VALUE, default_check_value(object)),
         _ => {}
     }
     Ok(())

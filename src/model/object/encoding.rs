@@ -16,7 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 /// The maximum nesting depth of templates. Anything deeper is corruption or an attack.
-const MAX_DEPTH: usize = 4;
+const MAX_TEMPLATE_DEPTH: usize = 4;
 
 impl Object {
     pub fn encode(&self) -> Secret {
@@ -97,7 +97,7 @@ fn value(tag: u8, body: &[u8], depth: usize) -> Option<Value> {
             let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
             Value::Mechanisms(body.chunks(8).map(number).collect::<Option<_>>()?)
         }
-        (7, _) if depth < MAX_DEPTH => Value::Template(decode(body, depth + 1)?),
+        (7, _) if depth < MAX_TEMPLATE_DEPTH => Value::Template(decode(body, depth + 1)?),
         _ => return None,
     })
 }

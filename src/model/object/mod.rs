@@ -78,10 +78,10 @@ impl Object {
         if self.present_flags & bit != 0 {
             return Some(if self.set & bit != 0 { &Value::Bool(true) } else { &Value::Bool(false) });
         }
-        self.other(kind)
+        self.get_non_boolean(kind)
     }
 
-    fn other(&self, kind: AttributeType) -> Option<&Value> {
+    fn get_non_boolean(&self, kind: AttributeType) -> Option<&Value> {
         self.index_of(kind).ok().map(|index| &self.others[index].1)
     }
 
@@ -103,7 +103,7 @@ impl Object {
     }
 
     /// Checks whether the object has the attribute that `rule` applies to.
-    fn has(&self, rule: &AttributeRule) -> bool {
+    fn has_attribute(&self, rule: &AttributeRule) -> bool {
         if rule.bit != 0 { self.present_flags & rule.bit != 0 } else { self.index_of(rule.kind).is_ok() }
     }
 
@@ -169,7 +169,7 @@ impl Object {
     }
 
     /// Whether CKA_SENSITIVE or CKA_EXTRACTABLE keep a key's value from being read.
-    pub fn is_hidden(&self) -> bool {
+    pub fn is_sensitive_or_unextractable(&self) -> bool {
         self.flag(CKA_SENSITIVE) || !self.flag(CKA_EXTRACTABLE)
     }
 
@@ -184,7 +184,7 @@ impl Object {
 }
 
 /// An attribute with its value.
-pub type Assignment = (AttributeType, Value);
+pub type AttributeEntry = (AttributeType, Value);
 
 /// Builds an attribute with a UTF-8 string value.
 pub fn text(kind: AttributeType, text: &str) -> (AttributeType, Value) {

@@ -8,7 +8,7 @@
 //! This is an observed-remove set: a statement missing on one side was replaced there if that side's version vector
 //! covers it, and is new to that side otherwise.
 //!
-//! To add a restriction, add a row to [`RULES`].
+//! To add a restriction, add a row to [`RESTRICTION_RULES`].
 
 mod history;
 mod legacy_attributes;
@@ -16,7 +16,7 @@ mod legacy_attributes;
 mod tests;
 
 pub use history::ActiveVersion;
-pub use legacy_attributes::{apply_changes, has_liftable_restriction};
+pub use legacy_attributes::{apply_restriction_changes, has_liftable_restriction};
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
@@ -24,18 +24,18 @@ use super::attribute::{
 };
 use super::{Object, Template, Value, version};
 use cryptoki_sys::*;
-use legacy_attributes::WRITTEN_TO_VERSIONS;
+use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use std::collections::BTreeMap;
 
 /// The id of a user, a version or a host.
 pub type RawId = [u8; 16];
 
 /// The wildcard ID: all users or all versions.
-const ALL: RawId = [0; 16];
+const WILDCARD_ID: RawId = [0; 16];
 
 /// Which value of an attribute is more restrictive. Dates compare as digit strings, and an empty date means no limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stricter {
+enum StricterValue {
     /// The greater value is stricter: true for a flag, or the later date.
     Greater,
     /// The lesser value is stricter: false for a flag, or the earlier date.
@@ -43,41 +43,41 @@ enum Stricter {
 }
 
 /// A restriction that owners can set on a key: the attribute, and which of its values counts as stricter.
-struct Rule {
+struct RestrictionRule {
     kind: AttributeType,
-    stricter: Stricter,
+    stricter: StricterValue,
     /// Whether the restriction is irreversible, so that not even the owner can lift it.
     is_permanent: bool,
 }
 
-const fn rule(kind: AttributeType, stricter: Stricter, is_permanent: bool) -> Rule {
-    Rule { kind, stricter, is_permanent }
+const fn rule(kind: AttributeType, stricter: StricterValue, is_permanent: bool) -> RestrictionRule {
+    RestrictionRule { kind, stricter, is_permanent }
 }
 
 /// The restrictions that owners put on keys.
-const RULES: &[Rule] = &[
-    rule(CKA_STRONGROOM_SUSPENDED, Stricter::Greater, false),
-    rule(CKA_START_DATE, Stricter::Greater, false),
-    rule(CKA_END_DATE, Stricter::Less, false),
-    rule(CKA_STRONGROOM_AUDIT_USE, Stricter::Greater, false),
-    rule(CKA_SENSITIVE, Stricter::Greater, true),
-    rule(CKA_EXTRACTABLE, Stricter::Less, true),
-    rule(CKA_WRAP_WITH_TRUSTED, Stricter::Greater, true),
-    rule(CKA_COPYABLE, Stricter::Less, true),
-    rule(CKA_DESTROYABLE, Stricter::Less, true),
+const RESTRICTION_RULES: &[RestrictionRule] = &[
+    rule(CKA_STRONGROOM_SUSPENDED, StricterValue::Greater, false),
+    rule(CKA_START_DATE, StricterValue::Greater, false),
+    rule(CKA_END_DATE, StricterValue::Less, false),
+    rule(CKA_STRONGROOM_AUDIT_USE, StricterValue::Greater, false),
+    rule(CKA_SENSITIVE, StricterValue::Greater, true),
+    rule(CKA_EXTRACTABLE, StricterValue::Less, true),
+    rule(CKA_WRAP_WITH_TRUSTED, StricterValue::Greater, true),
+    rule(CKA_COPYABLE, StricterValue::Less, true),
+    rule(CKA_DESTROYABLE, StricterValue::Less, true),
 ];
 
 /// Whether an attribute is a restriction, and therefore applies to all versions of a key.
 pub fn is_restriction(kind: AttributeType) -> bool {
-    RULES.iter().any(|rule| rule.kind == kind)
+    RESTRICTION_RULES.iter().any(|rule| rule.kind == kind)
 }
 
-impl Stricter {
-    fn pick<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
+impl StricterValue {
+    fn pick_stricter<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
         match self {
-            Stricter::Greater => one.max(other),
-            Stricter::Less if one.is_empty() || other.is_empty() => one.max(other),
-            Stricter::Less => one.min(other),
+            StricterValue::Greater => one.max(other),
+            StricterValue::Less if one.is_empty() || other.is_empty() => one.max(other),
+            StricterValue::Less => one.min(other),
         }
     }
 }
@@ -86,7 +86,7 @@ fn bytes(object: &Object, kind: AttributeType) -> Vec<u8> {
     object.get(kind).map_or_else(Vec::new, |value| value.to_c().to_vec())
 }
 
-fn set(object: &mut Object, kind: AttributeType, value: &[u8]) {
+fn set_attribute_bytes(object: &mut Object, kind: AttributeType, value: &[u8]) {
     if bytes(object, kind) != value
         && let Ok(value) = Value::from_c(kind, value)
     {
@@ -95,33 +95,33 @@ fn set(object: &mut Object, kind: AttributeType, value: &[u8]) {
 }
 
 /// Copies each restriction from one version of a key to another, where it is stricter.
-pub fn copy_stricter(from: &Object, to: &mut Object) {
-    for rule in RULES {
+pub fn copy_stricter_restrictions(from: &Object, to: &mut Object) {
+    for rule in RESTRICTION_RULES {
         let (one, other) = (bytes(from, rule.kind), bytes(to, rule.kind));
         if !one.is_empty() {
-            set(to, rule.kind, rule.stricter.pick(&one, &other));
+            set_attribute_bytes(to, rule.kind, rule.stricter.pick_stricter(&one, &other));
         }
     }
 }
 
 /// The target of a restriction statement: an attribute, a user and a key version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Subject {
+struct StatementSubject {
     kind: AttributeType,
-    /// For CKA_STRONGROOM_SHARED_WITH, the user whose access is granted or revoked. Otherwise `ALL`.
+    /// For CKA_STRONGROOM_SHARED_WITH, the user whose access is granted or revoked. Otherwise `WILDCARD_ID`.
     user: RawId,
-    /// The ID of the key version that the statement applies to, or [`ALL`].
+    /// The ID of the key version that the statement applies to, or [`WILDCARD_ID`].
     version: RawId,
 }
 
-impl Subject {
-    fn of_all(kind: AttributeType, user: RawId) -> Subject {
-        Subject { kind, user, version: ALL }
+impl StatementSubject {
+    fn for_all_versions(kind: AttributeType, user: RawId) -> StatementSubject {
+        StatementSubject { kind, user, version: WILDCARD_ID }
     }
 }
 
 /// The active version as recorded by a rotation. In a conflict the higher number wins, then the greater ID.
-struct ActiveRecord {
+struct ActiveVersionRecord {
     number: u64,
     version: RawId,
     /// Versions below this number can no longer sign.
@@ -131,8 +131,8 @@ struct ActiveRecord {
 /// One entry of the restrictions CRDT: a value for a restriction, the host that wrote it, and a sequence number that
 /// increases monotonically on that host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Statement {
-    subject: Subject,
+struct RestrictionStatement {
+    subject: StatementSubject,
     author: RawId,
     number: u64,
     value: Vec<u8>,
@@ -141,8 +141,8 @@ struct Statement {
 }
 
 /// Returns the initial exception list of a new statement.
-fn new_exceptions(kind: AttributeType) -> Vec<RawId> {
-    is_restriction(kind).then_some(WRITTEN_TO_VERSIONS).into_iter().collect()
+fn initial_exceptions(kind: AttributeType) -> Vec<RawId> {
+    is_restriction(kind).then_some(WRITTEN_TO_VERSIONS_MARKER).into_iter().collect()
 }
 
 /// The host that writes a statement, and that host's current time in milliseconds. Statement numbers are based on the
@@ -157,31 +157,39 @@ pub struct StatementAuthor {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
     /// The statements, kept in sorted order.
-    statements: Vec<Statement>,
+    statements: Vec<RestrictionStatement>,
     /// The version vector: the highest statement number seen from each author.
     version_vector: BTreeMap<RawId, u64>,
 }
 
 impl Restrictions {
-    fn add(&mut self, writer: StatementAuthor, subject: Subject, value: &[u8], except: Vec<RawId>) {
+    fn add_statement(
+        &mut self,
+        writer: StatementAuthor,
+        subject: StatementSubject,
+        value: &[u8],
+        except: Vec<RawId>,
+    ) {
         let last = self.version_vector.entry(writer.host).or_default();
         *last = writer.now.max(*last + 1);
         let (author, number, value) = (writer.host, *last, value.to_vec());
-        self.statements.push(Statement { subject, author, number, value, except });
+        self.statements.push(RestrictionStatement { subject, author, number, value, except });
         self.statements.sort_unstable();
     }
 
     /// Returns the statements that apply to the version in `subject`, or the all-versions statements if it has none.
-    fn statements_for(&self, subject: Subject) -> impl Iterator<Item = &Statement> {
-        let all = Subject { version: ALL, ..subject };
+    fn statements_for(&self, subject: StatementSubject) -> impl Iterator<Item = &RestrictionStatement> {
+        let all = StatementSubject { version: WILDCARD_ID, ..subject };
         self.statements.iter().filter(move |one| {
             one.subject == subject || one.subject == all && !one.except.contains(&subject.version)
         })
     }
 
     /// Returns the strictest value that applies to a version, if any is set.
-    fn in_force(&self, stricter: Stricter, subject: Subject) -> Option<&[u8]> {
-        self.statements_for(subject).map(|one| &one.value[..]).reduce(|one, other| stricter.pick(one, other))
+    fn strictest_value(&self, stricter: StricterValue, subject: StatementSubject) -> Option<&[u8]> {
+        self.statements_for(subject)
+            .map(|one| &one.value[..])
+            .reduce(|one, other| stricter.pick_stricter(one, other))
     }
 
     fn has_statement_for(&self, kind: AttributeType, user: RawId) -> bool {
@@ -196,16 +204,27 @@ impl Restrictions {
         value: &[u8],
     ) {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
-        self.add(writer, Subject::of_all(kind, user), value, new_exceptions(kind));
+        self.add_statement(
+            writer,
+            StatementSubject::for_all_versions(kind, user),
+            value,
+            initial_exceptions(kind),
+        );
     }
 
     /// Reissues the all-versions statements that match `filter`, with an exception for this version.
-    fn except(&mut self, writer: StatementAuthor, version: RawId, filter: impl Fn(&Statement) -> bool) {
-        let applies = |one: &Statement| one.subject.version == ALL && !one.except.contains(&version);
+    fn except(
+        &mut self,
+        writer: StatementAuthor,
+        version: RawId,
+        filter: impl Fn(&RestrictionStatement) -> bool,
+    ) {
+        let applies =
+            |one: &RestrictionStatement| one.subject.version == WILDCARD_ID && !one.except.contains(&version);
         let reissued: Vec<_> = self.statements.extract_if(.., |one| applies(one) && filter(one)).collect();
-        for Statement { subject, value, mut except, .. } in reissued {
+        for RestrictionStatement { subject, value, mut except, .. } in reissued {
             except.push(version);
-            self.add(writer, subject, &value, except);
+            self.add_statement(writer, subject, &value, except);
         }
     }
 
@@ -218,9 +237,9 @@ impl Restrictions {
         value: &[u8],
     ) {
         self.except(writer, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
-        let subject = Subject { kind, user, version };
+        let subject = StatementSubject { kind, user, version };
         self.statements.retain(|one| one.subject != subject);
-        self.add(writer, subject, value, new_exceptions(kind));
+        self.add_statement(writer, subject, value, initial_exceptions(kind));
     }
 
     /// Makes a new version inherit the exemptions of its predecessor.
@@ -243,15 +262,21 @@ impl Restrictions {
 
     /// Records an owner's changes to a key's restrictions. `version` is the ID of the affected key version, or `None`
     /// for all versions. The caller must also write the changes to the attributes of those versions.
-    pub fn change(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
+    pub fn record_changes(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
-            self.set_value(writer, (*kind, ALL), version, &value.to_c());
+            self.set_value(writer, (*kind, WILDCARD_ID), version, &value.to_c());
         }
     }
 
     /// Records that the owner shared or unshared the key with a user. Sharing needs no statement unless it was revoked
     /// before.
-    pub fn share(&mut self, writer: StatementAuthor, user: RawId, shared: bool, version: Option<RawId>) {
+    pub fn record_sharing(
+        &mut self,
+        writer: StatementAuthor,
+        user: RawId,
+        shared: bool,
+        version: Option<RawId>,
+    ) {
         let subject = (CKA_STRONGROOM_SHARED_WITH, user);
         if !shared || self.has_statement_for(subject.0, user) {
             self.set_value(writer, subject, version, &[u8::from(shared)]);
@@ -260,8 +285,8 @@ impl Restrictions {
 
     /// Whether the owner revoked a user's access to this version.
     pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
-        let subject = Subject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
-        self.in_force(Stricter::Less, subject) == Some(&[0])
+        let subject = StatementSubject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
+        self.strictest_value(StricterValue::Less, subject) == Some(&[0])
     }
 
     /// Records that a pending key version became active. The previous version enters its grace period.
@@ -276,16 +301,19 @@ impl Restrictions {
 
     fn set_active_record(&mut self, writer: StatementAuthor, number: u64, version: RawId, ended_below: u64) {
         let value = [&number.to_be_bytes()[..], &version, &ended_below.to_be_bytes()].concat();
-        self.set_for_all_versions(writer, (CKA_STRONGROOM_VERSION, ALL), &value);
+        self.set_for_all_versions(writer, (CKA_STRONGROOM_VERSION, WILDCARD_ID), &value);
     }
 
     /// Returns the recorded active version, if there was a rotation.
-    fn active_record(&self) -> Option<ActiveRecord> {
-        let recorded = self.in_force(Stricter::Greater, Subject::of_all(CKA_STRONGROOM_VERSION, ALL))?;
+    fn active_record(&self) -> Option<ActiveVersionRecord> {
+        let recorded = self.strictest_value(
+            StricterValue::Greater,
+            StatementSubject::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID),
+        )?;
         let (number, rest) = recorded.split_first_chunk()?;
         let (version, ended_below) = rest.split_first_chunk()?;
         let [number, ended_below] = [*number, ended_below.try_into().ok()?].map(u64::from_be_bytes);
-        Some(ActiveRecord { number, version: *version, ended_below })
+        Some(ActiveVersionRecord { number, version: *version, ended_below })
     }
 
     /// Returns the ID of the version that the latest rotation activated.
@@ -301,10 +329,10 @@ impl Restrictions {
 
     /// Records a new version's attributes as per-version values where they differ from the restrictions in force.
     pub fn adopt_version_attributes(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
-        for rule in RULES {
+        for rule in RESTRICTION_RULES {
             let own = bytes(object, rule.kind);
             if self.value(rule, version).is_some_and(|recorded| recorded != own) {
-                self.set_for_version(writer, (rule.kind, ALL), version, &own);
+                self.set_for_version(writer, (rule.kind, WILDCARD_ID), version, &own);
             }
         }
     }
@@ -323,32 +351,37 @@ impl Restrictions {
     }
 
     /// Returns the value of a restriction for a version, if one is set.
-    fn value(&self, rule: &Rule, version: RawId) -> Option<&[u8]> {
-        self.in_force(rule.stricter, Subject { kind: rule.kind, user: ALL, version })
+    fn value(&self, rule: &RestrictionRule, version: RawId) -> Option<&[u8]> {
+        self.strictest_value(rule.stricter, StatementSubject { kind: rule.kind, user: WILDCARD_ID, version })
     }
 
     /// Whether the owner suspended this version.
     pub fn is_suspended(&self, version: RawId) -> bool {
-        let rule = RULES.iter().find(|rule| rule.kind == CKA_STRONGROOM_SUSPENDED);
+        let rule = RESTRICTION_RULES.iter().find(|rule| rule.kind == CKA_STRONGROOM_SUSPENDED);
         rule.and_then(|rule| self.value(rule, version)) == Some(&[1])
     }
 
     /// Applies the end date that the owner set for this version, if there is one.
     pub fn apply_end_date(&self, object: &mut Object, id: RawId) {
-        let subject = Subject { kind: CKA_END_DATE, user: ALL, version: id };
-        if let Some(last) = self.in_force(Stricter::Less, subject).filter(|last| !last.is_empty()) {
-            set(object, CKA_END_DATE, last);
+        let subject = StatementSubject { kind: CKA_END_DATE, user: WILDCARD_ID, version: id };
+        if let Some(last) = self.strictest_value(StricterValue::Less, subject).filter(|last| !last.is_empty())
+        {
+            set_attribute_bytes(object, CKA_END_DATE, last);
         }
     }
 
     /// Applies the restrictions in force to a version of the key. `id` is its CKA_UNIQUE_ID.
     pub fn apply(&self, object: &mut Object, id: RawId) {
-        for rule in RULES {
+        for rule in RESTRICTION_RULES {
             let Some(recorded) = self.value(rule, id) else { continue };
             // The grace period of a retired version is never extended.
             let is_permanent = rule.is_permanent || rule.kind == CKA_END_DATE && version::is_retired(object);
             let own = bytes(object, rule.kind);
-            set(object, rule.kind, if is_permanent { rule.stricter.pick(recorded, &own) } else { recorded });
+            set_attribute_bytes(
+                object,
+                rule.kind,
+                if is_permanent { rule.stricter.pick_stricter(recorded, &own) } else { recorded },
+            );
         }
         if self.is_replaced(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
             *object = version::retire(object);
@@ -357,7 +390,7 @@ impl Restrictions {
 
     /// Merges another host's restrictions into these.
     pub fn merge(&mut self, other: &Restrictions) {
-        let new = |one: &Statement, to: &Restrictions| {
+        let new = |one: &RestrictionStatement, to: &Restrictions| {
             to.version_vector.get(&one.author).is_none_or(|version_vector| one.number > *version_vector)
         };
         let kept_local =
@@ -388,7 +421,7 @@ impl Restrictions {
             out.extend_from_slice(author);
             out.extend_from_slice(&number.to_le_bytes());
         }
-        for Statement { subject, author, number, value, except } in &self.statements {
+        for RestrictionStatement { subject, author, number, value, except } in &self.statements {
             out.extend_from_slice(&subject.kind.to_le_bytes());
             [subject.user, subject.version, *author].iter().for_each(|name| out.extend_from_slice(name));
             out.extend_from_slice(&number.to_le_bytes());
@@ -415,7 +448,7 @@ impl Restrictions {
         }
         while !rest.is_empty() {
             let kind = u64::from_le_bytes(take(&mut rest)?);
-            let subject = Subject { kind, user: take(&mut rest)?, version: take(&mut rest)? };
+            let subject = StatementSubject { kind, user: take(&mut rest)?, version: take(&mut rest)? };
             let (author, number) = (take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
             let [length] = take(&mut rest)?;
             let (value, after) = rest.split_at_checked(usize::from(length))?;
@@ -424,7 +457,13 @@ impl Restrictions {
             for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
                 except.push(take(&mut rest)?);
             }
-            read.statements.push(Statement { subject, author, number, value: value.to_vec(), except });
+            read.statements.push(RestrictionStatement {
+                subject,
+                author,
+                number,
+                value: value.to_vec(),
+                except,
+            });
         }
         read.statements.sort_unstable();
         Some(read)

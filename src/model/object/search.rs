@@ -1,6 +1,6 @@
 //! Search terms: which attributes are indexed, and whether an object matches a template.
 
-use super::attribute::{CKA_STRONGROOM_SERIES, normalize, trim_integer};
+use super::attribute::{CKA_STRONGROOM_SERIES, normalize_big_integer, trim_leading_zeros};
 use super::rules::AttributeRules;
 use super::{AttributeType, Object, Template, Value};
 use cryptoki_sys::*;
@@ -12,7 +12,7 @@ use strongroom_crypto::{Curve, Edwards, Montgomery};
 pub type SearchTerm = (AttributeType, Vec<u8>);
 
 /// The indexed attributes, the most selective first. CKA_UNIQUE_ID is the record's id, and needs no index.
-const INDEXED: &[AttributeType] = &[
+const INDEXED_ATTRIBUTES: &[AttributeType] = &[
     CKA_ID,
     CKA_LABEL,
     CKA_SUBJECT,
@@ -47,37 +47,46 @@ fn canonical_point(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Converts the bytes of an attribute to the canonical form in which keys store them.
-fn canonical(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
-    if kind == CKA_EC_POINT { canonical_point(bytes) } else { Cow::Borrowed(normalize(kind, bytes)) }
+fn canonicalize_value(kind: AttributeType, bytes: &[u8]) -> Cow<'_, [u8]> {
+    if kind == CKA_EC_POINT {
+        canonical_point(bytes)
+    } else {
+        Cow::Borrowed(normalize_big_integer(kind, bytes))
+    }
 }
 
-fn term(kind: AttributeType, value: &Value) -> Option<SearchTerm> {
+fn build_search_term(kind: AttributeType, value: &Value) -> Option<SearchTerm> {
     match value {
         Value::Ulong(number) => Some((kind, number.to_le_bytes().to_vec())),
-        Value::Bytes(bytes) if !bytes.is_empty() => Some((kind, canonical(kind, bytes).into_owned())),
+        Value::Bytes(bytes) if !bytes.is_empty() => {
+            Some((kind, canonicalize_value(kind, bytes).into_owned()))
+        }
         _ => None,
     }
 }
 
 /// Returns the search terms under which an object is indexed.
-pub fn terms(object: &Object) -> Vec<SearchTerm> {
-    INDEXED.iter().filter_map(|kind| term(*kind, object.get(*kind)?)).collect()
+pub fn index_terms_for_object(object: &Object) -> Vec<SearchTerm> {
+    INDEXED_ATTRIBUTES.iter().filter_map(|kind| build_search_term(*kind, object.get(*kind)?)).collect()
 }
 
 /// Returns the search terms of a template, the most selective first. The terms only select candidates; [`matches()`]
 /// makes the final decision.
-pub fn query(template: &Template) -> Vec<SearchTerm> {
+pub fn search_terms_for_template(template: &Template) -> Vec<SearchTerm> {
     let in_template = |wanted: &AttributeType| template.iter().find(|(kind, _)| kind == wanted);
-    INDEXED.iter().filter_map(|kind| in_template(kind).and_then(|(kind, value)| term(*kind, value))).collect()
+    INDEXED_ATTRIBUTES
+        .iter()
+        .filter_map(|kind| in_template(kind).and_then(|(kind, value)| build_search_term(*kind, value)))
+        .collect()
 }
 
 /// Whether two different encodings represent the same number or point.
 fn is_equivalent(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
     // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
     if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {
-        return trim_integer(value) == trim_integer(wanted);
+        return trim_leading_zeros(value) == trim_leading_zeros(wanted);
     }
-    canonical(kind, value) == canonical(kind, wanted)
+    canonicalize_value(kind, value) == canonicalize_value(kind, wanted)
 }
 
 /// Whether the object has every attribute of the template with the same value. An attribute that may not be
@@ -112,10 +121,10 @@ mod tests {
         assert!(matching(CKA_APPLICATION, Value::Bytes(vec![])));
         assert!(!matching(CKA_LABEL, Value::Bytes(b"nam".to_vec())));
         assert!(!matching(CKA_MODULUS, Value::Bytes(vec![])));
-        assert_eq!(terms(&object).len(), 2);
+        assert_eq!(index_terms_for_object(&object).len(), 2);
         let search = vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_LABEL, Value::Bytes(b"name".to_vec()))];
-        assert_eq!(query(&search)[0].0, CKA_LABEL);
-        assert!(query(&vec![(CKA_LABEL, Value::Bytes(vec![]))]).is_empty());
+        assert_eq!(search_terms_for_template(&search)[0].0, CKA_LABEL);
+        assert!(search_terms_for_template(&vec![(CKA_LABEL, Value::Bytes(vec![]))]).is_empty());
     }
 
     #[test]
@@ -128,7 +137,10 @@ mod tests {
         ]);
         let search = |kind, bytes: &[u8]| vec![(kind, Value::Bytes(bytes.to_vec()))];
         assert!(matches(&key, &search(CKA_MODULUS, &[0, 0xc3, 1])));
-        assert!(terms(&key).contains(&query(&search(CKA_MODULUS, &[0, 0xc3, 1]))[0]));
+        assert!(
+            index_terms_for_object(&key)
+                .contains(&search_terms_for_template(&search(CKA_MODULUS, &[0, 0xc3, 1]))[0])
+        );
         assert!(!matches(&key, &search(CKA_MODULUS, &[1, 0xc3, 1])));
         assert!(!matches(&key, &search(CKA_ID, &[1])), "an ID is not");
     }
@@ -152,7 +164,10 @@ mod tests {
             for wanted in [&raw, &canonical] {
                 let search = vec![(CKA_EC_POINT, Value::Bytes(wanted.clone()))];
                 assert!(matches(&key, &search), "{wanted:?}");
-                assert!(terms(&key).contains(&query(&search)[0]), "{wanted:?}");
+                assert!(
+                    index_terms_for_object(&key).contains(&search_terms_for_template(&search)[0]),
+                    "{wanted:?}"
+                );
             }
             let other = vec![(CKA_EC_POINT, Value::Bytes(vec![8; raw.len()]))];
             assert!(!matches(&key, &other));
@@ -173,7 +188,7 @@ mod tests {
         let guess = vec![(CKA_VALUE, Value::Secret([7; 16][..].into()))];
         assert!(matches(&key(false), &guess));
         assert!(!matches(&key(true), &guess));
-        assert!(query(&guess).is_empty(), "key material is in no index");
-        assert!(terms(&key(false)).iter().all(|(kind, _)| *kind != CKA_VALUE));
+        assert!(search_terms_for_template(&guess).is_empty(), "key material is in no index");
+        assert!(index_terms_for_object(&key(false)).iter().all(|(kind, _)| *kind != CKA_VALUE));
     }
 }

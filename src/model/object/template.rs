@@ -50,7 +50,7 @@ pub struct ObjectBuilder {
 }
 
 /// Returns a function that adds the attribute's name to an error, for the log and the call trace.
-fn with_attribute_name(kind: AttributeType) -> impl Fn(Error) -> Error {
+fn attribute_error_mapper(kind: AttributeType) -> impl Fn(Error) -> Error {
     move |error| error.because(format_args!("{} in the template", attribute_label(kind)))
 }
 
@@ -62,12 +62,12 @@ fn resolve_class_or_type(
 ) -> Result<Option<u64>> {
     let from_template = match template.iter().find(|(found, _)| *found == kind) {
         Some((_, Value::Ulong(number))) => Some(*number),
-        Some(_) => return Err(with_attribute_name(kind)(Error::AttributeValueInvalid)),
+        Some(_) => return Err(attribute_error_mapper(kind)(Error::AttributeValueInvalid)),
         None => None,
     };
     match (from_mechanism, from_template) {
         (Some(from_mechanism), Some(from_template)) if from_mechanism != from_template => {
-            Err(with_attribute_name(kind)(Error::TemplateInconsistent))
+            Err(attribute_error_mapper(kind)(Error::TemplateInconsistent))
         }
         (from_mechanism, from_template) => Ok(from_mechanism.or(from_template)),
     }
@@ -94,7 +94,7 @@ fn check_settable(rule: &AttributeRule, value: &Value, origin: Origin, caller: C
 
 /// The initial attribute capacity. Most secret keys have no more non-boolean attributes than this, and allocation is
 /// slower from 256 bytes on.
-const INITIAL_CAPACITY: usize = 6;
+const INITIAL_ATTRIBUTE_CAPACITY: usize = 6;
 
 /// Sets the default of each omitted attribute. Returns `TemplateIncomplete` if a required one is missing.
 fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> Result<()> {
@@ -106,7 +106,7 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
     object.add_flags(rows.fixed_flags());
     for rule in rows.other_defaults() {
         let needed = rule.has(needs) && !(origin == Origin::Generated && rule.has(rules::SET_BY_MECHANISM));
-        if rule.default == Default::Absent && !needed || object.has(rule) {
+        if rule.default == Default::Absent && !needed || object.has_attribute(rule) {
             continue;
         }
         let value = match rule.default {
@@ -200,18 +200,18 @@ impl ObjectBuilder {
             Error::TemplateIncomplete => error.because("the template lacks CKA_KEY_TYPE"),
             other => other.because("unsupported object type: check CKA_CLASS and CKA_KEY_TYPE"),
         })?;
-        let mut object = Object::with_capacity(INITIAL_CAPACITY);
+        let mut object = Object::with_capacity(INITIAL_ATTRIBUTE_CAPACITY);
         object.set(CKA_CLASS, Value::Ulong(class));
         if let Some(key_type) = key_type {
             object.set(CKA_KEY_TYPE, Value::Ulong(key_type));
         }
         for (position, (kind, value)) in template.iter().enumerate() {
             let rule =
-                rows.find(*kind).ok_or_else(|| with_attribute_name(*kind)(Error::AttributeTypeInvalid))?;
+                rows.find(*kind).ok_or_else(|| attribute_error_mapper(*kind)(Error::AttributeTypeInvalid))?;
             if template[..position].iter().any(|(earlier, _)| earlier == kind) {
-                return Err(with_attribute_name(*kind)(Error::TemplateInconsistent));
+                return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
             }
-            check_settable(rule, value, origin, caller).map_err(with_attribute_name(*kind))?;
+            check_settable(rule, value, origin, caller).map_err(attribute_error_mapper(*kind))?;
         }
         template.into_iter().for_each(|(kind, value)| object.set(kind, value));
         if matches!(class, CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
@@ -221,20 +221,20 @@ impl ObjectBuilder {
             default_to_readable(&mut object);
         }
         if class == CKO_TRUST {
-            trust::fill(&mut object, caller);
+            trust::apply_trust_defaults(&mut object, caller);
         }
         fill_defaults(&mut object, rows, origin)?;
         let mut builder = ObjectBuilder { object, origin };
-        builder.set_derived(class)?;
+        builder.set_computed_attributes(class)?;
         if class == CKO_TRUST {
-            trust::check(&builder.object, caller)?;
+            trust::validate_trust_object(&builder.object, caller)?;
         }
         Ok(builder)
     }
 
     /// Sets the computed attributes: those parsed from a certificate, and the flags that the token maintains. The
     /// values of certificates and data objects are converted to non-secret bytes.
-    fn set_derived(&mut self, class: u64) -> Result<()> {
+    fn set_computed_attributes(&mut self, class: u64) -> Result<()> {
         let object = &mut self.object;
         if (class == CKO_CERTIFICATE || class == CKO_DATA)
             && let Some(Value::Secret(value)) = object.get(CKA_VALUE)
@@ -248,7 +248,7 @@ impl ObjectBuilder {
         if !matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
             return Ok(());
         }
-        validity::check(object)?;
+        validity::validate_dates(object)?;
         // CKA_ALWAYS_AUTHENTICATE asks for the user's PIN at each use, so it is valid only for private objects, which
         // need a login.
         if object.flag(CKA_ALWAYS_AUTHENTICATE) && !object.is_private() {
@@ -286,11 +286,11 @@ impl ObjectBuilder {
             let must_match = self.origin != Origin::Created
                 || matches!(kind, CKA_VALUE_LEN | CKA_VALUE_BITS | CKA_MODULUS_BITS);
             if must_match && !empty && supplied.is_some_and(|supplied| !supplied.has_same_value(&value)) {
-                return Err(with_attribute_name(kind)(Error::AttributeValueInvalid));
+                return Err(attribute_error_mapper(kind)(Error::AttributeValueInvalid));
             }
             self.object.set(kind, value);
         }
-        check_value::validate_or_set(&mut self.object).map_err(with_attribute_name(CKA_CHECK_VALUE))?;
+        check_value::validate_or_set(&mut self.object).map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
         set_default_key_id(&mut self.object);
         Ok(self.object)
     }
@@ -313,7 +313,7 @@ fn check_change(
 ) -> Result<()> {
     // Reject changes to key material before comparing values. Otherwise the result would tell a caller whether a guess
     // of the secret value was right.
-    if rule.has(rules::HIDDEN) {
+    if rule.has(rules::SECRET_MATERIAL) {
         return Err(Error::AttributeReadOnly);
     }
     let from = AttributeRules::of(object)?.read_borrowed(object, rule.kind)?;
@@ -327,7 +327,7 @@ fn check_change(
     let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
     // An officer marks a key as trusted for the usages that it has then, so only an officer may add a usage to a
     // trusted key. Nobody may add a usage to a retired key.
-    let new_use = rule.has(rules::USAGE) && *to == Value::Bool(true);
+    let new_use = rule.has(rules::IS_KEY_USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
     // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in where it is stored,
     // or by being more strictly protected.
@@ -352,11 +352,12 @@ fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRol
     let rows = AttributeRules::of(object)?;
     let mut result = object.clone();
     for (position, (kind, value)) in changes.iter().enumerate() {
-        let rule = rows.find(*kind).ok_or_else(|| with_attribute_name(*kind)(Error::AttributeTypeInvalid))?;
+        let rule =
+            rows.find(*kind).ok_or_else(|| attribute_error_mapper(*kind)(Error::AttributeTypeInvalid))?;
         if changes[..position].iter().any(|(earlier, _)| earlier == kind) {
-            return Err(with_attribute_name(*kind)(Error::TemplateInconsistent));
+            return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
         }
-        check_change(object, rule, how, value, caller).map_err(with_attribute_name(*kind))?;
+        check_change(object, rule, how, value, caller).map_err(attribute_error_mapper(*kind))?;
         // A modifiable attribute is never key material. CKA_VALUE of a data object arrives as a secret, and is stored
         // as plain bytes.
         result.set(
@@ -369,10 +370,10 @@ fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRol
     }
     let dates = changes.iter().any(|(kind, _)| matches!(*kind, CKA_START_DATE | CKA_END_DATE));
     if dates && object.key_type().is_some() {
-        validity::check(&result)?;
+        validity::validate_dates(&result)?;
     }
     if object.class() == CKO_TRUST {
-        trust::check(&result, caller)?;
+        trust::validate_trust_object(&result, caller)?;
     }
     Ok(result)
 }
@@ -402,11 +403,11 @@ pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Ob
 
 /// Joins the caller's template with one that a wrapping or unwrapping key imposes. `TemplateInconsistent` if they
 /// contradict each other.
-pub fn merge(mut caller_template: Template, imposed: &Template) -> Result<Template> {
+pub fn merge_templates(mut caller_template: Template, imposed: &Template) -> Result<Template> {
     for (kind, value) in imposed {
         match caller_template.iter().find(|(found, _)| found == kind) {
             Some((_, existing)) if existing.has_same_value(value) => {}
-            Some(_) => return Err(with_attribute_name(*kind)(Error::TemplateInconsistent)),
+            Some(_) => return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent)),
             None => caller_template.push((*kind, value.clone())),
         }
     }

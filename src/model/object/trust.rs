@@ -20,13 +20,13 @@ const TRUST_PURPOSES: [AttributeType; 7] = [
     CKA_TRUST_OCSP_SIGNING,
 ];
 
-const UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
-const DISTRUST: u64 = CKT_NOT_TRUSTED as u64;
+const TRUST_LEVEL_UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
+const TRUST_LEVEL_NOT_TRUSTED: u64 = CKT_NOT_TRUSTED as u64;
 /// The highest valid CK_TRUST value.
 const MAX_TRUST_VALUE: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
 
 /// Defaults CKA_PRIVATE to true for a trust object that a non-officer stores on the token.
-pub fn fill(object: &mut Object, caller: CallerRole) {
+pub fn apply_trust_defaults(object: &mut Object, caller: CallerRole) {
     if object.get(CKA_PRIVATE).is_none() && object.is_token() && caller != CallerRole::Officer {
         object.set(CKA_PRIVATE, Value::Bool(true));
     }
@@ -34,12 +34,13 @@ pub fn fill(object: &mut Object, caller: CallerRole) {
 
 /// Validates a trust object. Returns `AttributeValueInvalid` if a value is not a CK_TRUST, `TemplateIncomplete` if it
 /// grants trust without a certificate hash, and `AttributeReadOnly` if a non-officer makes a public token object.
-pub fn check(object: &Object, caller: CallerRole) -> Result<()> {
-    let levels = TRUST_PURPOSES.map(|kind| object.number(kind).unwrap_or(UNKNOWN));
+pub fn validate_trust_object(object: &Object, caller: CallerRole) -> Result<()> {
+    let levels = TRUST_PURPOSES.map(|kind| object.number(kind).unwrap_or(TRUST_LEVEL_UNKNOWN));
     if levels.iter().any(|trust| *trust > MAX_TRUST_VALUE) {
         return Err(Error::AttributeValueInvalid);
     }
-    let grants_no_trust = levels.iter().all(|trust| matches!(*trust, UNKNOWN | DISTRUST));
+    let grants_no_trust =
+        levels.iter().all(|trust| matches!(*trust, TRUST_LEVEL_UNKNOWN | TRUST_LEVEL_NOT_TRUSTED));
     if !grants_no_trust && object.bytes(CKA_HASH_OF_CERTIFICATE).is_empty() {
         return Err(Error::TemplateIncomplete);
     }

@@ -9,13 +9,13 @@ use std::borrow::Cow;
 
 /// Lower-case hex in the form of a UUID.
 pub fn text(id: &[u8; 16]) -> [u8; 36] {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
     /// Where the digits of each byte begin.
     const DIGIT_OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut text = [b'-'; 36];
     for (byte, index) in id.iter().zip(DIGIT_OFFSETS) {
-        text[index] = DIGITS[usize::from(byte >> 4)];
-        text[index + 1] = DIGITS[usize::from(byte & 15)];
+        text[index] = HEX_DIGITS[usize::from(byte >> 4)];
+        text[index + 1] = HEX_DIGITS[usize::from(byte & 15)];
     }
     text
 }

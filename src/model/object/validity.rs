@@ -48,7 +48,7 @@ impl Validity {
     }
 
     /// Checks whether `usage` (a CKA_ flag, or 0 for any other use) is possible today.
-    pub fn allows(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
+    pub fn check_usage_on(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
             Err(ValidityError::NotYetValid)
         } else if today > self.until && !RECIPIENT_USAGES.contains(&usage) {
@@ -61,7 +61,7 @@ impl Validity {
 
 /// Validates an object's dates: `AttributeValueInvalid` if one is invalid, `TemplateInconsistent` if the start is after
 /// the end.
-pub fn check(object: &Object) -> Result<()> {
+pub fn validate_dates(object: &Object) -> Result<()> {
     let date = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => day(date).map(Some).ok_or(Error::AttributeValueInvalid),
         _ => Ok(None),
@@ -128,19 +128,19 @@ mod tests {
         let validity = Validity::of(&key(Some(b"20300101"), Some(b"20300131"))).unwrap();
         let on = |date| day(date).unwrap();
         for usage in [CKA_SIGN, CKA_ENCRYPT, CKA_WRAP, CKA_DERIVE, CKA_SIGN_RECOVER, 0] {
-            assert_eq!(validity.allows(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
-            assert_eq!(validity.allows(usage, on(b"20300101")), Ok(()));
-            assert_eq!(validity.allows(usage, on(b"20300131")), Ok(()));
-            assert_eq!(validity.allows(usage, on(b"20300201")), Err(ValidityError::Expired));
+            assert_eq!(validity.check_usage_on(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
+            assert_eq!(validity.check_usage_on(usage, on(b"20300101")), Ok(()));
+            assert_eq!(validity.check_usage_on(usage, on(b"20300131")), Ok(()));
+            assert_eq!(validity.check_usage_on(usage, on(b"20300201")), Err(ValidityError::Expired));
         }
         for usage in RECIPIENT_USAGES {
-            assert_eq!(validity.allows(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
-            assert_eq!(validity.allows(usage, on(b"20300201")), Ok(()));
+            assert_eq!(validity.check_usage_on(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
+            assert_eq!(validity.check_usage_on(usage, on(b"20300201")), Ok(()));
         }
         let open_ended = Validity::of(&key(Some(b"20300101"), None)).unwrap();
-        assert_eq!(open_ended.allows(CKA_SIGN, on(b"99991231")), Ok(()));
+        assert_eq!(open_ended.check_usage_on(CKA_SIGN, on(b"99991231")), Ok(()));
         let no_start = Validity::of(&key(None, Some(b"20300101"))).unwrap();
-        assert_eq!(no_start.allows(CKA_SIGN, on(b"19700101")), Ok(()));
+        assert_eq!(no_start.check_usage_on(CKA_SIGN, on(b"19700101")), Ok(()));
         assert_eq!(Validity::of(&key(None, None)), None);
     }
 
@@ -148,11 +148,14 @@ mod tests {
     fn invalid_date_blocks_use_and_is_rejected() {
         for broken in [key(Some(b"20301301"), None), key(None, Some(b"00000000"))] {
             let validity = Validity::of(&broken).unwrap();
-            assert!(validity.allows(CKA_SIGN, day(b"20300101").unwrap()).is_err());
-            assert_eq!(check(&broken), Err(Error::AttributeValueInvalid));
+            assert!(validity.check_usage_on(CKA_SIGN, day(b"20300101").unwrap()).is_err());
+            assert_eq!(validate_dates(&broken), Err(Error::AttributeValueInvalid));
         }
-        assert_eq!(check(&key(Some(b"20300102"), Some(b"20300101"))), Err(Error::TemplateInconsistent));
-        assert_eq!(check(&key(Some(b"20300101"), Some(b"20300101"))), Ok(()));
+        assert_eq!(
+            validate_dates(&key(Some(b"20300102"), Some(b"20300101"))),
+            Err(Error::TemplateInconsistent)
+        );
+        assert_eq!(validate_dates(&key(Some(b"20300101"), Some(b"20300101"))), Ok(()));
         let mut certificate = key(Some(b"20300101"), None);
         certificate.take(CKA_KEY_TYPE);
         assert_eq!(Validity::of(&certificate), None);

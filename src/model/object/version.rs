@@ -11,7 +11,7 @@
 use super::attribute::{
     AttributeType, CKA_NSS_DB, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
-use super::rules::{AttributeRules, COMPUTED, HIDDEN, OFFICER_ONLY, SET_BY_MECHANISM};
+use super::rules::{AttributeRules, COMPUTED, OFFICER_ONLY, SECRET_MATERIAL, SET_BY_MECHANISM};
 use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -50,7 +50,7 @@ pub fn is_expired(object: &Object, today: [u8; 8]) -> bool {
 }
 
 /// Returns the key with its end date removed if that has passed.
-pub fn without_past_end(object: &Object, today: [u8; 8]) -> Object {
+pub fn clear_expired_end_date(object: &Object, today: [u8; 8]) -> Object {
     let mut object = object.clone();
     if is_expired(&object, today) {
         object.set(CKA_END_DATE, Value::Date(None));
@@ -186,13 +186,13 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
 
 /// Returns the template of the next version: all attributes that the caller chose for this one, except
 /// [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, or the new version would start out expired.
-pub fn next_template(object: &Object, today: [u8; 8]) -> Result<Template> {
+pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template> {
     let rules = AttributeRules::of(object)?;
     let has_expired = is_expired(object, today);
     let chosen = |(kind, value): &(AttributeType, &Value)| {
         let declined = *kind != CKA_CHECK_VALUE || value.bytes().is_some_and(<[u8]>::is_empty);
         let own = |rule: &super::rules::AttributeRule| {
-            rule.has(COMPUTED | SET_BY_MECHANISM | HIDDEN | OFFICER_ONLY)
+            rule.has(COMPUTED | SET_BY_MECHANISM | SECRET_MATERIAL | OFFICER_ONLY)
         };
         let new = PER_VERSION_ATTRIBUTES.contains(kind) || has_expired && *kind == CKA_END_DATE;
         declined && !new && rules.find(*kind).is_some_and(|rule| !own(rule))
@@ -211,7 +211,7 @@ pub fn pair_identifying_attribute(key_type: Option<u64>) -> AttributeType {
 
 /// Builds the template of a public key, for a private key whose public key is not in the token. The public key's usages
 /// mirror those of the private key: for example, it can verify if the private key can sign.
-pub fn public_template(private: &Object) -> Template {
+pub fn public_key_template(private: &Object) -> Template {
     let mut template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_LABEL, Value::Bytes(private.bytes(CKA_LABEL).to_vec())),

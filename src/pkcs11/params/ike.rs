@@ -1,14 +1,14 @@
 //! Parses the parameters of the IKE key derivation mechanisms.
 
-use super::{copy_bytes, prf, read_struct};
+use super::{copy_bytes, prf_from_mechanism, read_struct};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::params::{BytesOrKey, Ike, Prf};
 use strongroom_model::mechanism::{self, ParamShape, Params};
 use strongroom_model::object::{Template, Value};
 
-fn ike_prf(id: CK_MECHANISM_TYPE) -> Result<Prf> {
-    if id == CKM_AES_XCBC_MAC { Ok(Prf::AesXcbc) } else { prf(id) }
+fn ike_prf_from_mechanism(id: CK_MECHANISM_TYPE) -> Result<Prf> {
+    if id == CKM_AES_XCBC_MAC { Ok(Prf::AesXcbc) } else { prf_from_mechanism(id) }
 }
 
 fn generic_secret_template() -> Template {
@@ -43,7 +43,7 @@ unsafe fn concat_peer_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG
 ///
 /// # Safety
 /// As for [`super::mechanism()`].
-pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub unsafe fn read_ike_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.
     let ike = unsafe {
@@ -55,7 +55,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
                     return Err(Error::ArgumentsBad);
                 }
                 Ike {
-                    prf: ike_prf(input.prfMechanism)?,
+                    prf: ike_prf_from_mechanism(input.prfMechanism)?,
                     keys: optional_key(input.bRekey, input.hNewKey),
                     data: concat_peer_values((input.pNi, input.ulNiLen), (input.pNr, input.ulNrLen))?,
                     data_as_key,
@@ -70,7 +70,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
                 let mut keys = optional_key(input.bHasPrevKey, input.hPrevKey);
                 keys.push(BytesOrKey::Key(input.hKeygxy));
                 Ike {
-                    prf: ike_prf(input.prfMechanism)?,
+                    prf: ike_prf_from_mechanism(input.prfMechanism)?,
                     keys,
                     data,
                     data_as_key: false,
@@ -80,7 +80,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
             ParamShape::Ike1Extended => {
                 let input: CK_IKE1_EXTENDED_DERIVE_PARAMS = read_struct(pointer, length)?;
                 Ike {
-                    prf: ike_prf(input.prfMechanism)?,
+                    prf: ike_prf_from_mechanism(input.prfMechanism)?,
                     keys: optional_key(input.bHasKeygxy, input.hKeygxy),
                     data: copy_bytes(input.pExtraData, input.ulExtraDataLen)?,
                     data_as_key: false,
@@ -90,7 +90,7 @@ pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) ->
             _ => {
                 let input: CK_IKE2_PRF_PLUS_DERIVE_PARAMS = read_struct(pointer, length)?;
                 Ike {
-                    prf: ike_prf(input.prfMechanism)?,
+                    prf: ike_prf_from_mechanism(input.prfMechanism)?,
                     keys: optional_key(input.bHasSeedKey, input.hSeedKey),
                     data: copy_bytes(input.pSeedData, input.ulSeedDataLen)?,
                     data_as_key: false,

@@ -1,7 +1,7 @@
 //! The parameters of key derivation: HKDF, SP 800-108, PBKDF2.
 
-use super::{bounded_usize, copy_bytes, find_hash, hash, prf, read_struct};
-use crate::attributes::{TemplatePurpose, template};
+use super::{bounded_usize, copy_bytes, find_hash, hash_from_mechanism, prf_from_mechanism, read_struct};
+use crate::attributes::{TemplatePurpose, read_template};
 use crate::memory::{bytes, read, read_if_mapped, write};
 use crate::remote::declare_output;
 use cryptoki_sys::*;
@@ -14,7 +14,7 @@ use strongroom_model::mechanism::{ParamShape, Params};
 /// The maximum number of data fields, and of additional derived keys, in one call.
 const MAX_LIST_ITEMS: CK_ULONG = 64;
 
-pub unsafe fn hkdf(input: CK_HKDF_PARAMS) -> Result<Params> {
+pub unsafe fn read_hkdf_params(input: CK_HKDF_PARAMS) -> Result<Params> {
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let extract = input.bExtract != 0;
@@ -30,7 +30,7 @@ pub unsafe fn hkdf(input: CK_HKDF_PARAMS) -> Result<Params> {
         let info = if expand { copy_bytes(input.pInfo, input.ulInfoLen)? } else { Vec::new() };
         // SunPKCS11 identifies the hash by its HMAC mechanism instead of its digest mechanism, so accept both.
         let by_hmac = |_| find_hash(|row| row.4 == input.prfHashMechanism);
-        let hash = hash(input.prfHashMechanism).or_else(by_hmac)?;
+        let hash = hash_from_mechanism(input.prfHashMechanism).or_else(by_hmac)?;
         Ok(Params::Hkdf { extract, expand, hash, salt, info })
     }
 }
@@ -61,7 +61,7 @@ unsafe fn read_sp800_108_struct(
 }
 
 /// Copies the items of a caller's list.
-pub unsafe fn list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> {
+pub unsafe fn read_list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> {
     if count > MAX_LIST_ITEMS || (first.is_null() && count > 0) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -69,22 +69,26 @@ pub unsafe fn list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> 
     (0..count as usize).map(|index| unsafe { read(first.wrapping_add(index)) }).collect()
 }
 
-pub unsafe fn sp800_108(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub unsafe fn read_sp800_108_params(
+    shape: ParamShape,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
         let input = read_sp800_108_struct(shape, pointer, length)?;
-        let fields = list(input.pDataParams, input.ulNumberOfDataParams)?;
-        let keys = list(input.pAdditionalDerivedKeys, input.ulAdditionalDerivedKeys)?;
+        let fields = read_list(input.pDataParams, input.ulNumberOfDataParams)?;
+        let keys = read_list(input.pAdditionalDerivedKeys, input.ulAdditionalDerivedKeys)?;
         let template = |key: CK_DERIVED_KEY| {
             declare_output(key.phKey, size_of::<CK_OBJECT_HANDLE>());
             if key.phKey.is_null() {
                 return Err(Error::MechanismParamInvalid);
             }
-            template(key.pTemplate, key.ulAttributeCount, TemplatePurpose::Object)
+            read_template(key.pTemplate, key.ulAttributeCount, TemplatePurpose::Object)
         };
         Ok(Params::Kdf(Kdf {
-            prf: prf(input.prfType)?,
-            fields: fields.iter().map(|one| field(one)).collect::<Result<_>>()?,
+            prf: prf_from_mechanism(input.prfType)?,
+            fields: fields.iter().map(|one| read_kdf_field(one)).collect::<Result<_>>()?,
             initial: copy_bytes(input.pIV, input.ulIVLen)?,
             additional_keys: keys.into_iter().map(template).collect::<Result<_>>()?,
             lengths: Vec::new(),
@@ -92,13 +96,13 @@ pub unsafe fn sp800_108(shape: ParamShape, pointer: *const u8, length: CK_ULONG)
     }
 }
 
-unsafe fn field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
+unsafe fn read_kdf_field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
     let (pointer, length) = (input.pValue.cast::<u8>().cast_const(), input.ulValueLen);
     // SAFETY: the caller guarantees that the field's value is valid for its length; each structure is copied whole.
     unsafe {
         let counter = || {
             let format: CK_SP800_108_COUNTER_FORMAT = read_struct(pointer, length)?;
-            integer_format(format.bLittleEndian, format.ulWidthInBits, 4)
+            parse_integer_format(format.bLittleEndian, format.ulWidthInBits, 4)
         };
         Ok(match input.type_ {
             CK_SP800_108_ITERATION_VARIABLE if length == 0 && pointer.is_null() => KdfField::Iteration(None),
@@ -107,7 +111,7 @@ unsafe fn field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
             CK_SP800_108_DKM_LENGTH => {
                 let format: CK_SP800_108_DKM_LENGTH_FORMAT = read_struct(pointer, length)?;
                 let segments = is_sum_of_segments(format.dkmLengthMethod)?;
-                let format = integer_format(format.bLittleEndian, format.ulWidthInBits, 8)?;
+                let format = parse_integer_format(format.bLittleEndian, format.ulWidthInBits, 8)?;
                 KdfField::Length { format, segments }
             }
             CK_SP800_108_BYTE_ARRAY => KdfField::Data(BytesOrKey::Bytes(copy_bytes(pointer, length)?)),
@@ -127,7 +131,7 @@ pub fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool
 }
 
 /// Returns the encoding of an integer field, which must be 1 to `max_bytes` whole bytes wide.
-pub fn integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) -> Result<IntegerFormat> {
+pub fn parse_integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) -> Result<IntegerFormat> {
     let bytes = bounded_usize(bits)? / 8;
     if bits.is_multiple_of(8) && (1..=max_bytes).contains(&bytes) {
         return Ok(IntegerFormat { little_endian: little != 0, bytes });
@@ -152,7 +156,7 @@ pub unsafe fn write_additional_key_handles(
             _ => return Ok(()),
         };
         let params = read_sp800_108_struct(shape, input.pParameter.cast(), input.ulParameterLen)?;
-        let keys = list(params.pAdditionalDerivedKeys, params.ulAdditionalDerivedKeys)?;
+        let keys = read_list(params.pAdditionalDerivedKeys, params.ulAdditionalDerivedKeys)?;
         for (index, key) in keys.iter().enumerate() {
             if let Some(handle) = handle_at(index) {
                 write(key.phKey, handle as CK_OBJECT_HANDLE)?;
@@ -175,8 +179,8 @@ const PBKDF2_PRFS: &[(CK_PKCS5_PBKD2_PSEUDO_RANDOM_FUNCTION_TYPE, Hash)] = &[
 /// Reads CK_PKCS5_PBKD2_PARAMS2, or the older CK_PKCS5_PBKD2_PARAMS, which has the same size. The older structure has a
 /// pointer to the password length where the newer one has the length itself. A value below the lowest mappable address
 /// is taken as a length, and any other value as a pointer.
-pub unsafe fn pbkdf2(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
-    const LOWEST_ADDRESS: CK_ULONG = 1 << 16;
+pub unsafe fn read_pbkdf2_params(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
+    const MIN_MAPPED_ADDRESS: CK_ULONG = 1 << 16;
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let prf = PBKDF2_PRFS.iter().find(|(number, _)| *number == input.prf);
@@ -186,13 +190,13 @@ pub unsafe fn pbkdf2(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
             return Err(Error::MechanismParamInvalid);
         }
         let length = match input.ulPasswordLen {
-            length if length < LOWEST_ADDRESS => length,
+            length if length < MIN_MAPPED_ADDRESS => length,
             // The value is too large for a password length, so treat it as the length pointer of the older structure.
             pointer => {
                 read_if_mapped(pointer as *const CK_ULONG).map_err(|_| Error::MechanismParamInvalid)?
             }
         };
-        if length >= LOWEST_ADDRESS {
+        if length >= MIN_MAPPED_ADDRESS {
             return Err(Error::MechanismParamInvalid);
         }
         let iterations = u32::try_from(input.iterations).ok().filter(|iterations| *iterations > 0);

@@ -7,7 +7,7 @@ use crate::remote::{declare_in_out, declare_output};
 use crate::{describe, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::{self, Mechanism, MessageParams, MessageShape};
+use strongroom_model::mechanism::{self, Mechanism, MessageParams, MessageParamsType};
 
 /// The caller's nonce and tag buffers, and the parameter's other fields.
 struct MessageBuffers {
@@ -21,11 +21,15 @@ struct MessageBuffers {
     data_length: CK_ULONG,
 }
 
-unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG) -> Result<MessageBuffers> {
+unsafe fn read_buffers(
+    shape: MessageParamsType,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<MessageBuffers> {
     // SAFETY: the caller guarantees that the parameter is valid for its length; each structure is copied whole.
     unsafe {
         Ok(match shape {
-            MessageShape::Gcm => {
+            MessageParamsType::Gcm => {
                 let input: CK_GCM_MESSAGE_PARAMS = read_struct(pointer, length)?;
                 if !input.ulTagBits.is_multiple_of(8) {
                     return Err(Error::MechanismParamInvalid);
@@ -40,7 +44,7 @@ unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG
                     data_length: 0,
                 }
             }
-            MessageShape::Ccm => {
+            MessageParamsType::Ccm => {
                 let input: CK_CCM_MESSAGE_PARAMS = read_struct(pointer, length)?;
                 MessageBuffers {
                     nonce: input.pNonce,
@@ -54,7 +58,7 @@ unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG
             }
             // The structure has no field for a generator, so the caller supplies the nonce. Its length may be in bits
             // or in bytes.
-            MessageShape::ChaCha20Poly1305 => {
+            MessageParamsType::ChaCha20Poly1305 => {
                 let input: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = read_struct(pointer, length)?;
                 read_chacha20_nonce(input.pNonce, input.ulNonceLen)?;
                 MessageBuffers {
@@ -76,8 +80,8 @@ unsafe fn read_buffers(shape: MessageShape, pointer: *const u8, length: CK_ULONG
 ///
 /// # Safety
 /// `pointer` is NULL or valid for `length` bytes. The pointers in that structure are valid for their lengths.
-pub unsafe fn message(
-    shape: MessageShape,
+pub unsafe fn read_message_params(
+    shape: MessageParamsType,
     pointer: *const u8,
     length: CK_ULONG,
     encrypts: bool,
@@ -113,7 +117,7 @@ pub unsafe fn message(
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`message`].
-pub unsafe fn message_mechanism(
+pub unsafe fn read_message_mechanism(
     input: *const CK_MECHANISM,
     encrypts: bool,
 ) -> Result<(&'static Mechanism, MessageParams)> {
@@ -121,10 +125,10 @@ pub unsafe fn message_mechanism(
     unsafe {
         let address = input;
         let input = read(address)?;
-        trace::note(address, || describe::mechanism_name(input.mechanism));
+        trace::annotate_input(address, || describe::mechanism_name(input.mechanism));
         let row = mechanism::find(input.mechanism)?;
         let shape = row.message.ok_or(Error::MechanismInvalid)?;
-        let message = message(shape, input.pParameter.cast(), input.ulParameterLen, encrypts)?;
+        let message = read_message_params(shape, input.pParameter.cast(), input.ulParameterLen, encrypts)?;
         Ok((row, message))
     }
 }
@@ -147,7 +151,7 @@ pub unsafe fn read_wrap_params(
         let (pointer, length) = (input.pParameter.cast::<u8>().cast_const(), input.ulParameterLen);
         let size = length as usize;
         let (nonce_pointer, nonce, fixed, generator, aad, tag_bits, shape) = match row.message {
-            Some(shape @ MessageShape::Gcm) if size == size_of::<CK_GCM_WRAP_PARAMS>() => {
+            Some(shape @ MessageParamsType::Gcm) if size == size_of::<CK_GCM_WRAP_PARAMS>() => {
                 let input: CK_GCM_WRAP_PARAMS = read_struct(pointer, length)?;
                 let nonce = copy_bytes(input.pIv, input.ulIvLen)?;
                 let aad = copy_bytes(input.pAAD, input.ulAADLen)?;
@@ -161,7 +165,7 @@ pub unsafe fn read_wrap_params(
                     shape,
                 )
             }
-            Some(shape @ MessageShape::Ccm) if size == size_of::<CK_CCM_WRAP_PARAMS>() => {
+            Some(shape @ MessageParamsType::Ccm) if size == size_of::<CK_CCM_WRAP_PARAMS>() => {
                 let input: CK_CCM_WRAP_PARAMS = read_struct(pointer, length)?;
                 let nonce = copy_bytes(input.pNonce, input.ulNonceLen)?;
                 let aad = copy_bytes(input.pAAD, input.ulAADLen)?;
@@ -177,7 +181,7 @@ pub unsafe fn read_wrap_params(
             }
             _ => return Ok(None),
         };
-        trace::note(address, || describe::mechanism_name(row.id));
+        trace::annotate_input(address, || describe::mechanism_name(row.id));
         if tag_bits > 128 || !tag_bits.is_multiple_of(8) {
             return Err(Error::MechanismParamInvalid);
         }
@@ -200,7 +204,7 @@ pub unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_MECHANI
     unsafe {
         let pointer = read(input)?.pParameter.cast_const();
         let target = match message.shape {
-            MessageShape::Ccm => read(pointer.cast::<CK_CCM_WRAP_PARAMS>())?.pNonce,
+            MessageParamsType::Ccm => read(pointer.cast::<CK_CCM_WRAP_PARAMS>())?.pNonce,
             _ => read(pointer.cast::<CK_GCM_WRAP_PARAMS>())?.pIv,
         };
         output_buffer(target, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
@@ -218,10 +222,10 @@ fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result
     }
 }
 
-/// Calls [`write_nonce_and_tag`] for the parameter of a mechanism that [`message_mechanism`] has read.
+/// Calls [`write_nonce_and_tag`] for the parameter of a mechanism that [`read_message_mechanism`] has read.
 ///
 /// # Safety
-/// As for [`message_mechanism`].
+/// As for [`read_message_mechanism`].
 pub unsafe fn write_wrap_nonce_and_tag(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {

@@ -1,6 +1,6 @@
 //! The parameters of TLS 1.2's mechanisms, and the results that a derivation writes into them.
 
-use super::{bounded_usize, copy_bytes, hash, read_struct};
+use super::{bounded_usize, copy_bytes, hash_from_mechanism, read_struct};
 use crate::memory::{output_buffer, read, write};
 use crate::remote::{declare_in_out, declare_output};
 use cryptoki_sys::*;
@@ -10,22 +10,25 @@ use strongroom_model::mechanism::params::{TlsKeys, TlsSecretParams};
 use strongroom_model::mechanism::{ParamShape, Params};
 use strongroom_token::session::DerivedKeys;
 
-const RANDOM_LENGTH: CK_ULONG = 32;
+const TLS_RANDOM_LENGTH: CK_ULONG = 32;
 
 /// Returns the hash for TLS 1.2's pseudo-random function, or `MechanismParamInvalid` for SHA-1, BLAKE2 and unknown
 /// hashes.
 fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
-    hash(id).ok().filter(|hash| hash.is_nist()).ok_or(Error::MechanismParamInvalid)
+    hash_from_mechanism(id).ok().filter(|hash| hash.is_nist()).ok_or(Error::MechanismParamInvalid)
 }
 
 /// Reads the TLS client random and server random, and returns them in that order.
 unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[Vec<u8>; 2]> {
-    if input.ulClientRandomLen != RANDOM_LENGTH || input.ulServerRandomLen != RANDOM_LENGTH {
+    if input.ulClientRandomLen != TLS_RANDOM_LENGTH || input.ulServerRandomLen != TLS_RANDOM_LENGTH {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that both pointers are valid for their lengths, which were checked above.
     unsafe {
-        Ok([copy_bytes(input.pClientRandom, RANDOM_LENGTH)?, copy_bytes(input.pServerRandom, RANDOM_LENGTH)?])
+        Ok([
+            copy_bytes(input.pClientRandom, TLS_RANDOM_LENGTH)?,
+            copy_bytes(input.pServerRandom, TLS_RANDOM_LENGTH)?,
+        ])
     }
 }
 
@@ -34,7 +37,7 @@ unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[
 ///
 /// # Safety
 /// As for [`super::mechanism()`].
-pub unsafe fn params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub unsafe fn read_tls_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
     // A Diffie-Hellman pre-master secret contains no protocol version, so the caller must not request one.
     let no_version = |version: *mut CK_VERSION| match version.is_null() {
         true => Ok(()),

@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
-use strongroom_base::error::{Error, Result, quietly};
+use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
 use strongroom_client::pkcs11::{InitArguments, is_session_object};
@@ -58,7 +58,7 @@ impl RemoteClient {
         // This is a forked child. The first thread to get here installs a new client for the whole process, and the
         // state inherited from the parent is wiped.
         let slots = client.slots.iter().map(Slot::for_child).collect();
-        let own = install(
+        let own = install_client(
             RemoteClient { forks: FORK_COUNT.load(Ordering::Relaxed), slots },
             std::ptr::from_ref(client),
         );
@@ -74,7 +74,7 @@ impl RemoteClient {
 
 /// Installs `client` in place of `before`, and returns it. If another thread has already replaced `before`, returns
 /// that thread's client.
-fn install(client: RemoteClient, before: *const RemoteClient) -> &'static RemoteClient {
+fn install_client(client: RemoteClient, before: *const RemoteClient) -> &'static RemoteClient {
     let pointer = Box::into_raw(Box::new(client));
     let put = CLIENT.compare_exchange(before.cast_mut(), pointer, Ordering::AcqRel, Ordering::Acquire);
     // SAFETY: installed clients come from boxes that are never freed. Ours is freed only if it was not installed.
@@ -115,8 +115,10 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
     if !slots.is_empty() {
         intercept_calls();
         #[cfg(target_env = "gnu")]
-        strongroom_client::transport::resolver::set_short_timeout(crate::resolver::with_short_timeout);
-        install(RemoteClient::new(slots.into_iter()), null_mut());
+        strongroom_client::transport::resolver::set_short_timeout_wrapper(
+            crate::resolver::with_short_timeout,
+        );
+        install_client(RemoteClient::new(slots.into_iter()), null_mut());
     }
 }
 
@@ -184,7 +186,7 @@ fn call(
         return result.map(|()| CKR_OK);
     }
     // The dry run does not log: the service reports the same errors, with their reasons.
-    let (dry_run, mut regions) = record::record_dry_run(|| quietly(run_locally));
+    let (dry_run, mut regions) = record::record_dry_run(|| without_error_logging(run_locally));
     let pointers = arguments.iter().filter(|argument| argument.pointee_size > 0 && argument.word != 0);
     regions.extend(pointers.map(|one| RecordedRegion {
         address: one.word,
@@ -192,9 +194,10 @@ fn call(
         role: one.role(),
     }));
     let words = arguments.iter().map(|argument| argument.word).collect();
-    let memory = regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::as_wire).collect();
+    let memory =
+        regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::as_wire_region).collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
-    call.init = init_arguments(function, arguments, &regions);
+    call.init = extract_init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
     call.uses_session_object = arguments[1..]
         .iter()
@@ -203,7 +206,8 @@ fn call(
     // therefore an argument error.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
-    let code = slot.execute(&mut call, &mut |response| results::deliver(function, response, &regions))?;
+    let code = slot
+        .execute(&mut call, &mut |response| results::copy_response_to_caller(function, response, &regions))?;
     if function == Function::C_GetTokenInfo && code == CKR_OK {
         let (all, can_write) = slot.session_counts();
         let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
@@ -248,7 +252,7 @@ fn handle_locally(
             unsafe { write_output(word(1), info) };
         }),
         Function::C_FindObjects if word(1) != 0 && word(3) != 0 => {
-            slot.search_results(word(0), word(2) as usize).map(|found| {
+            slot.take_search_results(word(0), word(2) as usize).map(|found| {
                 for (position, handle) in (word(1)..).step_by(size_of::<CK_OBJECT_HANDLE>()).zip(&found) {
                     // SAFETY: the caller's list has space for as many handles as it requested.
                     unsafe { write_output(position, *handle as CK_OBJECT_HANDLE) };
@@ -281,7 +285,7 @@ unsafe fn write_output<T>(address: u64, value: T) {
 
 /// Extracts the arguments of an Init call such as C_SignInit, so that an identical call can be deferred the next time.
 /// Returns `None` if the mechanism parameter contains pointers, such as a pointer to an IV.
-fn init_arguments(
+fn extract_init_arguments(
     function: Function,
     arguments: &[Argument],
     regions: &[RecordedRegion],
@@ -297,8 +301,9 @@ fn init_arguments(
         return None;
     }
     // A parameter that follows its CK_MECHANISM in memory is part of the same region.
-    let (structure, adjacent) = mechanism.as_wire().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
-    let parameter = parameter.and_then(|region| region.as_wire().content).unwrap_or_default();
+    let (structure, adjacent) =
+        mechanism.as_wire_region().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
+    let parameter = parameter.and_then(|region| region.as_wire_region().content).unwrap_or_default();
     let mechanism = CK_MECHANISM_TYPE::from_ne_bytes(*structure.first_chunk()?);
     let key = arguments.get(2).map_or(CK_INVALID_HANDLE, |key| key.word);
     Some(InitArguments { function, mechanism, parameter: [adjacent, parameter].concat(), key })

@@ -57,15 +57,15 @@ pub fn translate_address<T>(pointer: *const T, length: usize, access: MemoryAcce
 #[cold]
 #[inline(never)]
 fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
-    record::note(pointer as u64, length, access);
-    space::find(pointer, length, access)
+    record::record_access(pointer as u64, length, access);
+    space::translate_client_address(pointer, length, access)
 }
 
 /// Declares that the function may write to this region.
 #[inline(always)]
 pub fn declare_output<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::note(pointer as u64, length, MemoryAccess::Output);
+        record::record_access(pointer as u64, length, MemoryAccess::Output);
     }
 }
 
@@ -73,7 +73,7 @@ pub fn declare_output<T>(pointer: *const T, length: usize) {
 #[inline(always)]
 pub fn declare_in_out<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::note(pointer as u64, length, MemoryAccess::InOut);
+        record::record_access(pointer as u64, length, MemoryAccess::InOut);
     }
 }
 
@@ -83,7 +83,7 @@ pub fn declare_in_out<T>(pointer: *const T, length: usize) {
 #[inline(always)]
 pub fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
-        record::note_count(count as u64, OutputList { address: list as u64, capacity, size });
+        record::record_count(count as u64, OutputList { address: list as u64, capacity, size });
     }
 }
 

@@ -48,7 +48,7 @@ impl RecordedRegion {
     }
 
     /// Returns the region as it is sent to the service: with its content if the function reads it.
-    pub fn as_wire(&self) -> MemoryRegion<'_> {
+    pub fn as_wire_region(&self) -> MemoryRegion<'_> {
         let content = self.is_read().then(|| {
             // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
             unsafe { std::slice::from_raw_parts(with_exposed_provenance(self.address as usize), self.length) }
@@ -88,22 +88,22 @@ pub fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
     (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }
 
-pub fn note(address: u64, length: usize, access: MemoryAccess) {
+pub fn record_access(address: u64, length: usize, access: MemoryAccess) {
     let role = match access {
         MemoryAccess::Read => RegionRole::Read,
         MemoryAccess::Write => RegionRole::FullOutput,
         MemoryAccess::Output => RegionRole::Output,
         MemoryAccess::InOut => RegionRole::InOut,
     };
-    add(RecordedRegion { address, length, role });
+    add_region(RecordedRegion { address, length, role });
 }
 
 /// Records where the function writes the length of an output list.
-pub fn note_count(address: u64, items: OutputList) {
-    add(RecordedRegion { address, length: size_of::<CK_ULONG>(), role: RegionRole::Count(items) });
+pub fn record_count(address: u64, items: OutputList) {
+    add_region(RecordedRegion { address, length: size_of::<CK_ULONG>(), role: RegionRole::Count(items) });
 }
 
-fn add(region: RecordedRegion) {
+fn add_region(region: RecordedRegion) {
     let RecordedRegion { address, length, .. } = region;
     if length == 0 {
         return;

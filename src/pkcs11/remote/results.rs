@@ -13,7 +13,11 @@ use strongroom_client::pkcs11::response::Response;
 /// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
 /// response does not fit those buffers. Without this check, a compromised service could overwrite other memory, such as
 /// a pointer in a structure, and so read and alter anything in its clients.
-pub fn deliver(function: Function, response: &Response<'_>, regions: &[RecordedRegion]) -> Result<()> {
+pub fn copy_response_to_caller(
+    function: Function,
+    response: &Response<'_>,
+    regions: &[RecordedRegion],
+) -> Result<()> {
     for (address, bytes) in response.output() {
         let end = address.checked_add(bytes.len() as u64).ok_or(Error::DataInvalid)?;
         let holds = |region: &RecordedRegion| {
@@ -72,7 +76,7 @@ mod tests {
     use strongroom_client::protocol::Writer;
 
     /// Builds a response that writes these bytes to this address.
-    fn encoded_response(address: u64, bytes: &[u8]) -> Vec<u8> {
+    fn encode_response(address: u64, bytes: &[u8]) -> Vec<u8> {
         let mut response = Writer::default();
         response.word(0);
         response.count(1);
@@ -92,13 +96,13 @@ mod tests {
         let regions = [region(&mut structure, RegionRole::Read), region(&mut result, RegionRole::Output)];
         let (read, output) = (regions[0].address, regions[1].address);
         let take = |encoded_response: &[u8]| {
-            deliver(Function::C_Sign, &Response::parse(encoded_response)?, &regions)
+            copy_response_to_caller(Function::C_Sign, &Response::parse(encoded_response)?, &regions)
         };
         // Rejected: a pointer in a structure that the function reads, and addresses just outside the output.
         for (address, length) in [(read, 24), (read + 8, 8), (output - 1, 1), (output, 9), (u64::MAX, 2)] {
-            assert_eq!(take(&encoded_response(address, &vec![1; length])), Err(Error::DataInvalid));
+            assert_eq!(take(&encode_response(address, &vec![1; length])), Err(Error::DataInvalid));
         }
-        assert_eq!(take(&encoded_response(output + 2, &[1, 1])), Ok(()));
+        assert_eq!(take(&encode_response(output + 2, &[1, 1])), Ok(()));
         assert_eq!((structure, result), ([7; 24], [7, 7, 1, 1, 7, 7, 7, 7]));
     }
 }

@@ -63,7 +63,12 @@ impl ClientMemory {
         Ok(ClientMemory { bytes, regions, written: Vec::new() })
     }
 
-    fn find(&mut self, address: u64, length: usize, access: MemoryAccess) -> Option<*mut u8> {
+    fn translate_client_address(
+        &mut self,
+        address: u64,
+        length: usize,
+        access: MemoryAccess,
+    ) -> Option<*mut u8> {
         let reads = access == MemoryAccess::Read;
         let locate = |region: &CopiedRegion| region.offset_of(address, length);
         let preferred = self.regions.iter().filter(|region| region.is_read == reads).find_map(locate);
@@ -78,10 +83,12 @@ impl ClientMemory {
 
 /// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
 /// unchanged.
-pub fn find(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
+pub fn translate_client_address(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
     CLIENT_MEMORY.with_borrow_mut(|space| match space.as_mut() {
         None => Ok(pointer.cast_mut()),
-        Some(space) => space.find(pointer as u64, length, access).ok_or(Error::ArgumentsBad),
+        Some(space) => {
+            space.translate_client_address(pointer as u64, length, access).ok_or(Error::ArgumentsBad)
+        }
     })
 }
 

@@ -25,11 +25,11 @@ use strongroom_token::session::application::ApplicationHost;
 const PASSWORD: &[u8] = b"pw-of-all";
 const MAX_REQUEST_LENGTH: usize = 1 << 20;
 
-fn read<T: Field>(message: &[u8]) -> DecodeResult<T> {
+fn decode_message<T: Field>(message: &[u8]) -> DecodeResult<T> {
     let limits = DecodeLimits::new(1000, |_| Ok(()));
     let mut reader = Reader::new(message, &limits);
     let value = T::read(&mut reader)?;
-    reader.end().map(|()| value)
+    reader.check_fully_consumed().map(|()| value)
 }
 
 fn encode(value: &dyn Field) -> Vec<u8> {
@@ -39,7 +39,7 @@ fn encode(value: &dyn Field) -> Vec<u8> {
 }
 
 fn assert_round_trips<T: Field + PartialEq + std::fmt::Debug>(value: T) {
-    assert_eq!(read(&encode(&value)), Ok(value));
+    assert_eq!(decode_message(&encode(&value)), Ok(value));
 }
 
 #[test]
@@ -98,20 +98,27 @@ fn request_encoding_is_stable() {
 #[test]
 fn unknown_names_are_reported() {
     let unknown = |name: &str| DecodeError::Unknown(name.to_owned());
-    let mechanism: DecodeResult<&'static Mechanism> = read(&encode(&"OF_TOMORROW".to_owned()));
+    let mechanism: DecodeResult<&'static Mechanism> = decode_message(&encode(&"OF_TOMORROW".to_owned()));
     assert_eq!(mechanism.err(), Some(unknown("OF_TOMORROW")));
-    assert_eq!(read::<Role>(b"\xa1\x64kind\x65guest"), Err(unknown("guest")));
-    assert_eq!(read::<Role>(b"\xa2\x64kind\x64user\x65until\x07"), Err(unknown("until")));
-    assert_eq!(read::<Role>(b"\xa0"), Err(DecodeError::Malformed));
+    assert_eq!(decode_message::<Role>(b"\xa1\x64kind\x65guest"), Err(unknown("guest")));
+    assert_eq!(decode_message::<Role>(b"\xa2\x64kind\x64user\x65until\x07"), Err(unknown("until")));
+    assert_eq!(decode_message::<Role>(b"\xa0"), Err(DecodeError::Malformed));
 }
 
 #[test]
 fn list_item_limit_is_enforced() {
-    assert_eq!(read::<Vec<()>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff"), Err(DecodeError::Malformed));
-    assert_eq!(read::<Vec<()>>(&encode(&vec![(); 1000])), Ok(vec![(); 1000]));
-    assert_eq!(read::<Vec<()>>(&encode(&vec![(); 1001])), Err(DecodeError::Malformed));
+    assert_eq!(
+        decode_message::<Vec<()>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff"),
+        Err(DecodeError::Malformed)
+    );
+    assert_eq!(decode_message::<Vec<()>>(&encode(&vec![(); 1000])), Ok(vec![(); 1000]));
+    assert_eq!(decode_message::<Vec<()>>(&encode(&vec![(); 1001])), Err(DecodeError::Malformed));
     let nested = vec![vec![(); 500]; 2];
-    assert_eq!(read::<Vec<Vec<()>>>(&encode(&nested)), Err(DecodeError::Malformed), "1002 items together");
+    assert_eq!(
+        decode_message::<Vec<Vec<()>>>(&encode(&nested)),
+        Err(DecodeError::Malformed),
+        "1002 items together"
+    );
 }
 
 /// Runs `f` with a session of a client that may log in as `users`. The token has the officer `so`, and the users `user`
@@ -154,7 +161,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
 }
 
 fn initialize_token(host: &ApplicationHost) {
-    let application = host.application().unwrap();
+    let application = host.create_application().unwrap();
     application.initialize().unwrap();
     application.mark_privileged();
     application.run(|| {
@@ -171,7 +178,7 @@ fn initialize_token(host: &ApplicationHost) {
         for name in ["user", "bob"] {
             let local = Session::new(strongroom_token::admin::LocalSession::new(library, 0, usize::MAX));
             local.login(Role::User, name, PASSWORD).unwrap();
-            local.generate_key(aes_key_gen(), key(name)).unwrap();
+            local.generate_key(aes_key_gen_mechanism(), aes_key_template(name)).unwrap();
             local.logout().unwrap();
         }
     });
@@ -181,11 +188,11 @@ fn mechanism_named(name: &str) -> &'static Mechanism {
     all().find(|row| row.name.trim_start_matches("CKM_") == name).unwrap()
 }
 
-fn aes_key_gen() -> &'static Mechanism {
+fn aes_key_gen_mechanism() -> &'static Mechanism {
     mechanism_named("AES_KEY_GEN")
 }
 
-fn key(label: &str) -> Template {
+fn aes_key_template(label: &str) -> Template {
     vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(true)),
@@ -199,7 +206,10 @@ fn unauthenticated_client_sees_only_public_data() {
         let secret = [(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
         assert_eq!(session.find(secret.clone()), Ok(vec![]));
         assert_eq!(session.list(secret.clone(), [CKA_LABEL], usize::MAX), Ok((vec![], 0)));
-        assert_eq!(session.generate_key(aes_key_gen(), key("new")), Err(Error::UserNotLoggedIn));
+        assert_eq!(
+            session.generate_key(aes_key_gen_mechanism(), aes_key_template("new")),
+            Err(Error::UserNotLoggedIn)
+        );
         assert_eq!(session.trust(Id([1; 16]), true), Err(Error::UserNotLoggedIn));
         for handle in 0..100u64 {
             let seen = session.attributes(handle, [CKA_LABEL]);
@@ -303,14 +313,14 @@ fn oversized_request_is_not_sent() {
 #[test]
 fn corrupted_requests_are_parsed_or_rejected() {
     let mut request = Writer::with_prefix(Vec::new());
-    let (template, params) = (key("label"), Params::MacLength(8));
+    let (template, params) = (aes_key_template("label"), Params::MacLength(8));
     request.fields(&[("template", &template), ("params", &params), ("names", &vec!["alice".to_owned()])]);
     let (request, mut rng) = (request.finish(), SeededRng(24));
     for _ in 0..20_000 {
         let mut message = request.clone();
-        for _ in 0..=rng.below(3) {
-            let index = rng.below(message.len());
-            message[index] = rng.below(256) as u8;
+        for _ in 0..=rng.next_below(3) {
+            let index = rng.next_below(message.len());
+            message[index] = rng.next_below(256) as u8;
         }
         let limits = DecodeLimits::new(100, |_| Ok(()));
         if let Ok(mut fields) = Fields::read(&mut Reader::new(&message, &limits)) {

@@ -25,10 +25,11 @@ enum WireFormat {
 }
 
 /// IBM's vendor-defined attributes with one-byte values, which p11-kit supports since protocol version 1.
-const IBM_BYTES: [CK_ATTRIBUTE_TYPE; 7] = [0x10001, 0x10002, 0x10003, 0x10004, 0x10008, 0x1000c, 0x1000d];
-const IBM_NUMBERS: [CK_ATTRIBUTE_TYPE; 3] = [0x10005, 0x1000a, 0xd0001];
+const IBM_BYTE_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 7] =
+    [0x10001, 0x10002, 0x10003, 0x10004, 0x10008, 0x1000c, 0x1000d];
+const IBM_ULONG_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 3] = [0x10005, 0x1000a, 0xd0001];
 /// IBM's numeric attributes added in protocol version 2.
-const IBM_NEWER_NUMBERS: [CK_ATTRIBUTE_TYPE; 2] = [0xd0009, 0xd0101];
+const IBM_ULONG_ATTRIBUTES_SINCE_V2: [CK_ATTRIBUTE_TYPE; 2] = [0xd0009, 0xd0101];
 
 /// Returns the wire format of an attribute type. Dates are sent as bytes.
 fn wire_format(kind: CK_ATTRIBUTE_TYPE, version: u8) -> WireFormat {
@@ -82,9 +83,9 @@ fn wire_format(kind: CK_ATTRIBUTE_TYPE, version: u8) -> WireFormat {
         CKA_DERIVE_TEMPLATE if version > 0 => WireFormat::Template,
         CKA_ALLOWED_MECHANISMS => WireFormat::Numbers,
         CKA_VENDOR_DEFINED.. if version > 0 => match kind - CKA_VENDOR_DEFINED {
-            ibm if IBM_BYTES.contains(&ibm) => WireFormat::Byte,
-            ibm if IBM_NUMBERS.contains(&ibm) => WireFormat::Number,
-            ibm if version > 1 && IBM_NEWER_NUMBERS.contains(&ibm) => WireFormat::Number,
+            ibm if IBM_BYTE_ATTRIBUTES.contains(&ibm) => WireFormat::Byte,
+            ibm if IBM_ULONG_ATTRIBUTES.contains(&ibm) => WireFormat::Number,
+            ibm if version > 1 && IBM_ULONG_ATTRIBUTES_SINCE_V2.contains(&ibm) => WireFormat::Number,
             _ => WireFormat::Bytes,
         },
         _ => WireFormat::Bytes,
@@ -281,13 +282,15 @@ fn write_value(
     memory: &AttributeStorage,
     exchange: &mut Exchange<'_, '_, '_>,
 ) -> Result<()> {
-    const ENTRY_SIZE: usize = size_of::<CK_ATTRIBUTE>();
-    const WIDTH: usize = size_of::<CK_ULONG>();
+    const ATTRIBUTE_STRUCT_SIZE: usize = size_of::<CK_ATTRIBUTE>();
+    const ULONG_SIZE: usize = size_of::<CK_ULONG>();
     let length = entry.ulValueLen as usize;
     let version = exchange.version;
     exchange.response.uint32(length);
     let bytes = match memory {
-        AttributeStorage::Template(inner) => return inner.write_attributes(length / ENTRY_SIZE, exchange),
+        AttributeStorage::Template(inner) => {
+            return inner.write_attributes(length / ATTRIBUTE_STRUCT_SIZE, exchange);
+        }
         AttributeStorage::Bytes(bytes) => Some(bytes.get(..length).ok_or(Error::GeneralError)?),
         AttributeStorage::Nothing => None,
     };
@@ -297,8 +300,8 @@ fn write_value(
         WireFormat::Byte => exchange.response.byte(value.first().copied().unwrap_or_default()),
         WireFormat::Number => exchange.response.number(number(value)),
         WireFormat::Numbers => {
-            exchange.response.uint32(value.len() / WIDTH);
-            value.chunks_exact(WIDTH).for_each(|bytes| exchange.response.number(number(bytes)));
+            exchange.response.uint32(value.len() / ULONG_SIZE);
+            value.chunks_exact(ULONG_SIZE).for_each(|bytes| exchange.response.number(number(bytes)));
         }
         WireFormat::Template => exchange.response.uint32(0),
         WireFormat::Bytes => exchange.response.array(bytes),

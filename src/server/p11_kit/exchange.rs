@@ -34,8 +34,8 @@ pub struct Exchange<'a, 'b, 'c> {
 
 impl Exchange<'_, '_, '_> {
     pub fn handshake(&mut self) -> Result<()> {
-        const TEXT: &[u8] = b"PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1";
-        let is_valid = self.request.data()?.bytes == Some(TEXT);
+        const HANDSHAKE_TEXT: &[u8] = b"PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1";
+        let is_valid = self.request.data()?.bytes == Some(HANDSHAKE_TEXT);
         if is_valid { Ok(()) } else { Err(Error::GeneralError.into()) }
     }
 
@@ -97,10 +97,10 @@ impl Exchange<'_, '_, '_> {
 
     /// Reads the size of a buffer of `CK_ULONG` values and allocates it.
     pub fn list(&mut self) -> Result<UlongBuffer> {
-        const WIDTH: usize = size_of::<CK_ULONG>();
-        let count = (self.request.uint32()? as usize).min(self.memory_budget / WIDTH);
-        self.memory_budget -= count * WIDTH;
-        heap::check_allocation(count * WIDTH)?;
+        const ULONG_SIZE: usize = size_of::<CK_ULONG>();
+        let count = (self.request.uint32()? as usize).min(self.memory_budget / ULONG_SIZE);
+        self.memory_budget -= count * ULONG_SIZE;
+        heap::check_allocation(count * ULONG_SIZE)?;
         Ok(UlongBuffer { numbers: vec![0; count], count: count as CK_ULONG })
     }
 

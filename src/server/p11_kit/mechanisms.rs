@@ -43,7 +43,7 @@ fn length(bytes: Option<&[u8]>) -> CK_ULONG {
     bytes.map_or(0, <[u8]>::len) as CK_ULONG
 }
 
-fn is_blank(iv: &[u8]) -> bool {
+fn is_all_zeros(iv: &[u8]) -> bool {
     iv.iter().all(|byte| *byte == 0)
 }
 
@@ -121,7 +121,7 @@ impl Mechanism {
             }
             ParamShape::Gcm => {
                 self.iv = request.array()?.unwrap_or_default().to_vec();
-                self.has_blank_iv = is_blank(&self.iv);
+                self.has_blank_iv = is_all_zeros(&self.iv);
                 let (iv_bits, aad, tag_bits) = (request.number()?, request.array()?, request.number()?);
                 Parameter::Gcm(CK_GCM_PARAMS {
                     pIv: self.iv.as_mut_ptr(),
@@ -163,7 +163,7 @@ impl Mechanism {
 /// ciphertext would be undecryptable without it, so the call fails.
 impl CallResult for Mechanism {
     fn write_result(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
-        if !self.has_blank_iv || is_blank(&self.iv) {
+        if !self.has_blank_iv || is_all_zeros(&self.iv) {
             return Ok(());
         }
         exchange.cancel_encryption();

@@ -44,13 +44,13 @@ pub trait Application {
 pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) -> io::Result<()> {
     let max_length = max_length.min(wire::ARRAY_LENGTH_LIMIT - 1);
     let mut requests = RequestReader::new(stream, max_length);
-    let Some(client_version) = requests.version()? else { return Ok(()) };
+    let Some(client_version) = requests.read_version()? else { return Ok(()) };
     let version = client_version.min(MAX_PROTOCOL_VERSION);
     (&*stream).write_all(&[version])?;
     let mut client = Client { application, is_initialized: false };
     let mut response = Writer::default();
-    while let Some(frame) = requests.next()? {
-        transport::begin(&mut response);
+    while let Some(frame) = requests.read_frame()? {
+        transport::begin_response_frame(&mut response);
         match frame.request {
             Some(request) => calls::answer(request, &mut response, &mut client, version, max_length)
                 .map_err(|_| io::Error::new(ErrorKind::InvalidData, "malformed request"))?,
@@ -59,7 +59,7 @@ pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) 
                 calls::write_error(&mut response, CKR_HOST_MEMORY);
             }
         }
-        transport::send(stream, frame.number, &mut response)?;
+        transport::send_response_frame(stream, frame.number, &mut response)?;
     }
     Ok(())
 }

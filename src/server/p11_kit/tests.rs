@@ -62,7 +62,7 @@ fn initialize() -> Vec<u8> {
     request(1, arguments.bytes())
 }
 
-fn frame(number: u32, request: &[u8]) -> Vec<u8> {
+fn encode_frame(number: u32, request: &[u8]) -> Vec<u8> {
     [&number.to_be_bytes(), &[0; 4], &(request.len() as u32).to_be_bytes()[..], request].concat()
 }
 
@@ -84,11 +84,11 @@ fn exchange_bytes(
 }
 
 /// Runs one request of an initialised client.
-fn run(request: &[u8], version: u8) -> Result<Vec<u8>, RequestError> {
+fn run_request(request: &[u8], version: u8) -> Result<Vec<u8>, RequestError> {
     let counter = CountingApplication::default();
     let mut client = Client { application: &counter, is_initialized: true };
     let mut response = Writer::default();
-    transport::begin(&mut response);
+    transport::begin_response_frame(&mut response);
     calls::answer(request, &mut response, &mut client, version, 1 << 16)?;
     Ok(response.bytes()[transport::MESSAGE_OFFSET..].to_vec())
 }
@@ -110,7 +110,7 @@ fn call_table_is_indexed_by_call_number() {
 #[test]
 fn initialize_and_finalize_match_expected_bytes() {
     let application = CountingApplication::default();
-    let sent = [&[9][..], &frame(7, &initialize()), &frame(8, b"\0\0\0\x02\0\0\0\0")].concat();
+    let sent = [&[9][..], &encode_frame(7, &initialize()), &encode_frame(8, b"\0\0\0\x02\0\0\0\0")].concat();
     let (result, responses) = exchange_bytes(&sent, &application, 1 << 10);
     result.unwrap();
     let expected = [
@@ -127,7 +127,7 @@ fn initialize_and_finalize_match_expected_bytes() {
 fn error_response_carries_the_return_code() {
     // Call C_Logout before C_Initialize, which must fail.
     let (result, responses) = exchange_bytes(
-        &[&[0][..], &frame(1, b"\0\0\0\x13\0\0\0\x01u\0\0\0\0\0\0\0\x05")].concat(),
+        &[&[0][..], &encode_frame(1, b"\0\0\0\x13\0\0\0\x01u\0\0\0\0\0\0\0\x05")].concat(),
         &CountingApplication::default(),
         1 << 10,
     );
@@ -138,9 +138,9 @@ fn error_response_carries_the_return_code() {
 #[test]
 fn disconnected_client_is_finalized() {
     let application = CountingApplication::default();
-    let half = &frame(2, &initialize())[..20];
+    let half = &encode_frame(2, &initialize())[..20];
     let (result, _) =
-        exchange_bytes(&[&[1][..], &frame(1, &initialize()), half].concat(), &application, 1 << 10);
+        exchange_bytes(&[&[1][..], &encode_frame(1, &initialize()), half].concat(), &application, 1 << 10);
     assert_eq!(result.unwrap_err().kind(), ErrorKind::UnexpectedEof);
     assert_eq!((application.initialized.get(), application.finalized.get()), (1, 1));
 }
@@ -148,7 +148,12 @@ fn disconnected_client_is_finalized() {
 #[test]
 fn oversized_request_is_drained_and_rejected() {
     let application = CountingApplication::default();
-    let sent = [&[0][..], &frame(1, &initialize()), &frame(2, &[7; 5000]), &frame(3, b"\0\0\0\x02\0\0\0\0")];
+    let sent = [
+        &[0][..],
+        &encode_frame(1, &initialize()),
+        &encode_frame(2, &[7; 5000]),
+        &encode_frame(3, b"\0\0\0\x02\0\0\0\0"),
+    ];
     let (result, responses) = exchange_bytes(&sent.concat(), &application, 1 << 10);
     result.unwrap();
     let refused = b"\0\0\0\x02\0\0\0\0\0\0\0\x11\0\0\0\0\0\0\0\x01u\0\0\0\0\0\0\0\x02";
@@ -166,14 +171,15 @@ fn wrong_handshake_is_rejected() {
     let mut wrong = initialize();
     let last = wrong.len() - 10;
     wrong[last] ^= 1;
-    let (result, responses) = exchange_bytes(&[&[0][..], &frame(1, &wrong)].concat(), &application, 1 << 10);
+    let (result, responses) =
+        exchange_bytes(&[&[0][..], &encode_frame(1, &wrong)].concat(), &application, 1 << 10);
     result.unwrap();
     assert_eq!(responses.last(), Some(&(CKR_GENERAL_ERROR as u8)));
     assert_eq!((application.initialized.get(), application.calls.get(), application.failed.get()), (0, 1, 1));
 }
 
 /// Returns sample requests covering all argument kinds, each with the protocol version that it is encoded for.
-fn samples() -> Vec<(Vec<u8>, u8)> {
+fn sample_requests() -> Vec<(Vec<u8>, u8)> {
     let session = [0, 0, 0, 0, 0, 0, 0, 1];
     // CKA_CLASS, CKA_TOKEN, CKA_LABEL, CKA_ALLOWED_MECHANISMS, and CKA_WRAP_TEMPLATE with an attribute inside.
     let template = [
@@ -209,11 +215,11 @@ fn samples() -> Vec<(Vec<u8>, u8)> {
 #[test]
 fn complete_requests_are_executed_and_truncated_ones_rejected() {
     let refused = b"\0\0\0\0\0\0\0\x01u\0\0\0\0\0\0\x01\x90";
-    for (request, version) in samples() {
-        assert_eq!(run(&request, version).unwrap(), refused, "{request:x?}");
+    for (request, version) in sample_requests() {
+        assert_eq!(run_request(&request, version).unwrap(), refused, "{request:x?}");
         for length in 0..request.len() {
             assert_eq!(
-                run(&request[..length], version),
+                run_request(&request[..length], version),
                 Err(RequestError::Malformed),
                 "{length} of {request:x?}"
             );
@@ -225,24 +231,24 @@ fn complete_requests_are_executed_and_truncated_ones_rejected() {
 fn client_pointers_never_reach_a_function() {
     // p11-kit would send the parameter of CKM_HKDF_DERIVE as raw bytes, including its pointers.
     let hkdf = request(42, &[&[0; 8][..], b"\0\0\x40\x2a\0\0\0\x08\0\0\0\0\0\0\0\x01", &[0; 8]].concat());
-    assert_eq!(run(&hkdf, 1).unwrap().last(), Some(&(CKR_MECHANISM_INVALID as u8)));
+    assert_eq!(run_request(&hkdf, 1).unwrap().last(), Some(&(CKR_MECHANISM_INVALID as u8)));
     // Old clients do not know CKA_DERIVE_TEMPLATE, and would send it as raw bytes, including its pointers.
     let template = [&b"\0\0\0\x01\x40\0\x02\x13\x01\0\0\0\x18\0\0\0\x18"[..], &[1; 24]].concat();
     let create = request(20, &[&[0; 8], &template[..]].concat());
-    assert_eq!(run(&create, 0).unwrap().last(), Some(&(CKR_ATTRIBUTE_VALUE_INVALID as u8)));
+    assert_eq!(run_request(&create, 0).unwrap().last(), Some(&(CKR_ATTRIBUTE_VALUE_INVALID as u8)));
 }
 
 #[test]
 fn excessive_counts_and_lengths_are_rejected() {
     let many = request(20, &[&[0; 8][..], b"\xff\xff\xff\xff"].concat());
-    assert_eq!(run(&many, 1).unwrap().last(), Some(&(CKR_ARGUMENTS_BAD as u8)));
+    assert_eq!(run_request(&many, 1).unwrap().last(), Some(&(CKR_ARGUMENTS_BAD as u8)));
     let random = request(64, &[&[0; 8][..], b"\x7f\xff\xff\xff"].concat());
-    assert_eq!(run(&random, 1).unwrap().last(), Some(&(CKR_HOST_MEMORY as u8)));
+    assert_eq!(run_request(&random, 1).unwrap().last(), Some(&(CKR_HOST_MEMORY as u8)));
     assert_eq!(Reader::new(b"abc").numbers(u32::MAX), Err(RequestError::Malformed));
     // Templates that are nested too deeply must be rejected.
     let deep = b"\0\0\0\x01\x40\0\x02\x11\x01\0\0\0\x18".repeat(1000);
     assert_eq!(
-        run(&request(20, &[&[0; 8], &deep[..]].concat()), 1).unwrap().last(),
+        run_request(&request(20, &[&[0; 8], &deep[..]].concat()), 1).unwrap().last(),
         Some(&(CKR_ARGUMENTS_BAD as u8))
     );
 }
@@ -254,7 +260,7 @@ proptest! {
         version in 0..=2u8,
         arguments in prop::collection::vec(prop_oneof![3 => Just(0u8), 1 => 0..4u8, 1 => any::<u8>()], 0..200),
     ) {
-        let response = run(&request(number, &arguments), version);
+        let response = run_request(&request(number, &arguments), version);
         prop_assert!(matches!(response, Ok(_) | Err(RequestError::Malformed)));
     }
 

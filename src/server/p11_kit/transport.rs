@@ -30,13 +30,13 @@ impl<'a> RequestReader<'a> {
 
     /// Reads the first byte of a connection, the client's highest protocol version. Returns `None` if the client
     /// disconnected.
-    pub fn version(&mut self) -> Result<Option<u8>> {
+    pub fn read_version(&mut self) -> Result<Option<u8>> {
         let received = self.incoming.fill_to(self.stream, 1)?;
         Ok(received.then(|| self.incoming.take(1)[0]))
     }
 
     /// Wipes the previous request and reads the next. Returns `None` if the client disconnected.
-    pub fn next(&mut self) -> Result<Option<Frame<'_>>> {
+    pub fn read_frame(&mut self) -> Result<Option<Frame<'_>>> {
         self.incoming.wipe_consumed();
         if !self.incoming.fill_to(self.stream, HEADER_LENGTH)? {
             return Ok(None);
@@ -56,7 +56,7 @@ fn parse_header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
 }
 
 /// Starts a response, reserving space for its header.
-pub fn begin(response: &mut Writer) {
+pub fn begin_response_frame(response: &mut Writer) {
     response.raw(&[0; HEADER_LENGTH]);
 }
 
@@ -65,7 +65,7 @@ pub const MESSAGE_OFFSET: usize = HEADER_LENGTH;
 
 /// Sends a response with a single system call, and wipes it. A disconnected client causes an error rather than SIGPIPE,
 /// because the standard library sends with MSG_NOSIGNAL.
-pub fn send(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
+pub fn send_response_frame(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
     let length = (response.bytes().len() - HEADER_LENGTH) as u32;
     response.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
     response.bytes_mut()[8..HEADER_LENGTH].copy_from_slice(&length.to_be_bytes());

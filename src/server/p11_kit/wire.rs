@@ -59,30 +59,31 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    fn fixed<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(RequestError::Malformed)?;
         self.0 = rest;
         Ok(*taken)
     }
 
     pub fn byte(&mut self) -> Result<u8> {
-        self.fixed().map(|[byte]| byte)
+        self.take_array().map(|[byte]| byte)
     }
 
     /// Reads a 32-bit integer, used for lengths, counts and types.
     pub fn uint32(&mut self) -> Result<u32> {
-        self.fixed().map(u32::from_be_bytes)
+        self.take_array().map(u32::from_be_bytes)
     }
 
     /// Reads a 64-bit `CK_ULONG`.
     pub fn number(&mut self) -> Result<CK_ULONG> {
-        self.fixed().map(|bytes| u64::from_be_bytes(bytes) as CK_ULONG)
+        self.take_array().map(|bytes| u64::from_be_bytes(bytes) as CK_ULONG)
     }
 
     /// Reads `count` values of type `CK_ULONG`. The count is checked against the input before memory is allocated.
     pub fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
-        const WIDTH: usize = size_of::<u64>();
-        let bytes = self.take((count as usize).checked_mul(WIDTH).ok_or(RequestError::Malformed)?)?;
+        const ULONG_WIRE_SIZE: usize = size_of::<u64>();
+        let bytes =
+            self.take((count as usize).checked_mul(ULONG_WIRE_SIZE).ok_or(RequestError::Malformed)?)?;
         let mut numbers = Reader(bytes);
         (0..count).map(|_| numbers.number()).collect()
     }

@@ -1,7 +1,7 @@
 //! Implements the typed administration calls on a token in this process. They are documented in
 //! `strongroom_client::admin`.
 
-use super::{LocalSession, hosts_of};
+use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use cryptoki_sys::{CKU_SO, CKU_USER};
 use strongroom_base::error::Result;
@@ -27,11 +27,11 @@ impl Calls for LocalSession {
     }
 
     fn rules(&self) -> Result<SlotSettings> {
-        LocalSession::rules(self)
+        LocalSession::slot_settings(self)
     }
 
     fn hosts(&self) -> Result<HostsInfo> {
-        hosts_of(self.token()?)
+        describe_hosts(self.token()?)
     }
 
     fn user(&self, name: String) -> Result<Option<User>> {
@@ -56,7 +56,7 @@ impl Calls for LocalSession {
     }
 
     fn confirm(&self, password: Secret) -> Result<()> {
-        LocalSession::confirm(self, &password)
+        LocalSession::confirm_password(self, &password)
     }
 
     fn logout(&self) -> Result<()> {
@@ -64,11 +64,11 @@ impl Calls for LocalSession {
     }
 
     fn find(&self, template: Template) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.find(access, &template))
+        self.run_with_access(|token, access| token.find(access, &template))
     }
 
     fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
-        self.run(|token, access| token.attributes(access, object, &kinds))
+        self.run_with_access(|token, access| token.attributes(access, object, &kinds))
     }
 
     fn page(
@@ -78,11 +78,13 @@ impl Calls for LocalSession {
         after: Id,
         most: usize,
     ) -> Result<ObjectPage> {
-        self.run(|token, access| token.list(access, &template, &kinds, (after, most.min(self.page_size))))
+        self.run_with_access(|token, access| {
+            token.list_objects(access, &template, &kinds, (after, most.min(self.page_size)))
+        })
     }
 
     fn modify(&self, object: Handle, changes: Template) -> Result<()> {
-        self.run(|token, access| token.modify(access, object, changes))
+        self.run_with_access(|token, access| token.modify(access, object, changes))
     }
 
     fn create(&self, objects: Vec<Template>, absent: Vec<Template>) -> Result<Option<Vec<Handle>>> {
@@ -90,7 +92,7 @@ impl Calls for LocalSession {
     }
 
     fn destroy(&self, objects: Vec<Handle>) -> Result<()> {
-        self.run(|token, access| token.destroy_all(access, &objects))
+        self.run_with_access(|token, access| token.destroy_all(access, &objects))
     }
 
     fn generate_key(&self, mechanism: &'static Mechanism, template: Template) -> Result<Handle> {
@@ -146,50 +148,50 @@ impl Calls for LocalSession {
     }
 
     fn share(&self, key: Handle, names: Vec<String>) -> Result<()> {
-        self.run(|token, access| token.share(access, key, &names))
+        self.run_with_access(|token, access| token.share(access, key, &names))
     }
 
     fn unshare(&self, key: Handle, names: Vec<String>) -> Result<()> {
-        self.run(|token, access| token.unshare(access, key, &names))
+        self.run_with_access(|token, access| token.unshare(access, key, &names))
     }
 
     fn transfer(&self, key: Handle, to: String) -> Result<()> {
-        self.run(|token, access| token.transfer(access, key, &to))
+        self.run_with_access(|token, access| token.transfer(access, key, &to))
     }
 
     fn trust(&self, key: Id, trusted: bool) -> Result<()> {
-        self.run(|token, access| token.trust(access, key, trusted))
+        self.run_with_access(|token, access| token.set_key_trust(access, key, trusted))
     }
 
     fn public_keys_of(&self, key: Handle) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.public_key_handles(access, key))
+        self.run_with_access(|token, access| token.public_key_handles(access, key))
     }
 
     fn versions(&self, key: Handle) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.versions(access, key))
+        self.run_with_access(|token, access| token.key_version_handles(access, key))
     }
 
     fn affected_versions(&self, key: Handle) -> Result<Vec<Handle>> {
-        self.run(|token, access| token.affected_versions(access, key))
+        self.run_with_access(|token, access| token.affected_versions(access, key))
     }
 
     fn change_one_version(&self) -> Result<()> {
-        self.run(|token, access| {
+        self.run_with_access(|token, access| {
             token.limit_changes_to_one_version(access.session);
             Ok(())
         })
     }
 
     fn predecessor(&self, key: Handle) -> Result<Option<Handle>> {
-        self.run(|token, access| token.predecessor(access, key))
+        self.run_with_access(|token, access| token.find_predecessor(access, key))
     }
 
     fn successor(&self, key: Handle) -> Result<Option<Handle>> {
-        self.run(|token, access| token.successor(access, key))
+        self.run_with_access(|token, access| token.find_pending_successor(access, key))
     }
 
     fn is_certified(&self, key: Handle) -> Result<bool> {
-        self.run(|token, access| token.is_certified(access, key))
+        self.run_with_access(|token, access| token.has_certificate(access, key))
     }
 
     fn checks_certificate_dates(&self) -> Result<()> {
@@ -201,19 +203,19 @@ impl Calls for LocalSession {
     }
 
     fn rotate(&self, key: Handle) -> Result<RotatedKey> {
-        self.run(|token, access| token.rotate(access, key))
+        self.run_with_access(|token, access| token.rotate(access, key))
     }
 
     fn rotate_routinely(&self, key: Handle) -> Result<RotatedKey> {
-        self.run(|token, access| token.rotate_routinely(access, key))
+        self.run_with_access(|token, access| token.rotate_routinely(access, key))
     }
 
     fn prepare_rotation(&self, key: Handle) -> Result<RotatedKey> {
-        self.run(|token, access| token.prepare_rotation(access, key))
+        self.run_with_access(|token, access| token.prepare_rotation(access, key))
     }
 
     fn finish_rotation(&self, key: Handle) -> Result<RotatedKey> {
-        self.run(|token, access| token.finish_rotation(access, key))
+        self.run_with_access(|token, access| token.finish_rotation(access, key))
     }
 
     fn start(
@@ -223,16 +225,16 @@ impl Calls for LocalSession {
         params: Params,
         key: Option<Handle>,
     ) -> Result<Option<Vec<u8>>> {
-        LocalSession::start(self, purpose, mechanism, params, key)
+        LocalSession::start_operation(self, purpose, mechanism, params, key)
     }
 
     fn one_shot(&self, purpose: Purpose, data: Vec<u8>) -> Result<Vec<u8>> {
         let session = self.session()?;
-        self.collect_output(|output| self.library.one_shot(session, purpose, &data, output))
+        self.collect_output(|output| self.library.run_single_part(session, purpose, &data, output))
     }
 
     fn update(&self, purpose: Purpose, part: Vec<u8>) -> Result<Vec<u8>> {
-        LocalSession::update(self, purpose, &part)
+        LocalSession::update_operation(self, purpose, &part)
     }
 
     fn check(&self, part: Vec<u8>, is_tag: bool) -> Result<()> {
@@ -257,6 +259,6 @@ impl Calls for LocalSession {
     }
 
     fn is_own(&self, object: Handle) -> Result<bool> {
-        self.run(|token, access| token.is_created_by_caller(access, object))
+        self.run_with_access(|token, access| token.is_created_by_caller(access, object))
     }
 }

@@ -5,7 +5,7 @@
 //! entries. A pruned log starts with a checkpoint, and a later entry records the pruning. An export can be verified
 //! with only the public key, without the token.
 
-use super::{AuditEntry, AuditTip, Event, PendingAuditEntry, from_hex, hash, hex};
+use super::{AuditEntry, AuditTip, Event, PendingAuditEntry, from_hex, hash_line, hex};
 use std::io::BufRead;
 use strongroom_base::error::Result;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
@@ -22,7 +22,7 @@ pub fn checkpoint_statement(token: &str, tip: &AuditTip) -> String {
 }
 
 /// Creates a signed checkpoint that covers the log up to `tip`.
-pub fn checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
+pub fn create_signed_checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
     key.sign(checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
     let entry =
@@ -106,7 +106,8 @@ impl ChainVerifier {
                 .expected_sequence()
                 .map_or("the first line".to_owned(), |expected_sequence| format!("line {expected_sequence}"));
             self.report_fault(format!("{position} is not an audit log entry"));
-            self.report.tip = AuditTip { sequence: self.expected_sequence().unwrap_or(1), hash: hash(line) };
+            self.report.tip =
+                AuditTip { sequence: self.expected_sequence().unwrap_or(1), hash: hash_line(line) };
             self.report.first = self.report.first.max(1);
             self.report.entries += 1;
             return None;
@@ -144,7 +145,7 @@ impl ChainVerifier {
             let upto = entry.details.get("upto").and_then(|upto| upto.parse().ok());
             self.pruned = self.pruned.max(upto.unwrap_or(0));
         }
-        self.report.tip = AuditTip { sequence: entry.sequence, hash: hash(line) };
+        self.report.tip = AuditTip { sequence: entry.sequence, hash: hash_line(line) };
         self.report.entries += 1;
         Some(entry)
     }
@@ -238,58 +239,58 @@ mod tests {
     use super::*;
     use std::time::SystemTime;
 
-    const SEED: [u8; 32] = [7; 32];
-    const TOKEN: &str = "a token";
+    const SIGNING_KEY_SEED: [u8; 32] = [7; 32];
+    const TOKEN_ID: &str = "a token";
 
-    fn public() -> [u8; 32] {
-        PrivateKey::new(&SEED).unwrap().public()
+    fn test_public_key() -> [u8; 32] {
+        PrivateKey::new(&SIGNING_KEY_SEED).unwrap().public()
     }
 
     /// Builds a log of ten entries. The fifth and the last are checkpoints, signed with the key generated from `seed`.
-    fn log(seed: &[u8; 32], object: &str) -> Vec<Vec<u8>> {
+    fn build_signed_log(seed: &[u8; 32], object: &str) -> Vec<Vec<u8>> {
         let (mut lines, mut tip) = (Vec::new(), AuditTip::default());
         for number in 1..=10 {
             let entry = match number {
-                5 | 10 => checkpoint(seed, TOKEN, &tip).unwrap(),
+                5 | 10 => create_signed_checkpoint(seed, TOKEN_ID, &tip).unwrap(),
                 _ => PendingAuditEntry::of(Event::Wrap).object(object),
             };
-            let line = AuditEntry::new(entry, tip, SystemTime::now()).line().unwrap();
+            let line = AuditEntry::new(entry, tip, SystemTime::now()).to_json_line().unwrap();
             tip = tip.advance(&line);
             lines.push(line);
         }
         lines
     }
 
-    fn check(lines: &[Vec<u8>]) -> AuditChainReport {
-        check_export(&lines.join(&b"\n"[..])[..], public()).unwrap()
+    fn verify_lines(lines: &[Vec<u8>]) -> AuditChainReport {
+        check_export(&lines.join(&b"\n"[..])[..], test_public_key()).unwrap()
     }
 
     #[test]
     fn export_verifies_with_only_the_public_key() {
-        let lines = log(&SEED, "a");
-        let whole = check(&lines);
+        let lines = build_signed_log(&SIGNING_KEY_SEED, "a");
+        let whole = verify_lines(&lines);
         assert_eq!(whole.faults, Vec::<String>::new());
         assert_eq!((whole.entries, whole.first, whole.checkpoints, whole.signed), (10, 1, 2, 9));
         assert_eq!(whole.tip, lines.iter().fold(AuditTip::default(), |tip, line| tip.advance(line)));
-        let end = check(&lines[6..]);
+        let end = verify_lines(&lines[6..]);
         assert_eq!((end.faults.len(), end.first, end.signed), (0, 7, 9), "from any entry on");
-        assert_eq!(check(&lines[..7]).signed, 4, "the cut end is not signed");
+        assert_eq!(verify_lines(&lines[..7]).signed, 4, "the cut end is not signed");
     }
 
     #[test]
     fn export_with_bom_and_crlf_verifies() {
-        let lines = log(&SEED, "a");
+        let lines = build_signed_log(&SIGNING_KEY_SEED, "a");
         let text = [&b"\xef\xbb\xbf"[..], &lines.join(&b"\r\n"[..]), b"\r\n\r\n"].concat();
-        assert_eq!(check_export(&text[..], public()).unwrap(), check(&lines));
+        assert_eq!(check_export(&text[..], test_public_key()).unwrap(), verify_lines(&lines));
     }
 
     #[test]
     fn tampering_with_an_export_is_detected() {
-        let lines = log(&SEED, "a");
+        let lines = build_signed_log(&SIGNING_KEY_SEED, "a");
         let changed = |how: &dyn Fn(&mut Vec<Vec<u8>>)| {
             let mut lines = lines.clone();
             how(&mut lines);
-            check(&lines).faults
+            verify_lines(&lines).faults
         };
         let edited = |lines: &mut Vec<Vec<u8>>| {
             let text = String::from_utf8(lines[2].clone()).unwrap();
@@ -300,28 +301,28 @@ mod tests {
         assert!(changed(&|lines| lines.swap(3, 6))[0].contains("missing"));
         assert!(changed(&|lines| lines.insert(3, lines[2].clone()))[0].contains("was expected"));
         assert!(changed(&|lines| lines[3] = b"{}".to_vec())[0].contains("not an audit log entry"));
-        let other = log(&SEED, "b");
+        let other = build_signed_log(&SIGNING_KEY_SEED, "b");
         let forked = |lines: &mut Vec<Vec<u8>>| lines[6..].clone_from_slice(&other[6..]);
         assert!(changed(&forked)[0].contains("forked"));
     }
 
     #[test]
     fn log_signed_with_another_key_is_rejected() {
-        let faults = check(&log(&[8; 32], "a")).faults;
+        let faults = verify_lines(&build_signed_log(&[8; 32], "a")).faults;
         assert_eq!(faults.len(), 2, "{faults:?}");
         assert!(faults[0].contains("checkpoint 5 was not signed"));
-        let mut chain = ChainVerifier::for_complete_log("another token".to_owned(), Some(public()));
-        log(&SEED, "a").iter().for_each(|line| drop(chain.verify_line(line)));
+        let mut chain = ChainVerifier::for_complete_log("another token".to_owned(), Some(test_public_key()));
+        build_signed_log(&SIGNING_KEY_SEED, "a").iter().for_each(|line| drop(chain.verify_line(line)));
         assert_eq!(chain.finish(None).faults.len(), 2, "another token's signatures");
     }
 
     #[test]
     fn log_must_end_at_the_expected_tip() {
-        let lines = log(&SEED, "a");
+        let lines = build_signed_log(&SIGNING_KEY_SEED, "a");
         let tip =
             |count: usize| lines[..count].iter().fold(AuditTip::default(), |tip, line| tip.advance(line));
         let faults = |count: usize, end: AuditTip| {
-            let mut chain = ChainVerifier::for_complete_log(TOKEN.to_owned(), Some(public()));
+            let mut chain = ChainVerifier::for_complete_log(TOKEN_ID.to_owned(), Some(test_public_key()));
             lines[..count].iter().for_each(|line| drop(chain.verify_line(line)));
             chain.finish(Some(end)).faults
         };
@@ -330,7 +331,7 @@ mod tests {
         assert!(faults(10, tip(8))[0].contains("after 8"));
         assert!(faults(10, AuditTip { hash: [1; 32], ..tip(10) })[0].contains("the last one"));
         assert_eq!(
-            ChainVerifier::for_complete_log(TOKEN.to_owned(), None)
+            ChainVerifier::for_complete_log(TOKEN_ID.to_owned(), None)
                 .finish(Some(AuditTip::default()))
                 .faults
                 .len(),

@@ -272,7 +272,7 @@ impl PendingAuditEntry {
     }
 
     /// Sets the user who caused the event.
-    pub fn by(mut self, actor: Option<AuditPrincipal>) -> PendingAuditEntry {
+    pub fn with_actor(mut self, actor: Option<AuditPrincipal>) -> PendingAuditEntry {
         self.actor = actor;
         self
     }
@@ -296,17 +296,17 @@ impl PendingAuditEntry {
 }
 
 /// Formats a timestamp for an audit line.
-pub fn time(at: SystemTime) -> String {
+pub fn format_audit_timestamp(at: SystemTime) -> String {
     humantime::format_rfc3339_micros(clamp_to_printable_time(at)).to_string()
 }
 
 thread_local! {
     /// The client whose request this service thread is handling. Has no destructor, because other libraries may still
     /// call into this one during thread exit.
-    static CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static CURRENT_CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
     /// The details that [`with_details`] adds to this thread's audit entries. The variable has no destructor, because
     /// other libraries may still call into this library during thread exit.
-    static DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
+    static EXTRA_AUDIT_DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
 /// Name and value pairs for an audit entry's details.
@@ -316,7 +316,7 @@ pub type AuditDetails = Vec<(&'static str, String)>;
 /// is written.
 pub fn with_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
     let swap = |details: &mut AuditDetails| {
-        DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
+        EXTRA_AUDIT_DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
     };
     swap(details);
     let result = f();
@@ -332,14 +332,14 @@ impl AuditProcess {
 
     /// Returns the client whose request this service thread is handling.
     pub fn client() -> Option<AuditProcess> {
-        CLIENT.try_with(|client| Option::clone(&client.borrow())).ok().flatten()
+        CURRENT_CLIENT.try_with(|client| Option::clone(&client.borrow())).ok().flatten()
     }
 
     /// Runs `f`, attributing its audit entries to `client`.
     pub fn on_behalf_of<T>(client: AuditProcess, f: impl FnOnce() -> T) -> T {
-        CLIENT.with_borrow_mut(|current| **current = Some(client));
+        CURRENT_CLIENT.with_borrow_mut(|current| **current = Some(client));
         let result = f();
-        CLIENT.with_borrow_mut(|current| drop(current.take()));
+        CURRENT_CLIENT.with_borrow_mut(|current| drop(current.take()));
         result
     }
 
@@ -378,12 +378,12 @@ impl Display for AuditProcess {
 impl AuditEntry {
     /// Creates the entry that follows `after`, the current end of the log.
     pub fn new(mut pending: PendingAuditEntry, after: AuditTip, now: SystemTime) -> AuditEntry {
-        DETAILS.with_borrow(|details| {
+        EXTRA_AUDIT_DETAILS.with_borrow(|details| {
             pending.details.extend(details.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
         });
         AuditEntry {
             sequence: after.sequence + 1,
-            time: time(now),
+            time: format_audit_timestamp(now),
             event: pending.event.name().to_owned(),
             actor: pending.actor,
             user: pending.user,
@@ -396,7 +396,7 @@ impl AuditEntry {
 
     /// Serialises the entry as a line without a newline. Escaping happens before hashing, so exports and syslog can
     /// pass it on byte for byte.
-    pub fn line(&self) -> Result<Vec<u8>> {
+    pub fn to_json_line(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_string(self)
             .map_err(|e| Error::GeneralError.because(format_args!("cannot serialise an audit entry: {e}")))?;
         Ok(escape_json(&json).as_bytes().to_vec())
@@ -423,12 +423,12 @@ pub struct AuditTip {
 impl AuditTip {
     /// Returns the new end of the log after appending `line`.
     pub fn advance(self, line: &[u8]) -> AuditTip {
-        AuditTip { sequence: self.sequence + 1, hash: hash(line) }
+        AuditTip { sequence: self.sequence + 1, hash: hash_line(line) }
     }
 }
 
 /// Returns the SHA-256 hash of an audit log line.
-pub fn hash(line: &[u8]) -> [u8; 32] {
+pub fn hash_line(line: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(&Hash::Sha256.digest(line));
     out
@@ -454,7 +454,8 @@ mod tests {
         let pending =
             PendingAuditEntry::of(Event::LoginFailed).user(typed).detail("mechanism", "CKM_X").object("id");
         let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_micros(1_795_606_254_000_007);
-        let line = AuditEntry::new(pending, AuditTip { sequence: 2, hash: [0xab; 32] }, at).line().unwrap();
+        let line =
+            AuditEntry::new(pending, AuditTip { sequence: 2, hash: [0xab; 32] }, at).to_json_line().unwrap();
         assert!(!line.contains(&b'\n') && !String::from_utf8_lossy(&line).contains("actor"));
         let entry = AuditEntry::parse(&line).unwrap();
         assert_eq!((entry.sequence, &*entry.time), (3, "2026-11-25T11:30:54.000007Z"));

@@ -8,14 +8,14 @@ use std::time::Duration;
 /// How long a full socket may block the caller.
 const SEND_TIMEOUT: Duration = Duration::from_millis(20);
 /// The syslog priority value: facility `authpriv` (10) and severity `notice` (5).
-const PRIORITY: u8 = 10 << 3 | 5;
+const SYSLOG_PRIORITY: u8 = 10 << 3 | 5;
 
 /// Sends lines in order. Stops at the first failure, and logs a warning.
-pub fn send(socket: &Path, lines: &[Vec<u8>]) {
+pub fn send_audit_lines(socket: &Path, lines: &[Vec<u8>]) {
     let sent = (|| {
         let sender = UnixDatagram::unbound()?;
         sender.set_write_timeout(Some(SEND_TIMEOUT))?;
-        let prefix = format!("<{PRIORITY}>strongroom[{}]: ", std::process::id());
+        let prefix = format!("<{SYSLOG_PRIORITY}>strongroom[{}]: ", std::process::id());
         for line in lines {
             sender.send_to(&[prefix.as_bytes(), line].concat(), socket)?;
         }

@@ -74,7 +74,7 @@ impl ApplicationHost {
     }
 
     /// Creates an application, not yet initialised.
-    pub fn application(&self) -> Result<Application<'_>> {
+    pub fn create_application(&self) -> Result<Application<'_>> {
         /// The next id for [`Library::lifetime_id`]. It starts far above any fork count, because the global library
         /// uses the fork count as its id.
         static NEXT_LIFETIME_ID: AtomicU64 = AtomicU64::new(1 << 32);
@@ -88,8 +88,8 @@ impl ApplicationHost {
 
     fn library(&self, lifetime_id: u64) -> Result<&'static Library> {
         let tokens: Vec<_> = self.tokens.iter().map(Token::for_new_application).collect::<Result<_>>()?;
-        let library: &'static Library = Box::leak(Box::new(Library::closed(lifetime_id)));
-        let slot = |token: Token| &*Box::leak(Box::new(Slot::of(token)));
+        let library: &'static Library = Box::leak(Box::new(Library::new_uninitialized(lifetime_id)));
+        let slot = |token: Token| &*Box::leak(Box::new(Slot::from_token(token)));
         *library.slots.write() = tokens.into_iter().map(slot).collect();
         self.all.lock().push(library);
         Ok(library)
@@ -108,7 +108,7 @@ impl Application<'_> {
     }
 
     /// Restricts this application to one slot.
-    pub fn confine_to(&mut self, id: u64) {
+    pub fn restrict_to_slot(&mut self, id: u64) {
         self.hidden.extend(self.library.slots.write().extract_if(.., |slot| slot.id != id));
     }
 
@@ -137,11 +137,11 @@ impl Application<'_> {
         if !self.library.is_open() {
             return Err(Error::CryptokiNotInitialized);
         }
-        self.end();
+        self.reset_library();
         Ok(())
     }
 
-    fn end(&self) {
+    fn reset_library(&self) {
         self.library.set_open(false);
         self.library.sessions.clear();
         self.library.slots.read().iter().for_each(|slot| slot.reset_for_next_application());
@@ -152,7 +152,7 @@ impl Drop for Application<'_> {
     fn drop(&mut self) {
         // Reset the library even if the client never called C_Initialize, so that the next application does not inherit
         // this client's rights.
-        self.end();
+        self.reset_library();
         {
             let mut slots = self.library.slots.write();
             slots.append(&mut self.hidden);

@@ -47,7 +47,7 @@ impl AuditedSignature {
         Box::new(AuditedSignature { signer, mechanism, token, audit_entry, input_hash, short_input })
     }
 
-    fn absorb(&mut self, input: &[u8]) {
+    fn hash_input(&mut self, input: &[u8]) {
         self.input_hash.update(input);
         match &mut self.short_input {
             Some(kept) if kept.len() + input.len() <= prehashed::MAX_INPUT_BYTES => {
@@ -58,7 +58,7 @@ impl AuditedSignature {
     }
 
     /// Writes the entry, and only then copies the signature to the caller's buffer.
-    fn release(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
+    fn audit_and_release_signature(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
         let mut input_hash = [0; 32];
         self.input_hash.finish(&mut input_hash);
         let mut audit_entry = self.audit_entry.clone().detail("data_sha256", hex(&input_hash));
@@ -67,7 +67,7 @@ impl AuditedSignature {
         {
             audit_entry = audit_entry.detail("digest", hex(digest));
         }
-        self.token.record_entry(audit_entry)?;
+        self.token.record_audit_entry(audit_entry)?;
         out[..signature.len()].copy_from_slice(signature);
         Ok(signature.len())
     }
@@ -75,7 +75,7 @@ impl AuditedSignature {
 
 impl Transform for AuditedSignature {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
-        self.absorb(input);
+        self.hash_input(input);
         self.signer.update(input, out)
     }
 
@@ -86,7 +86,7 @@ impl Transform for AuditedSignature {
     fn finish(&mut self, out: &mut [u8]) -> Result<usize> {
         let mut signature = Secret::zeroed(out.len());
         let length = self.signer.finish(&mut signature)?;
-        self.release(&signature[..length], out)
+        self.audit_and_release_signature(&signature[..length], out)
     }
 
     fn one_shot_length(&self, input: usize) -> usize {
@@ -94,10 +94,10 @@ impl Transform for AuditedSignature {
     }
 
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
-        self.absorb(input);
+        self.hash_input(input);
         let mut signature = Secret::zeroed(out.len());
         let length = self.signer.one_shot(input, &mut signature)?;
-        self.release(&signature[..length], out)
+        self.audit_and_release_signature(&signature[..length], out)
     }
 
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {

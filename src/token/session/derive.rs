@@ -1,6 +1,6 @@
 //! C_DeriveKey: derivation of keys and data objects (PKCS#11 3.2 §5.18.5).
 
-use super::keys::{NewKeyRequest, complete_secret_key, new_key_audit_entry};
+use super::keys::{NewKeyRequest, build_new_key_audit_entry, complete_secret_key};
 use super::library::Library;
 use super::state::Session;
 use crate::audit::Event;
@@ -12,12 +12,16 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::params::{BytesOrKey, TlsSecretParams};
 use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
-use strongroom_model::object::template::{ObjectBuilder, Origin, merge};
+use strongroom_model::object::template::{ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
 
 /// Returns the templates of all keys that a call derives, in the order of the derived bytes.
-fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<Template>> {
+fn collect_derived_key_templates(
+    params: &mut Params,
+    base: &Key,
+    template: Template,
+) -> Result<Vec<Template>> {
     let inherited = [CKA_SENSITIVE, CKA_EXTRACTABLE];
     Ok(match params {
         Params::Kdf(kdf) => {
@@ -25,7 +29,7 @@ fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<
             all.map(|one| inherit_flags(one, base, &inherited)).collect()
         }
         // The mechanism determines a master secret's type, length and permitted uses (§6.40.4).
-        Params::TlsSecret(TlsSecretParams { master: true, .. }) => vec![merge(
+        Params::TlsSecret(TlsSecretParams { master: true, .. }) => vec![merge_templates(
             template,
             &vec![
                 (CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)),
@@ -41,7 +45,7 @@ fn templates(params: &mut Params, base: &Key, template: Template) -> Result<Vec<
             let uses = [CKA_SIGN, CKA_VERIFY].map(|usage| (usage, Value::Bool(true)));
             let mac = [&sensitivity[..], &uses, &[of_length(keys.mac)]].concat();
             let key = if keys.key > 0 {
-                merge(merge(template, &sensitivity)?, &vec![of_length(keys.key)])?
+                merge_templates(merge_templates(template, &sensitivity)?, &vec![of_length(keys.key)])?
             } else {
                 Vec::new()
             };
@@ -68,7 +72,7 @@ fn derive_public_key(
     base: Handle,
     template: Template,
 ) -> Result<DerivedKeys> {
-    let extract_public = mechanism.public_half.ok_or(Error::MechanismInvalid)?;
+    let extract_public = mechanism.derive_public_key.ok_or(Error::MechanismInvalid)?;
     // Require no usage flag. This also makes extracting the public key an approved operation, even if the key is too
     // weak to protect new data.
     let base = session.key_for_use(login, base, &KeyUse::new(mechanism, 0, &Params::None))?;
@@ -76,7 +80,7 @@ fn derive_public_key(
         return Err(Error::KeyTypeInconsistent);
     }
     let (material, inherited_attributes) = extract_public(&base)?;
-    let mut template = merge(template, &material)?;
+    let mut template = merge_templates(template, &material)?;
     for (kind, value) in inherited_attributes {
         if !template.iter().any(|(attribute, _)| *attribute == kind) {
             template.push((kind, value));
@@ -89,7 +93,7 @@ fn derive_public_key(
         base.object().get(CKA_KEY_GEN_MECHANISM).map(|made_by| (CKA_KEY_GEN_MECHANISM, made_by.clone())),
     );
     base.record_use()?;
-    let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", base.id());
+    let audit_entry = || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", base.id());
     let handles = session.insert(login, vec![builder.complete(material)?], &audit_entry)?;
     Ok(DerivedKeys { handles, public_output: Vec::new() })
 }
@@ -107,12 +111,12 @@ impl Library {
         let NewKeyRequest { mechanism, mut params, template } = new;
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        if mechanism.public_half.is_some() {
+        if mechanism.derive_public_key.is_some() {
             return derive_public_key(&session, &login, mechanism, base, template);
         }
         let (access, caller_role) = (session.access(&login), policy::caller_role(login.as_ref()));
         let derive = mechanism.derive.or(mechanism.derive_data).ok_or(Error::MechanismInvalid)?;
-        let allowed = session.slot.token.allowed();
+        let allowed = session.slot.token.relaxed_rules();
         let requested_length = template.iter().find_map(|one| match one {
             (CKA_VALUE_LEN, Value::Ulong(length)) => Some(*length),
             _ => None,
@@ -130,7 +134,7 @@ impl Library {
         };
         let base = look_up(&params, base)?;
         let mut inputs = Vec::new();
-        for input in params.inputs() {
+        for input in params.key_handle_inputs_mut() {
             let BytesOrKey::Key(handle) = *input else { continue };
             // The mechanism parameter was already checked together with the base key, so it is not passed again.
             let key = look_up(&Params::None, handle)?;
@@ -139,20 +143,21 @@ impl Library {
         }
         let sources = DerivationSources::new(allowed, mechanism, &params, requested_length, base, inputs)?;
         let mut builders = Vec::new();
-        let templates = templates(&mut params, &sources.base, template)?;
+        let templates = collect_derived_key_templates(&mut params, &sources.base, template)?;
         let key_count = templates.len();
         for (index, template) in templates.into_iter().enumerate() {
             *offending = index.checked_sub(1);
             let made = if mechanism.derive_data.is_some() {
-                sources.data(caller_role, template)?
+                sources.prepare_derived_data_object(caller_role, template)?
             } else {
                 let made = |template| {
-                    let made = sources.key(allowed, caller_role, &params, template, key_count)?;
+                    let made =
+                        sources.prepare_derived_key(allowed, caller_role, &params, template, key_count)?;
                     policy::may_create(access, made.0.attributes())?;
                     Ok(made)
                 };
                 let defaults = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));
-                made(session.slot.token.with_defaults(sources.origin(), defaults, template, made))?
+                made(session.slot.token.apply_slot_defaults(sources.origin(), defaults, template, made))?
             };
             if let (1.., Params::Kdf(kdf)) = (index, &mut params) {
                 kdf.lengths.push(made.1.ok_or(Error::TemplateIncomplete)?);
@@ -161,7 +166,7 @@ impl Library {
         }
         *offending = None;
         let output_key_type = builders.first().and_then(|(builder, _)| builder.attributes().key_type());
-        session.check_approval(&sources.service(&params, output_key_type))?;
+        session.check_fips_approval(&sources.to_fips_service(&params, output_key_type))?;
         for key in sources.all() {
             key.record_use()?;
         }
@@ -176,7 +181,8 @@ impl Library {
             rest = cut.1;
         }
         *offending = None;
-        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.id());
+        let audit_entry =
+            || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.id());
         Ok(DerivedKeys {
             public_output: rest.to_vec(),
             handles: session.insert(&login, objects, &audit_entry)?,

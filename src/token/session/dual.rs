@@ -8,11 +8,15 @@
 
 use super::Purpose;
 use super::library::Library;
-use super::running::{OperationOutput, Operations};
+use super::running::{OperationOutput, SessionOperations};
 use strongroom_base::error::{Error, Result};
 
 /// Feeds plaintext to the digest, signature or verification.
-fn update_companion(operations: &mut Operations, companion: Purpose, plain: &[u8]) -> Result<()> {
+fn update_paired_operation(
+    operations: &mut SessionOperations,
+    companion: Purpose,
+    plain: &[u8],
+) -> Result<()> {
     let result = operations.step(companion, false, |operation| {
         operation.is_multi_part = true;
         match companion {
@@ -38,12 +42,12 @@ impl Library {
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         // Revalidate both keys before either operation advances.
-        drop(self.state_for(session, cipher)?);
-        let mut state = self.state_for(session, companion).inspect_err(|_| {
+        drop(self.lock_state_and_check_key(session, cipher)?);
+        let mut state = self.lock_state_and_check_key(session, companion).inspect_err(|_| {
             let _ = self.stop(session, cipher);
         })?;
         let operations = &mut state.operations;
-        if let Err(error) = operations.running(companion) {
+        if let Err(error) = operations.active_operation(companion) {
             if error == Error::UserNotLoggedIn {
                 operations.reject_until_login(companion);
                 operations.make_replaceable(cipher);
@@ -66,7 +70,7 @@ impl Library {
             (_, Some(buffer)) => buffer.get(..written).ok_or(Error::GeneralError)?,
             (_, None) => &[],
         };
-        update_companion(operations, companion, plain).inspect_err(|_| {
+        update_paired_operation(operations, companion, plain).inspect_err(|_| {
             operations.end(cipher);
         })
     }

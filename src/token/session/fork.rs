@@ -4,7 +4,7 @@
 use super::library::Library;
 use super::slot::{SessionCounts, Slot};
 use super::table::FreeList;
-use crate::store::{FORK_GATE, library_claim, process_lock};
+use crate::store::{FORK_LOCK, library_claim, process_lock};
 use crate::token::cluster::sync::cluster_sync;
 use crate::token::{ForkGuards, Login};
 use std::any::Any;
@@ -48,9 +48,9 @@ impl Library {
         let counts = slots.iter().map(|slot| slot.counts.write_for_fork()).collect();
         let (tokens_of_threads, threads) = cluster_sync().before_fork();
         let tokens = slots.iter().map(|slot| &slot.token).chain(tokens_of_threads);
-        let tokens: Vec<_> = tokens.map(|token| token.fork_guards()).collect();
-        let gate = FORK_GATE.write_for_fork();
-        tokens.iter().for_each(ForkGuards::suspend);
+        let tokens: Vec<_> = tokens.map(|token| token.lock_for_fork()).collect();
+        let gate = FORK_LOCK.write_for_fork();
+        tokens.iter().for_each(ForkGuards::close_database_connections);
         let (copies, locks) = (library_claim::fork_guard(), process_lock::fork_guard());
         let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
         let held = ForkLocks {
@@ -80,7 +80,7 @@ impl Library {
         Library::global().sessions.after_fork();
         drop(FORK_LOCKS.with(|cell| cell.borrow_mut().take()));
         guarded::relock_after_fork();
-        Id::after_fork();
+        Id::reset_prefix_after_fork();
         cluster_sync().after_fork_in_child();
         process_lock::close_inherited_locks();
         descriptors::take_inherited()

@@ -1,7 +1,7 @@
 //! Revalidation of an operation's key while the operation is active. Since the operation began, the key may have been
 //! suspended, deleted, unshared or rotated, it may have expired, or its user may have been deleted.
 //!
-//! Every step gets the session state from [`Library::state_for`]. If the last lookup is too old, the key is looked up
+//! Every step gets the session state from [`Library::lock_state_and_check_key`]. If the last lookup is too old, the key is looked up
 //! again with the current login. If it may no longer be used, the operation ends. If the token is unavailable, for
 //! example because its files were moved, the operation continues.
 //!
@@ -9,7 +9,7 @@
 
 use super::Purpose;
 use super::library::Library;
-use super::running::{KeyCheck, Operation, OperationContext, OperationOrigin};
+use super::running::{KeyRevalidationMode, Operation, OperationContext, OperationOrigin};
 use super::state::{Session, SessionState};
 use crate::token::{KeyUse, UsableKey};
 use cryptoki_sys::*;
@@ -24,7 +24,7 @@ use strongroom_model::mechanism::{Key, Params};
 const AUDIT_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait before retrying an unavailable token. Each attempt reopens its file and logs the failure.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const UNAVAILABLE_TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the CKA_ usage flag that a purpose requires, and whether it needs a private or secret key.
 pub(super) fn key_requirements(purpose: Purpose) -> (u64, bool) {
@@ -40,7 +40,7 @@ pub(super) fn key_requirements(purpose: Purpose) -> (u64, bool) {
 }
 
 /// Describes how an operation uses its key, for the policy check.
-pub(super) fn key_use<'a>(origin: &OperationOrigin, params: &'a Params) -> KeyUse<'a> {
+pub(super) fn describe_key_use<'a>(origin: &OperationOrigin, params: &'a Params) -> KeyUse<'a> {
     KeyUse::new(origin.mechanism, key_requirements(origin.purpose).0, params)
 }
 
@@ -54,8 +54,8 @@ pub(super) fn look_up_key<T>(
 ) -> Result<T> {
     let login = session.slot.login.read();
     let token = &session.slot.token;
-    origin.generation = token.generation();
-    then(&token.key_for_use(session.access(&login), origin.key, &key_use(origin, params))?)
+    origin.generation = token.key_cache_generation();
+    then(&token.key_for_use(session.access(&login), origin.key, &describe_key_use(origin, params))?)
 }
 
 /// Returns whether an error means that the token is unavailable, rather than that the key is unusable.
@@ -72,7 +72,7 @@ fn is_token_unavailable(error: Error) -> bool {
     )
 }
 
-fn is_within(time: Duration, since: Option<Instant>) -> bool {
+fn is_more_recent_than(time: Duration, since: Option<Instant>) -> bool {
     since.is_some_and(|since| since.elapsed() < time)
 }
 
@@ -111,7 +111,7 @@ fn revalidate_key(
 impl Operation {
     fn refresh_key(&mut self, generation: u64, key: Arc<Key>, recorded: bool) {
         self.origin.generation = generation;
-        self.key_check = KeyCheck::of(&key);
+        self.key_check = KeyRevalidationMode::of(&key);
         self.unavailable_since = None;
         if recorded {
             self.last_audited = Some(Instant::now());
@@ -126,10 +126,14 @@ impl Library {
     /// Locks a session's state for the next step of an operation. If the key may no longer be used, ends the operation
     /// and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. If no operation is active, the step itself reports
     /// that.
-    pub(super) fn state_for(&self, session: u64, purpose: Purpose) -> Result<MutexGuard<'_, SessionState>> {
-        let state = self.state(session)?;
+    pub(super) fn lock_state_and_check_key(
+        &self,
+        session: u64,
+        purpose: Purpose,
+    ) -> Result<MutexGuard<'_, SessionState>> {
+        let state = self.lock_session_state(session)?;
         let token = &state.session()?.slot.token;
-        if state.operations.has_current_key(purpose, token) {
+        if state.operations.is_key_check_current(purpose, token) {
             Ok(state)
         } else {
             Self::revalidate_state(state, purpose)
@@ -143,13 +147,14 @@ impl Library {
         purpose: Purpose,
     ) -> Result<MutexGuard<'_, SessionState>> {
         let session = state.session()?;
-        let Ok(operation) = state.operations.running(purpose) else { return Ok(state) };
-        if is_within(RETRY_INTERVAL, operation.unavailable_since) {
+        let Ok(operation) = state.operations.active_operation(purpose) else { return Ok(state) };
+        if is_more_recent_than(UNAVAILABLE_TOKEN_RETRY_INTERVAL, operation.unavailable_since) {
             return Ok(state);
         }
         let (mut origin, last_entry) = (operation.origin, operation.last_audited);
-        let covered =
-            operation.audits_at_end || !operation.uses_key() || is_within(AUDIT_ENTRY_INTERVAL, last_entry);
+        let covered = operation.audits_at_end
+            || !operation.uses_key()
+            || is_more_recent_than(AUDIT_ENTRY_INTERVAL, last_entry);
         // Release the session lock first, because the lock order requires the login to be locked before the session
         // (`lock.rs`).
         drop(state);

@@ -39,7 +39,7 @@ fn generation_origin(params: &Params) -> Origin {
 }
 
 /// Builds the audit entry for a new key.
-pub(super) fn new_key_audit_entry(event: Event, mechanism: &Mechanism) -> PendingAuditEntry {
+pub(super) fn build_new_key_audit_entry(event: Event, mechanism: &Mechanism) -> PendingAuditEntry {
     PendingAuditEntry::of(event).detail("mechanism", mechanism.name)
 }
 
@@ -90,7 +90,7 @@ fn unwrap_to_object(
     let object = builder.attributes();
     let (class, key_type) = (object.class(), object.key_type().ok_or(Error::TemplateIncomplete)?);
     let declared_length = object.number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
-    let bytes = match (mechanism.unwrap, mechanism.unwrap_silently) {
+    let bytes = match (mechanism.unwrap, mechanism.unwrap_implicit_reject) {
         (Some(unwrap), _) => unwrap(unwrapping, params, wrapped)?,
         (None, Some(unwrap)) if class == CKO_SECRET_KEY => unwrap(
             unwrapping,
@@ -106,15 +106,15 @@ fn unwrap_to_object(
         bytes
     };
     match class {
-        CKO_SECRET_KEY => builder.complete(import::secret(key_type, bytes)?),
-        _ => builder.complete(import::from_bytes(class, key_type, &bytes)?),
+        CKO_SECRET_KEY => builder.complete(import::build_secret_key_attributes(key_type, bytes)?),
+        _ => builder.complete(import::parse_key_material(class, key_type, &bytes)?),
     }
 }
 
 /// Applies safe defaults to a private key's template. If the public key can wrap, the private key may not decrypt,
 /// derive or sign unless the template allows it. Signing is included because a raw RSA signature (CKM_RSA_X_509) is the
 /// same operation as decryption.
-fn with_wrapping_pair_defaults(public: &Template, mut private: Template) -> Template {
+fn apply_wrapping_pair_defaults(public: &Template, mut private: Template) -> Template {
     let wraps = public.contains(&(CKA_WRAP, Value::Bool(true)));
     for usage in [CKA_DECRYPT, CKA_DERIVE, CKA_SIGN, CKA_SIGN_RECOVER] {
         if wraps && !private.iter().any(|(kind, _)| *kind == usage) {
@@ -132,7 +132,7 @@ pub(super) fn check_may_create(access: Access<'_>, builder: Result<ObjectBuilder
 }
 
 /// Validates the template for the shared secret of an encapsulation or decapsulation.
-fn shared_secret_builder(template: Template, caller_role: CallerRole) -> Result<ObjectBuilder> {
+fn prepare_shared_secret_key(template: Template, caller_role: CallerRole) -> Result<ObjectBuilder> {
     ObjectBuilder::new(
         Origin::Unwrapped,
         Some(CKO_SECRET_KEY),
@@ -145,7 +145,7 @@ fn shared_secret_builder(template: Template, caller_role: CallerRole) -> Result<
 /// Completes a secret key, using all of `secret` as its value.
 pub(super) fn complete_secret_key(builder: ObjectBuilder, secret: Secret) -> Result<Object> {
     let key_type = builder.attributes().key_type().ok_or(Error::TemplateIncomplete)?;
-    builder.complete(import::secret(key_type, secret)?)
+    builder.complete(import::build_secret_key_attributes(key_type, secret)?)
 }
 
 /// Like [`complete_secret_key`], truncating the secret to CKA_VALUE_LEN bytes. ML-KEM's secret has 32 bytes, and both
@@ -168,7 +168,7 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
-        session.check_approval(&FipsService {
+        session.check_fips_approval(&FipsService {
             mechanism,
             usage: 0,
             params: &params,
@@ -181,14 +181,15 @@ impl Library {
         let made = |template| {
             check_may_create(access, ObjectBuilder::new(origin, class, key_type, template, caller_role))
         };
-        let template = session.slot.token.with_defaults(origin, (class, key_type), template, made);
+        let template = session.slot.token.apply_slot_defaults(origin, (class, key_type), template, made);
         let builder = ObjectBuilder::new(origin, class, key_type, template, caller_role)?;
         let key_type = builder.attributes().key_type().filter(|made| mechanism.keys.contains(made));
         let key_type = key_type.ok_or(Error::TemplateInconsistent)?;
         policy::may_create(access, builder.attributes())?;
-        let [length, value] = import::secret(key_type, generate(params, builder.attributes())?)?;
+        let [length, value] =
+            import::build_secret_key_attributes(key_type, generate(params, builder.attributes())?)?;
         let key = builder.complete([length, value, key_gen_mechanism_attribute(mechanism)])?;
-        session.insert_one(&login, key, &|| new_key_audit_entry(Event::Generate, mechanism))
+        session.insert_one(&login, key, &|| build_new_key_audit_entry(Event::Generate, mechanism))
     }
 
     /// Returns the handles of the public and the private key.
@@ -200,11 +201,11 @@ impl Library {
         public: Template,
         private: Template,
     ) -> Result<(Handle, Handle)> {
-        let mechanism = mechanism.for_key_pair_template(&public);
+        let mechanism = mechanism.select_for_key_pair_template(&public);
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
-        session.check_approval(&FipsService {
+        session.check_fips_approval(&FipsService {
             mechanism,
             usage: 0,
             params: &params,
@@ -217,9 +218,14 @@ impl Library {
             let new =
                 |template| ObjectBuilder::new(Origin::Generated, class, key_type, template, caller_role);
             let validate = |template| check_may_create(access, new(template));
-            new(session.slot.token.with_defaults(Origin::Generated, (class, key_type), template, validate))
+            new(session.slot.token.apply_slot_defaults(
+                Origin::Generated,
+                (class, key_type),
+                template,
+                validate,
+            ))
         };
-        let private_template = with_wrapping_pair_defaults(&public, private);
+        let private_template = apply_wrapping_pair_defaults(&public, private);
         let (public, private) =
             (builder_for(CKO_PUBLIC_KEY, public)?, builder_for(CKO_PRIVATE_KEY, private_template)?);
         policy::may_create(access, public.attributes())?;
@@ -229,9 +235,11 @@ impl Library {
         second.push(key_gen_mechanism_attribute(mechanism));
         let objects = vec![public.complete(first)?, private.complete(second)?];
         if strongroom_crypto::IS_FIPS_BUILD {
-            consistency::check(&objects[0], &objects[1])?;
+            consistency::check_key_pair(&objects[0], &objects[1])?;
         }
-        match session.insert(&login, objects, &|| new_key_audit_entry(Event::GeneratePair, mechanism))?[..] {
+        match session
+            .insert(&login, objects, &|| build_new_key_audit_entry(Event::GeneratePair, mechanism))?[..]
+        {
             [public, private] => Ok((public, private)),
             _ => Err(Error::GeneralError),
         }
@@ -247,7 +255,7 @@ impl Library {
         let NewKeyRequest { mechanism, params, template } = new;
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let (access, allowed) = (session.access(&login), session.slot.token.allowed());
+        let (access, allowed) = (session.access(&login), session.slot.token.relaxed_rules());
         if mechanism.flags() & CKF_UNWRAP == 0 {
             return Err(Error::MechanismInvalid);
         }
@@ -258,14 +266,16 @@ impl Library {
         let validate = |template| {
             check_may_create(
                 access,
-                attacks::unwrapped_key_template(allowed, &unwrapping, template, caller_role),
+                attacks::prepare_unwrapped_key(allowed, &unwrapping, template, caller_role),
             )
         };
-        let template = session.slot.token.with_defaults(Origin::Unwrapped, (None, None), template, validate);
+        let template =
+            session.slot.token.apply_slot_defaults(Origin::Unwrapped, (None, None), template, validate);
         let builder = validate(template)?;
         let object = unwrap_to_object(builder, mechanism, params, unwrapping.record_use()?, wrapped)
             .map_err(to_wrapped_key_error)?;
-        let audit_entry = || new_key_audit_entry(Event::Unwrap, mechanism).detail("under", unwrapping.id());
+        let audit_entry =
+            || build_new_key_audit_entry(Event::Unwrap, mechanism).detail("under", unwrapping.id());
         session.insert_one(&login, object, &audit_entry)
     }
 
@@ -289,13 +299,13 @@ impl Library {
             .map_err(|_| Error::KeyHandleInvalid)?;
         let builder = check_may_create(
             session.access(&login),
-            shared_secret_builder(template, policy::caller_role(login.as_ref())),
+            prepare_shared_secret_key(template, policy::caller_role(login.as_ref())),
         )?;
         let (ciphertext, secret) = encapsulate(public.key_without_audit(), params)?;
         let Some(destination) = output.reserve(ciphertext.len())? else { return Ok(None) };
         public.record_use()?;
         let key = complete_truncated_secret_key(builder, secret)?;
-        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", public.id());
+        let audit_entry = || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", public.id());
         let handle = session.insert_one(&login, key, &audit_entry)?;
         destination.copy_from_slice(&ciphertext);
         Ok(Some(handle))
@@ -318,10 +328,10 @@ impl Library {
         let template = apply_key_template(&private, CKA_DECAPSULATE_TEMPLATE, template)?;
         let builder = check_may_create(
             session.access(&login),
-            shared_secret_builder(template, policy::caller_role(login.as_ref())),
+            prepare_shared_secret_key(template, policy::caller_role(login.as_ref())),
         )?;
         let secret = decapsulate(private.record_use()?, params, ciphertext).map_err(to_wrapped_key_error)?;
-        let audit_entry = || new_key_audit_entry(Event::Derive, mechanism).detail("from", private.id());
+        let audit_entry = || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", private.id());
         session.insert_one(&login, complete_truncated_secret_key(builder, secret)?, &audit_entry)
     }
 }

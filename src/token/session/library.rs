@@ -18,7 +18,7 @@ use strongroom_model::token::TokenDetails;
 
 pub struct Library {
     open: AtomicBool,
-    /// The fork count ([`SessionTable::forks`]) at the last C_Initialize.
+    /// The fork count ([`SessionTable::fork_count`]) at the last C_Initialize.
     forks_at_initialize: AtomicU64,
     /// The local slots. The list is empty after C_Finalize, except in a forked child that finalises the library
     /// inherited from its parent. That child keeps fresh slots with the same configuration for its own C_Initialize.
@@ -37,16 +37,16 @@ pub struct Library {
     wake: std::sync::Condvar,
 }
 
-static LIBRARY: Library = Library::closed(0);
+static LIBRARY: Library = Library::new_uninitialized(0);
 
 thread_local! {
     /// The application whose call this thread is handling (`application.rs`).
-    static APPLICATION: Cell<Option<&'static Library>> = const { Cell::new(None) };
+    static CURRENT_APPLICATION: Cell<Option<&'static Library>> = const { Cell::new(None) };
 }
 
 impl Library {
     /// Creates an uninitialised library. `first_id` becomes the first part of [`Library::lifetime_id`].
-    pub(super) const fn closed(first_id: u64) -> Library {
+    pub(super) const fn new_uninitialized(first_id: u64) -> Library {
         Library {
             open: AtomicBool::new(false),
             forks_at_initialize: AtomicU64::new(first_id),
@@ -78,7 +78,7 @@ impl Library {
 
     /// C_Initialize for the CLI, which loads the configuration and sets up logging itself, and is too short-lived to
     /// need a thread.
-    pub fn initialize_with(config: Config) -> Result<()> {
+    pub fn initialize_with_config(config: Config) -> Result<()> {
         Self::open(false, false, || Ok(config))
     }
 
@@ -112,7 +112,7 @@ impl Library {
         // In a forked child these are the parent's slots. If they stayed open, the parent's login and keys would
         // stay in memory.
         std::mem::replace(&mut *slots, fresh).iter().for_each(|slot| slot.close());
-        library.forks_at_initialize.store(library.sessions.forks(), Ordering::Release);
+        library.forks_at_initialize.store(library.sessions.fork_count(), Ordering::Release);
         library.open.store(true, Ordering::Release);
         Ok(())
     }
@@ -145,20 +145,20 @@ impl Library {
     /// Returns the initialised library, or `CryptokiNotInitialized`. In a service, returns that of the application
     /// whose call this thread is handling.
     pub fn current() -> Result<&'static Library> {
-        if LIBRARY.is_open() { Ok(&LIBRARY) } else { Library::of_application() }
+        if LIBRARY.is_open() { Ok(&LIBRARY) } else { Library::for_current_application() }
     }
 
     #[cold]
-    fn of_application() -> Result<&'static Library> {
-        let library = APPLICATION.try_with(Cell::get).ok().flatten();
+    fn for_current_application() -> Result<&'static Library> {
+        let library = CURRENT_APPLICATION.try_with(Cell::get).ok().flatten();
         library.filter(|library| library.is_open()).ok_or(Error::CryptokiNotInitialized)
     }
 
     /// Runs `f` with this library as the thread's current application.
     pub(super) fn run<T>(&'static self, f: impl FnOnce() -> T) -> T {
-        let before = APPLICATION.replace(Some(self));
+        let before = CURRENT_APPLICATION.replace(Some(self));
         let result = f();
-        APPLICATION.set(before);
+        CURRENT_APPLICATION.set(before);
         result
     }
 
@@ -181,7 +181,7 @@ impl Library {
 
     /// Whether C_Initialize was last called in a parent process.
     fn is_inherited_from_parent(&self) -> bool {
-        self.forks_at_initialize.load(Ordering::Acquire) != self.sessions.forks()
+        self.forks_at_initialize.load(Ordering::Acquire) != self.sessions.fork_count()
     }
 
     /// Returns the global library whether or not it is initialised, for the fork handlers.
@@ -226,8 +226,8 @@ impl Library {
 
     /// Returns the key-protection rules that a slot's configuration relaxes. They determine which mechanisms its token
     /// offers.
-    pub fn allowed(&self, slot: u64) -> Result<AllowedSwitches> {
-        Ok(self.slot(slot)?.token.allowed())
+    pub fn relaxed_rules(&self, slot: u64) -> Result<AllowedSwitches> {
+        Ok(self.slot(slot)?.token.relaxed_rules())
     }
 
     /// Returns this process's login on a slot, if any.

@@ -19,12 +19,12 @@ struct Logger {
 static LOGGER: Logger = Logger { sink: None, next: OnceLock::new() };
 
 impl Logger {
-    fn last(&self) -> &Logger {
-        let mut last = self;
-        while let Some(next) = last.next.get() {
-            last = next;
+    fn last_logger(&self) -> &Logger {
+        let mut last_logger = self;
+        while let Some(next) = last_logger.next.get() {
+            last_logger = next;
         }
-        last
+        last_logger
     }
 }
 
@@ -49,7 +49,7 @@ pub struct LogFile(LogSink, log::LevelFilter);
 impl LogFile {
     pub fn open(config: &Config) -> Option<LogFile> {
         open_sink(config)
-            .filter(|sink| !sink.opened_id(&LogSink::StandardError))
+            .filter(|sink| !sink.has_same_destination(&LogSink::StandardError))
             .map(|sink| LogFile(sink, config.log_level))
     }
 
@@ -65,8 +65,8 @@ impl LogFile {
 pub fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
-    let last = LOGGER.last();
-    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.opened_id(new)) {
+    let last = LOGGER.last_logger();
+    if !last.sink.as_ref().zip(sink.as_ref()).is_some_and(|(last, new)| last.has_same_destination(new)) {
         let _ = last.next.set(Box::new(Logger { sink, next: OnceLock::new() }));
     }
     // `set_logger` fails at a second C_Initialize, because the logger is already installed. That is harmless.
@@ -80,7 +80,7 @@ impl log::Log for Logger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        if let Some(sink) = &self.last().sink {
+        if let Some(sink) = &self.last_logger().sink {
             sink.write(&format_line(record.level(), &record.args().to_string()));
         }
     }

@@ -31,7 +31,7 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
             "the PIN has no user name, so it was checked as {default}'s password, and was wrong; to log in as \
              another user, use the PIN format NAME:PASSWORD"
         );
-        store::setup_error(Error::PinIncorrect, hint);
+        store::report_setup_error(Error::PinIncorrect, hint);
     }
 }
 
@@ -44,7 +44,8 @@ impl Library {
             return self.context_specific_login(session, pin);
         }
         let role = role_for_user_type(user_type)?;
-        let result = self.log_in(session, role, || session.slot.token.log_in(role, name, pin));
+        let result =
+            self.authenticate_and_set_login(session, role, || session.slot.token.log_in(role, name, pin));
         if result == Err(Error::PinIncorrect) && name.is_none() {
             warn_if_user_name_omitted(&session.slot.token, role, pin);
         }
@@ -53,7 +54,7 @@ impl Library {
 
     /// Installs the login that `authenticate` returns. The password check is slow, so it runs without blocking other
     /// callers. The slot's login and sessions may change meanwhile, and are checked again afterwards.
-    fn log_in(
+    fn authenticate_and_set_login(
         &self,
         session: Session,
         role: Role,
@@ -61,7 +62,7 @@ impl Library {
     ) -> Result<()> {
         let slot = session.slot;
         if slot.valid_login().is_none() {
-            self.log_out_where(session, Login::has_ended);
+            self.log_out_if(session, Login::has_ended);
         }
         let already_logged_in_error = |existing: &Login| match existing.role == role {
             true => Error::UserAlreadyLoggedIn,
@@ -119,7 +120,7 @@ impl Library {
         authenticate: impl FnOnce(&Token) -> Result<Arc<Login>>,
     ) -> Result<()> {
         let (session, role) = (self.session(session)?, role_for_user_type(user_type)?);
-        self.log_in(session, role, || {
+        self.authenticate_and_set_login(session, role, || {
             let login = authenticate(&session.slot.token)?;
             if login.role == role { Ok(login) } else { Err(Error::UserNotLoggedIn) }
         })
@@ -141,14 +142,14 @@ impl Library {
 
     /// Ends the slot's login if it matches the predicate, and also ends the operations that depend on that login.
     /// Returns whether a login was ended.
-    fn log_out_where(&self, session: Session, should_end: impl FnOnce(&Login) -> bool) -> bool {
+    fn log_out_if(&self, session: Session, should_end: impl FnOnce(&Login) -> bool) -> bool {
         let ended = session.slot.log_out_if(|login, _| login.is_some_and(should_end));
         if ended {
             // Operations with private keys end with the login.
             for handle in self.sessions.handles(Some(session.slot.id)) {
                 // A session that is being closed has nothing left to end.
-                if let Ok(mut state) = self.state(handle) {
-                    state.operations.end_private();
+                if let Ok(mut state) = self.lock_session_state(handle) {
+                    state.operations.end_private_key_operations();
                 }
             }
         }
@@ -157,7 +158,7 @@ impl Library {
 
     pub fn logout(&self, session: u64) -> Result<()> {
         let session = self.session(session)?;
-        if self.log_out_where(session, |_| true) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
+        if self.log_out_if(session, |_| true) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
     }
 
     pub fn init_pin(&self, session: u64, pin: &[u8]) -> Result<()> {
@@ -197,7 +198,7 @@ impl Library {
         let login = session.slot.login.read().clone().ok_or(Error::UserNotLoggedIn)?;
         let confirmed = session.slot.token.reauthenticate(&login, pin);
         if confirmed == Err(Error::PinLocked) {
-            self.log_out_where(session, |now| std::ptr::eq(now, &*login));
+            self.log_out_if(session, |now| std::ptr::eq(now, &*login));
         }
         confirmed?;
         // If the login changed meanwhile, the verified password does not apply to it.
@@ -205,7 +206,7 @@ impl Library {
         if !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, &login)) {
             return Err(Error::UserNotLoggedIn);
         }
-        session.state()?.operations.confirm();
+        session.state()?.operations.apply_context_specific_login();
         Ok(())
     }
 }

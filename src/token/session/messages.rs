@@ -4,7 +4,7 @@
 
 use super::Purpose;
 use super::audited_signature::{AuditedSignature, is_audited_signature};
-use super::key_check::key_use;
+use super::key_check::describe_key_use;
 use super::library::Library;
 use super::running::{MessageOperation, MessageProgress, OperationContext, OperationOrigin, OperationOutput};
 use super::state::Session;
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Secret};
-use strongroom_model::mechanism::{Key, MessageParams, MessageShape, Params, Transform};
+use strongroom_model::mechanism::{Key, MessageParams, MessageParamsType, Params, Transform};
 
 /// Everything needed to start a new message.
-struct MessageStart {
+struct NewMessageContext {
     session: Session,
     origin: OperationOrigin,
     /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
@@ -23,11 +23,11 @@ struct MessageStart {
     key: Arc<Key>,
 }
 
-impl MessageStart {
+impl NewMessageContext {
     /// Starts processing a message, then writes an audit entry if the key's use is audited (CKA_STRONGROOM_AUDIT_USE).
     fn start<T>(&self, params: Params, start: impl FnOnce(Arc<Key>, Params) -> Result<T>) -> Result<T> {
         let login = self.session.slot.login.read().clone();
-        let wanted = key_use(&self.origin, &params);
+        let wanted = describe_key_use(&self.origin, &params);
         let key = self.session.recheck_key(&login, Arc::clone(&self.key), &wanted)?;
         let started = start(Arc::clone(key.key_without_audit()), params)?;
         key.record_use()?;
@@ -40,7 +40,7 @@ impl MessageStart {
     }
 
     /// Starts one signature or verification.
-    fn signature(&self) -> Result<OperationContext> {
+    fn start_signature(&self) -> Result<OperationContext> {
         let (mechanism, params) = (self.origin.mechanism, self.params.clone());
         if self.origin.purpose != Purpose::MessageSign {
             return self
@@ -52,7 +52,11 @@ impl MessageStart {
             return self.start(params, sign).map(OperationContext::Transform);
         }
         let login = self.session.slot.login.read().clone();
-        let key = self.session.recheck_key(&login, Arc::clone(&self.key), &key_use(&self.origin, &params))?;
+        let key = self.session.recheck_key(
+            &login,
+            Arc::clone(&self.key),
+            &describe_key_use(&self.origin, &params),
+        )?;
         let signer = sign(Arc::clone(key.key_without_audit()), params)?;
         Ok(OperationContext::Transform(AuditedSignature::wrap(
             signer,
@@ -62,7 +66,7 @@ impl MessageStart {
         )))
     }
 
-    fn cipher(&self, message: &MessageParams, aad: &[u8]) -> Result<Box<dyn Transform>> {
+    fn start_cipher(&self, message: &MessageParams, aad: &[u8]) -> Result<Box<dyn Transform>> {
         let encrypts = self.origin.purpose == Purpose::MessageEncrypt;
         let direction = if encrypts { Direction::Encrypt } else { Direction::Decrypt };
         let start = self.origin.mechanism.cipher.ok_or(Error::MechanismInvalid)?;
@@ -91,41 +95,46 @@ fn reserve_output<'a>(
 
 impl Library {
     /// Returns the layout of the per-message parameter.
-    pub fn message_shape(&self, session: u64, purpose: Purpose) -> Result<MessageShape> {
-        let mut state = self.state(session)?;
-        let operation = state.operations.running(purpose)?;
+    pub fn message_parameter_layout(&self, session: u64, purpose: Purpose) -> Result<MessageParamsType> {
+        let mut state = self.lock_session_state(session)?;
+        let operation = state.operations.active_operation(purpose)?;
         operation.origin.mechanism.message.ok_or(Error::GeneralError)
     }
 
     /// Prepares a new message, after revalidating the key.
-    fn begin_message(&self, session: u64, purpose: Purpose) -> Result<MessageStart> {
-        let mut state = self.state_for(session, purpose)?;
+    fn begin_message(&self, session: u64, purpose: Purpose) -> Result<NewMessageContext> {
+        let mut state = self.lock_state_and_check_key(session, purpose)?;
         let session = state.session()?;
-        let operation = state.operations.running(purpose)?;
+        let operation = state.operations.active_operation(purpose)?;
         let origin = operation.origin;
         let messages = operation.messages()?;
         if messages.current.is_some() {
             return Err(Error::OperationActive);
         }
-        Ok(MessageStart { session, origin, params: messages.params.clone(), key: Arc::clone(&messages.key) })
+        Ok(NewMessageContext {
+            session,
+            origin,
+            params: messages.params.clone(),
+            key: Arc::clone(&messages.key),
+        })
     }
 
     /// Runs `f` on the message-based operation, if it is still active.
-    fn with_messages<T>(
+    fn with_message_operation<T>(
         &self,
         session: u64,
         purpose: Purpose,
         f: impl FnOnce(&mut MessageOperation) -> Result<T>,
     ) -> Result<T> {
-        let mut state = self.state(session)?;
-        f(state.operations.running(purpose)?.messages()?)
+        let mut state = self.lock_session_state(session)?;
+        f(state.operations.active_operation(purpose)?.messages()?)
     }
 
     /// Implements the C_Message…Final functions. Returns `OperationActive` if a multi-part message is still in
     /// progress.
     pub fn finish_messages(&self, session: u64, purpose: Purpose) -> Result<()> {
-        let mut state = self.state(session)?;
-        if state.operations.running(purpose)?.messages()?.current.is_some() {
+        let mut state = self.lock_session_state(session)?;
+        if state.operations.active_operation(purpose)?.messages()?.current.is_some() {
             return Err(Error::OperationActive);
         }
         state.operations.end(purpose);
@@ -145,8 +154,8 @@ impl Library {
         let begin = self.begin_message(session, purpose)?;
         let Some(destination) = reserve_output(output, plain.len(), plain)? else { return Ok(false) };
         message.generate_nonce(|nonces| begin.key.count_nonces(nonces))?;
-        let mut cipher = begin.cipher(message, aad)?;
-        self.with_messages(session, purpose, |_| {
+        let mut cipher = begin.start_cipher(message, aad)?;
+        self.with_message_operation(session, purpose, |_| {
             let mut whole = Secret::zeroed(cipher.one_shot_length(plain.len()));
             cipher.one_shot(plain, &mut whole)?;
             let (body, tag) = whole.split_at_checked(plain.len()).ok_or(Error::GeneralError)?;
@@ -168,15 +177,15 @@ impl Library {
         let purpose = Purpose::MessageDecrypt;
         let begin = self.begin_message(session, purpose)?;
         let Some(destination) = reserve_output(output, sealed.len(), sealed)? else { return Ok(()) };
-        let mut cipher = begin.cipher(message, aad)?;
-        self.with_messages(session, purpose, |_| {
+        let mut cipher = begin.start_cipher(message, aad)?;
+        self.with_message_operation(session, purpose, |_| {
             let whole = [sealed, &message.tag].concat();
             cipher.one_shot(&whole, destination).map(drop).map_err(to_message_error)
         })
     }
 
     /// Implements C_EncryptMessageBegin and C_DecryptMessageBegin. For encryption, it also generates the nonce.
-    pub fn begin_cipher(
+    pub fn begin_cipher_message(
         &self,
         session: u64,
         purpose: Purpose,
@@ -187,7 +196,7 @@ impl Library {
         if purpose == Purpose::MessageEncrypt {
             message.generate_nonce(|nonces| begin.key.count_nonces(nonces))?;
         }
-        let cipher = begin.cipher(message, aad)?;
+        let cipher = begin.start_cipher(message, aad)?;
         self.set_current_message(session, &begin, OperationContext::Transform(cipher), message.tag.len())
     }
 
@@ -196,12 +205,12 @@ impl Library {
     fn set_current_message(
         &self,
         session: u64,
-        begin: &MessageStart,
+        begin: &NewMessageContext,
         work: OperationContext,
         tag: usize,
     ) -> Result<()> {
-        let mut state = self.state(session)?;
-        let operation = state.operations.running(begin.origin.purpose)?;
+        let mut state = self.lock_session_state(session)?;
+        let operation = state.operations.active_operation(begin.origin.purpose)?;
         let messages = operation.messages()?;
         if messages.current.is_some() {
             return Err(Error::OperationActive);
@@ -215,7 +224,7 @@ impl Library {
     /// Aborts the current multi-part message, if any. Called when a part has an invalid argument.
     pub fn abort_message(&self, session: u64, purpose: Purpose) {
         // Ignore the error: without a message-based operation there is nothing to abort.
-        let _ = self.with_messages(session, purpose, |messages| {
+        let _ = self.with_message_operation(session, purpose, |messages| {
             messages.current = None;
             Ok(())
         });
@@ -233,8 +242,8 @@ impl Library {
         last: bool,
         step: impl FnOnce(&mut OperationContext, &mut MessageProgress) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
-        let mut state = self.state_for(session, purpose)?;
-        let messages = state.operations.running(purpose)?.messages()?;
+        let mut state = self.lock_state_and_check_key(session, purpose)?;
+        let messages = state.operations.active_operation(purpose)?.messages()?;
         let mut work = messages.current.take().ok_or(Error::OperationNotInitialized)?;
         let result = step(&mut work, &mut messages.progress);
         if matches!(result, Ok(None) | Err(Error::BufferTooSmall)) || (result.is_ok() && !last) {
@@ -317,15 +326,15 @@ impl Library {
     }
 
     /// Implements C_SignMessageBegin and C_VerifyMessageBegin.
-    pub fn begin_signature(&self, session: u64, purpose: Purpose) -> Result<()> {
+    pub fn begin_signature_message(&self, session: u64, purpose: Purpose) -> Result<()> {
         let begin = self.begin_message(session, purpose)?;
-        self.set_current_message(session, &begin, begin.signature()?, 0)
+        self.set_current_message(session, &begin, begin.start_signature()?, 0)
     }
 
     /// Requires a new context-specific login for the next message if the key has CKA_ALWAYS_AUTHENTICATE.
     fn require_reauthentication(&self, session: u64) -> Result<()> {
-        let mut state = self.state(session)?;
-        if state.operations.running(Purpose::MessageSign)?.messages()?.key.always_authenticate() {
+        let mut state = self.lock_session_state(session)?;
+        if state.operations.active_operation(Purpose::MessageSign)?.messages()?.key.always_authenticate() {
             state.operations.require_reauthentication(Purpose::MessageSign);
         }
         Ok(())
@@ -334,11 +343,12 @@ impl Library {
     /// Implements C_SignMessage.
     pub fn sign_message(&self, session: u64, data: &[u8], output: &mut OperationOutput<'_>) -> Result<()> {
         let purpose = Purpose::MessageSign;
-        let OperationContext::Transform(mut transform) = self.begin_message(session, purpose)?.signature()?
+        let OperationContext::Transform(mut transform) =
+            self.begin_message(session, purpose)?.start_signature()?
         else {
             return Err(Error::GeneralError);
         };
-        let result = self.with_messages(session, purpose, |_| {
+        let result = self.with_message_operation(session, purpose, |_| {
             let Some(destination) = output.reserve(transform.one_shot_length(data.len()))? else {
                 return Ok(None);
             };
@@ -373,11 +383,12 @@ impl Library {
     /// Implements C_VerifyMessage.
     pub fn verify_message(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
         let purpose = Purpose::MessageVerify;
-        let OperationContext::Verifier(mut verifier) = self.begin_message(session, purpose)?.signature()?
+        let OperationContext::Verifier(mut verifier) =
+            self.begin_message(session, purpose)?.start_signature()?
         else {
             return Err(Error::GeneralError);
         };
-        self.with_messages(session, purpose, |_| verifier.one_shot(data, signature))
+        self.with_message_operation(session, purpose, |_| verifier.one_shot(data, signature))
     }
 
     /// Implements C_VerifyMessageNext. The caller passes `signature` only with the last part.

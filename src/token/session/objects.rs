@@ -25,10 +25,13 @@ impl Library {
             (&session.slot.token, session.access(&login), policy::caller_role(login.as_ref()));
         let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
         let validate = |template| {
-            attacks::check_new_object(token.allowed(), check_may_create(access, new(template))?.attributes())
+            attacks::check_new_object(
+                token.relaxed_rules(),
+                check_may_create(access, new(template))?.attributes(),
+            )
         };
         let created = templates.into_iter().map(|template| {
-            let builder = new(token.with_defaults(Origin::Created, (None, None), template, validate))?;
+            let builder = new(token.apply_slot_defaults(Origin::Created, (None, None), template, validate))?;
             let material = import::validate_import(builder.attributes())?;
             builder.complete(material)
         });
@@ -91,8 +94,9 @@ impl Library {
     pub fn restore_object(&self, session: u64, scope: &[u8], object: Handle, sealed: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        session
-            .store(&login, [], |access, []| session.slot.token.restore_object(access, scope, object, sealed))
+        session.store_new_objects(&login, [], |access, []| {
+            session.slot.token.restore_object(access, scope, object, sealed)
+        })
     }
 
     pub fn find_init(&self, session: u64, template: Template) -> Result<()> {
@@ -119,8 +123,8 @@ impl Library {
     }
 
     /// Returns how many handles [`Self::find`] would return, without consuming them.
-    pub fn count_found(&self, session: u64, limit: usize) -> Result<usize> {
-        let state = self.state(session)?;
+    pub fn count_remaining_results(&self, session: u64, limit: usize) -> Result<usize> {
+        let state = self.lock_session_state(session)?;
         let search = state.search.as_ref().ok_or(Error::OperationNotInitialized)?;
         Ok(search.len().min(limit))
     }

@@ -4,12 +4,12 @@
 
 use super::Purpose;
 use super::audited_signature::{AuditedSignature, is_audited_signature};
-use super::key_check::{key_requirements, key_use, look_up_key};
+use super::key_check::{describe_key_use, key_requirements, look_up_key};
 use super::library::Library;
 use super::parameter;
 use super::running::{
-    KeyCacheLookup, KeyCheck, MessageOperation, NO_KEY, Operation, OperationContext, OperationOrigin,
-    OperationOutput, purpose_flag,
+    KeyCacheLookup, KeyRevalidationMode, MessageOperation, NO_KEY_HANDLE, Operation, OperationContext,
+    OperationOrigin, OperationOutput, purpose_flag,
 };
 use crate::audit::PendingAuditEntry;
 use crate::token::Token;
@@ -74,7 +74,7 @@ impl Operation {
     pub fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
-        let (parameter, key_check) = (parameter::encode(&params), KeyCheck::of(&key));
+        let (parameter, key_check) = (parameter::encode(&params), KeyRevalidationMode::of(&key));
         let mut operation =
             Operation::new(create_context(origin.purpose, origin.mechanism, params, key)?, origin);
         (operation.awaits_login, operation.one_result) = (u64::from(awaits_login), awaits_login);
@@ -86,7 +86,7 @@ impl Operation {
     /// Wraps a new signing operation in an [`AuditedSignature`], which writes the audit entry when the signature is
     /// finished.
     #[cold]
-    pub fn record_at_end(
+    pub fn with_audit_on_finish(
         mut self,
         token: &'static Token,
         audit_entry: PendingAuditEntry,
@@ -103,7 +103,7 @@ impl Operation {
     }
 
     /// Creates a digest operation.
-    pub fn digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
+    pub fn new_digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
         let parameter = parameter::encode(&params);
         let work =
             OperationContext::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
@@ -182,22 +182,24 @@ impl Library {
         params: &mut Params,
         key: Option<Handle>,
     ) -> Result<()> {
-        let mut state = self.state(session)?;
+        let mut state = self.lock_session_state(session)?;
         let session = state.session()?;
-        state.operations.check_free(purpose)?;
+        state.operations.check_can_start(purpose)?;
         if !supports_purpose(purpose, mechanism) {
             return Err(Error::MechanismInvalid);
         }
-        let mut origin = OperationOrigin { purpose, mechanism, key: NO_KEY, generation: 0 };
+        let mut origin = OperationOrigin { purpose, mechanism, key: NO_KEY_HANDLE, generation: 0 };
         // If the key is the session's cached key, check its FIPS approval now. A cache hit skips the approval check
         // that follows the key lookup below.
-        let last = key.filter(|_| session.tracks_approval()).and_then(|key| state.operations.last_key(key));
-        state.check_approval(&key_use(&origin, params).service(last.as_deref()))?;
+        let last = key
+            .filter(|_| session.tracks_fips_approval())
+            .and_then(|key| state.operations.cached_key_for_handle(key));
+        state.check_fips_approval(&describe_key_use(&origin, params).to_fips_service(last.as_deref()))?;
         if purpose == Purpose::Digest {
-            if state.operations.restart_idle(&origin, params) {
+            if state.operations.restart_idle_operation(&origin, params) {
                 return Ok(());
             }
-            return state.operations.begin(Operation::digest(origin, take(params))?);
+            return state.operations.begin(Operation::new_digest(origin, take(params))?);
         }
         origin.key = key.ok_or(Error::KeyHandleInvalid)?;
         let token = &session.slot.token;
@@ -208,7 +210,7 @@ impl Library {
         let key = match state.operations.start_with_cached_key(&mut origin, params, valid) {
             KeyCacheLookup::Restarted => return Ok(()),
             KeyCacheLookup::Key(key) => {
-                token.check_key_use(&key, &key_use(&origin, params))?;
+                token.check_key_use(&key, &describe_key_use(&origin, params))?;
                 key
             }
             KeyCacheLookup::Miss => {
@@ -232,13 +234,15 @@ impl Library {
                     state = session.state()?;
                     // If the generation changed, a concurrent logout may already have ended this session's operations.
                     // An operation started now would survive that logout, so the loop looks up the key again.
-                    if origin.generation == token.generation() {
+                    if origin.generation == token.key_cache_generation() {
                         // A key that is audited or has validity dates is not cached; it is looked up and checked on
                         // every use.
-                        if KeyCheck::of(&key) != KeyCheck::EachStep {
+                        if KeyRevalidationMode::of(&key) != KeyRevalidationMode::EachStep {
                             state.operations.cache_key(&origin, Arc::clone(&key));
                         }
-                        state.check_approval(&key_use(&origin, params).service(Some(&key)))?;
+                        state.check_fips_approval(
+                            &describe_key_use(&origin, params).to_fips_service(Some(&key)),
+                        )?;
                         count(&key)?;
                         break key;
                     }
@@ -248,20 +252,20 @@ impl Library {
         let mut operation = Operation::with_key(origin, take(params), key)?;
         operation.last_audited = recorded;
         if let Some(audit_entry) = signature_audit_entry {
-            return state.operations.begin(operation.record_at_end(token, *audit_entry)?);
+            return state.operations.begin(operation.with_audit_on_finish(token, *audit_entry)?);
         }
         state.operations.begin(operation)
     }
 
     /// Ends the active operation, if any. This is what an init function does when called with a NULL mechanism.
     pub fn stop(&self, session: u64, purpose: Purpose) -> Result<()> {
-        self.state(session)?.operations.end(purpose);
+        self.lock_session_state(session)?.operations.end(purpose);
         Ok(())
     }
 
     /// C_SessionCancel: ends the operations named by CKF_ flags.
     pub fn cancel(&self, session: u64, flags: u64) -> Result<()> {
-        let mut state = self.state(session)?;
+        let mut state = self.lock_session_state(session)?;
         let flags =
             if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
         state.operations.drop_if(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
@@ -273,31 +277,31 @@ impl Library {
 
     /// Returns the status of a session's operations, which a service reports to its client. A closed session has none.
     pub fn operation_status(&self, session: u64) -> OperationStatus {
-        self.state(session).map(|mut state| state.operations.status()).unwrap_or_default()
+        self.lock_session_state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
 
     /// Locks the session, revalidates the key if necessary, and runs one step of an operation through
     /// `Operations::step`.
-    fn step<T>(
+    fn run_operation_step<T>(
         &self,
         session: u64,
         purpose: Purpose,
         ends: bool,
-        step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
+        run_operation_step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
-        self.state_for(session, purpose)?.operations.step(purpose, ends, step)
+        self.lock_state_and_check_key(session, purpose)?.operations.step(purpose, ends, run_operation_step)
     }
 
     /// Implements the single-part functions C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover and C_VerifyRecover.
     /// `input` must not overlap the output buffer.
-    pub fn one_shot(
+    pub fn run_single_part(
         &self,
         session: u64,
         purpose: Purpose,
         input: &[u8],
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
-        let outcome = self.step(session, purpose, true, |operation| {
+        let outcome = self.run_operation_step(session, purpose, true, |operation| {
             operation.check_single_part()?;
             let one_result = operation.one_result;
             let transform = operation.transform()?;
@@ -328,7 +332,7 @@ impl Library {
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
         let has_no_output = matches!(purpose, Purpose::Digest | Purpose::Sign);
-        let outcome = self.step(session, purpose, false, |operation| {
+        let outcome = self.run_operation_step(session, purpose, false, |operation| {
             let transform = operation.transform()?;
             output.length = if has_no_output {
                 transform.update(input, &mut [])?
@@ -348,7 +352,7 @@ impl Library {
     /// pass, through [`Library::update`], returns the plaintext. A long ciphertext can thus be verified before release
     /// without being buffered.
     pub fn authenticate_part(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
-        let outcome = self.step(session, Purpose::Decrypt, false, |operation| {
+        let outcome = self.run_operation_step(session, Purpose::Decrypt, false, |operation| {
             operation.is_multi_part = true;
             let transform = operation.transform()?;
             if is_tag { transform.verify_tag(part) } else { transform.authenticate_part(part) }.map(Some)
@@ -358,7 +362,7 @@ impl Library {
 
     /// C_EncryptFinal and the other final functions.
     pub fn finish(&self, session: u64, purpose: Purpose, output: &mut OperationOutput<'_>) -> Result<()> {
-        let outcome = self.step(session, purpose, true, |operation| {
+        let outcome = self.run_operation_step(session, purpose, true, |operation| {
             let one_result = operation.one_result;
             let transform = operation.transform()?;
             let max_length = transform.finish_length();
@@ -383,8 +387,8 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read();
         let mut state = session.state()?;
-        state.operations.running(Purpose::Digest)?;
-        let key = session.slot.token.key_to_digest(session.access(&login), key)?;
+        state.operations.active_operation(Purpose::Digest)?;
+        let key = session.slot.token.get_key_for_digest(session.access(&login), key)?;
         let value = key.record_use()?.value();
         state.operations.step(Purpose::Digest, false, |operation| {
             operation.is_multi_part = true;
@@ -395,7 +399,7 @@ impl Library {
 
     /// Implements C_Verify.
     pub fn verify(&self, session: u64, data: &[u8], signature: &[u8]) -> Result<()> {
-        let outcome = self.step(session, Purpose::Verify, true, |operation| {
+        let outcome = self.run_operation_step(session, Purpose::Verify, true, |operation| {
             operation.check_single_part()?;
             operation.verifier()?.one_shot(data, signature).map(Some)
         });
@@ -412,13 +416,14 @@ impl Library {
         signature: &[u8],
     ) -> Result<()> {
         self.start(session, Purpose::VerifySignature, mechanism, params, Some(key))?;
-        self.state(session)?.operations.running(Purpose::VerifySignature)?.signature = signature.to_vec();
+        self.lock_session_state(session)?.operations.active_operation(Purpose::VerifySignature)?.signature =
+            signature.to_vec();
         Ok(())
     }
 
     /// Implements C_VerifySignature.
     pub fn verify_signature(&self, session: u64, data: &[u8]) -> Result<()> {
-        let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
+        let outcome = self.run_operation_step(session, Purpose::VerifySignature, true, |operation| {
             operation.check_single_part()?;
             let signature = std::mem::take(&mut operation.signature);
             operation.verifier()?.one_shot(data, &signature).map(Some)
@@ -428,7 +433,7 @@ impl Library {
 
     /// Implements C_VerifySignatureFinal.
     pub fn verify_signature_final(&self, session: u64) -> Result<()> {
-        let outcome = self.step(session, Purpose::VerifySignature, true, |operation| {
+        let outcome = self.run_operation_step(session, Purpose::VerifySignature, true, |operation| {
             let signature = std::mem::take(&mut operation.signature);
             operation.verifier()?.finish(&signature).map(Some)
         });
@@ -437,7 +442,7 @@ impl Library {
 
     /// Implements C_VerifyUpdate and C_VerifySignatureUpdate.
     pub fn verify_update(&self, session: u64, purpose: Purpose, data: &[u8]) -> Result<()> {
-        let outcome = self.step(session, purpose, false, |operation| {
+        let outcome = self.run_operation_step(session, purpose, false, |operation| {
             operation.is_multi_part = true;
             operation.verifier()?.update(data).map(Some)
         });
@@ -446,7 +451,7 @@ impl Library {
 
     /// Implements C_VerifyFinal.
     pub fn verify_final(&self, session: u64, signature: &[u8]) -> Result<()> {
-        let outcome = self.step(session, Purpose::Verify, true, |operation| {
+        let outcome = self.run_operation_step(session, Purpose::Verify, true, |operation| {
             operation.verifier()?.finish(signature).map(Some)
         });
         outcome.map(drop)

@@ -83,7 +83,7 @@ impl MessageProgress {
 }
 
 impl OperationContext {
-    fn park(&mut self) -> bool {
+    fn keep_for_reuse(&mut self) -> bool {
         match self {
             OperationContext::Transform(transform) => transform.clear(),
             OperationContext::Verifier(_) | OperationContext::Messages(_) => false,
@@ -99,14 +99,14 @@ impl OperationContext {
 }
 
 /// The handle value for "no key", like CK_INVALID_HANDLE.
-pub(super) const NO_KEY: Handle = 0;
+pub(super) const NO_KEY_HANDLE: Handle = 0;
 
 /// What an operation was started with.
 #[derive(Clone, Copy)]
 pub(super) struct OperationOrigin {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
-    /// The key's handle, or [`NO_KEY`] for a digest.
+    /// The key's handle, or [`NO_KEY_HANDLE`] for a digest.
     pub key: Handle,
     /// The token's generation when the key was looked up.
     pub generation: u64,
@@ -121,7 +121,7 @@ impl OperationOrigin {
 
 /// Where an operation is in its life cycle.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum OperationPhase {
     Active,
     /// Active, but a new operation with the same purpose may replace it: it was restored by C_SetOperationState, or a
     /// step was rejected for lack of a context-specific login. The next step makes it `Active`.
@@ -135,7 +135,7 @@ enum Phase {
 
 /// When an operation revalidates its key (`key_check.rs`).
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyCheck {
+pub(super) enum KeyRevalidationMode {
     /// The operation has no key.
     Never,
     /// The key is revalidated after this process changes the token. Used for public session keys.
@@ -147,14 +147,14 @@ pub(super) enum KeyCheck {
     EachStep,
 }
 
-impl KeyCheck {
-    pub fn of(key: &Key) -> KeyCheck {
+impl KeyRevalidationMode {
+    pub fn of(key: &Key) -> KeyRevalidationMode {
         if key.validity().is_some() || key.audits_use() {
-            KeyCheck::EachStep
+            KeyRevalidationMode::EachStep
         } else if key.is_token() || key.is_private() {
-            KeyCheck::Periodic
+            KeyRevalidationMode::Periodic
         } else {
-            KeyCheck::AfterChange
+            KeyRevalidationMode::AfterChange
         }
     }
 }
@@ -162,7 +162,7 @@ impl KeyCheck {
 pub(super) struct Operation {
     pub context: OperationContext,
     pub origin: OperationOrigin,
-    pub key_check: KeyCheck,
+    pub key_check: KeyRevalidationMode,
     /// When the key's use was last audited, if it is audited.
     pub last_audited: Option<Instant>,
     /// Whether the operation is an `AuditedSignature`. Such a signature writes one audit entry when it finishes, so the
@@ -170,7 +170,7 @@ pub(super) struct Operation {
     pub audits_at_end: bool,
     /// When revalidation last found the token unavailable.
     pub unavailable_since: Option<Instant>,
-    phase: Phase,
+    phase: OperationPhase,
     /// Whether an update call was made, which rules out a single-part call.
     pub is_multi_part: bool,
     /// Nonzero while the operation waits for a context-specific login (CKA_ALWAYS_AUTHENTICATE). Of several waiting
@@ -191,11 +191,11 @@ impl Operation {
         Operation {
             context,
             origin,
-            key_check: KeyCheck::Never,
+            key_check: KeyRevalidationMode::Never,
             last_audited: None,
             audits_at_end: false,
             unavailable_since: None,
-            phase: Phase::Active,
+            phase: OperationPhase::Active,
             is_multi_part: false,
             awaits_login: 0,
             one_result: false,
@@ -206,7 +206,7 @@ impl Operation {
     }
 
     fn is_active(&self) -> bool {
-        matches!(self.phase, Phase::Active | Phase::Replaceable)
+        matches!(self.phase, OperationPhase::Active | OperationPhase::Replaceable)
     }
 
     /// Returns whether the key is in use now. A message-based operation does not use it between messages.
@@ -267,7 +267,7 @@ struct CachedKey {
 }
 
 #[derive(Default)]
-pub(super) struct Operations {
+pub(super) struct SessionOperations {
     /// The operations, indexed by purpose. The vector stays empty until the first operation, to save memory in programs
     /// that open many idle sessions. Operations are updated in place, because moving one takes longer than a step of a
     /// short operation.
@@ -299,13 +299,13 @@ pub(super) fn purpose_flag(purpose: Purpose) -> OperationSet {
 /// How many purposes there are.
 const PURPOSE_COUNT: usize = Purpose::VerifySignature as usize + 1;
 
-impl Operations {
-    fn at(&mut self, purpose: Purpose) -> Option<&mut Operation> {
+impl SessionOperations {
+    fn operation_for(&mut self, purpose: Purpose) -> Option<&mut Operation> {
         self.by_purpose.get_mut(purpose as usize)?.as_mut()
     }
 
     pub fn is_running(&mut self, purpose: Purpose) -> bool {
-        self.at(purpose).is_some_and(|operation| operation.is_active())
+        self.operation_for(purpose).is_some_and(|operation| operation.is_active())
     }
 
     /// Checks that a new operation with this purpose may start. Returns `OperationActive` if one is already active,
@@ -315,27 +315,32 @@ impl Operations {
     ///   sessions.
     /// * It was rejected for lack of a context-specific login. The application may either start over, or log in and
     ///   continue.
-    pub fn check_free(&mut self, purpose: Purpose) -> Result<()> {
-        let is_replaceable =
-            |operation: &mut Operation| !operation.is_active() || operation.phase == Phase::Replaceable;
-        if self.at(purpose).is_none_or(is_replaceable) { Ok(()) } else { Err(Error::OperationActive) }
+    pub fn check_can_start(&mut self, purpose: Purpose) -> Result<()> {
+        let is_replaceable = |operation: &mut Operation| {
+            !operation.is_active() || operation.phase == OperationPhase::Replaceable
+        };
+        if self.operation_for(purpose).is_none_or(is_replaceable) {
+            Ok(())
+        } else {
+            Err(Error::OperationActive)
+        }
     }
 
     /// Returns the active operation, or `UserNotLoggedIn` while it waits for a context-specific login.
-    pub fn running(&mut self, purpose: Purpose) -> Result<&mut Operation> {
-        let operation = self.at(purpose).filter(|operation| operation.is_active());
+    pub fn active_operation(&mut self, purpose: Purpose) -> Result<&mut Operation> {
+        let operation = self.operation_for(purpose).filter(|operation| operation.is_active());
         let operation = operation.ok_or(Error::OperationNotInitialized)?;
         if operation.awaits_login > 0 { Err(Error::UserNotLoggedIn) } else { Ok(operation) }
     }
 
     /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
-    pub fn has_current_key(&self, purpose: Purpose, token: &Token) -> bool {
+    pub fn is_key_check_current(&self, purpose: Purpose, token: &Token) -> bool {
         let Some(Some(operation)) = self.by_purpose.get(purpose as usize) else { return true };
         match operation.key_check {
-            KeyCheck::Never => true,
-            KeyCheck::AfterChange => operation.origin.generation == token.generation(),
-            KeyCheck::Periodic => token.can_continue_operation(operation.origin.generation),
-            KeyCheck::EachStep => false,
+            KeyRevalidationMode::Never => true,
+            KeyRevalidationMode::AfterChange => operation.origin.generation == token.key_cache_generation(),
+            KeyRevalidationMode::Periodic => token.can_continue_operation(operation.origin.generation),
+            KeyRevalidationMode::EachStep => false,
         }
     }
 
@@ -343,17 +348,18 @@ impl Operations {
     pub fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
-        self.at(origin.purpose).filter(|operation| operation.is_active() && same(&operation.origin))
+        self.operation_for(origin.purpose)
+            .filter(|operation| operation.is_active() && same(&operation.origin))
     }
 
-    /// Adds a new operation to the session. Returns `OperationActive` in the same cases as [`Operations::check_free`].
+    /// Adds a new operation to the session. Returns `OperationActive` in the same cases as [`SessionOperations::check_can_start`].
     pub fn begin(&mut self, operation: Operation) -> Result<()> {
-        self.check_free(operation.origin.purpose)?;
-        self.put(operation);
+        self.check_can_start(operation.origin.purpose)?;
+        self.store_operation(operation);
         Ok(())
     }
 
-    fn put(&mut self, mut operation: Operation) {
+    fn store_operation(&mut self, mut operation: Operation) {
         if operation.awaits_login > 0 {
             self.login_wait_counter += 1;
             operation.awaits_login = self.login_wait_counter;
@@ -364,18 +370,18 @@ impl Operations {
     }
 
     /// Iterates over all active operations.
-    pub fn all(&mut self) -> impl Iterator<Item = &mut Operation> {
+    pub fn active_operations(&mut self) -> impl Iterator<Item = &mut Operation> {
         self.by_purpose.iter_mut().flatten().filter(|operation| operation.is_active())
     }
 
     pub fn status(&mut self) -> OperationStatus {
         let mut status = OperationStatus::default();
-        for operation in self.all() {
+        for operation in self.active_operations() {
             let flag = purpose_flag(operation.origin.purpose);
             let only_if = |condition: bool| if condition { flag } else { 0 };
             status.active |= flag;
             status.private |= only_if(operation.private);
-            status.replaceable |= only_if(operation.phase == Phase::Replaceable);
+            status.replaceable |= only_if(operation.phase == OperationPhase::Replaceable);
             status.awaiting_pin |= only_if(operation.awaits_login > 0);
             status.in_message |= only_if(operation.origin.purpose.is_message_based() && operation.uses_key());
         }
@@ -392,9 +398,9 @@ impl Operations {
     /// Replaces all operations by restored ones.
     pub fn restore(&mut self, operations: Vec<Operation>) {
         self.by_purpose.clear();
-        operations
-            .into_iter()
-            .for_each(|operation| self.put(Operation { phase: Phase::Replaceable, ..operation }));
+        operations.into_iter().for_each(|operation| {
+            self.store_operation(Operation { phase: OperationPhase::Replaceable, ..operation })
+        });
     }
 
     /// Ends the operation of this purpose, if there is one.
@@ -405,18 +411,18 @@ impl Operations {
     }
 
     /// Ends the operations with private keys and clears the key cache. Called at logout.
-    pub fn end_private(&mut self) {
+    pub fn end_private_key_operations(&mut self) {
         self.drop_if(|operation| operation.private || !operation.is_active());
         self.cached_key = None;
     }
 
     pub fn awaits_login(&mut self) -> bool {
-        self.all().any(|operation| operation.awaits_login > 0)
+        self.active_operations().any(|operation| operation.awaits_login > 0)
     }
 
     /// Applies a successful context-specific login to one waiting operation: the one started or rejected most recently.
-    pub fn confirm(&mut self) {
-        if let Some(last) = self.all().max_by_key(|operation| operation.awaits_login) {
+    pub fn apply_context_specific_login(&mut self) {
+        if let Some(last) = self.active_operations().max_by_key(|operation| operation.awaits_login) {
             last.awaits_login = 0;
         }
     }
@@ -424,8 +430,8 @@ impl Operations {
     /// Marks the active operation as replaceable: a new operation with the same purpose may take its place. Continuing
     /// the operation clears the mark.
     pub fn make_replaceable(&mut self, purpose: Purpose) {
-        if let Some(operation) = self.at(purpose).filter(|operation| operation.is_active()) {
-            operation.phase = Phase::Replaceable;
+        if let Some(operation) = self.operation_for(purpose).filter(|operation| operation.is_active()) {
+            operation.phase = OperationPhase::Replaceable;
         }
     }
 
@@ -440,19 +446,19 @@ impl Operations {
     pub fn require_reauthentication(&mut self, purpose: Purpose) {
         self.login_wait_counter += 1;
         let login_wait_counter = self.login_wait_counter;
-        if let Some(operation) = self.at(purpose) {
+        if let Some(operation) = self.operation_for(purpose) {
             operation.awaits_login = login_wait_counter;
         }
     }
 
     /// Caches a key that was just looked up, and drops idle operations that use other keys.
     pub fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
-        self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY);
+        self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
         self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 
     /// Returns the cached key if it has this handle.
-    pub fn last_key(&self, handle: Handle) -> Option<Arc<Key>> {
+    pub fn cached_key_for_handle(&self, handle: Handle) -> Option<Arc<Key>> {
         self.cached_key.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
     }
 
@@ -471,7 +477,7 @@ impl Operations {
             return KeyCacheLookup::Miss;
         }
         origin.generation = last.generation;
-        if self.restart_idle(origin, params) {
+        if self.restart_idle_operation(origin, params) {
             return KeyCacheLookup::Restarted;
         }
         self.cached_key
@@ -481,13 +487,14 @@ impl Operations {
 
     /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
     /// digests, which have none, call this directly.
-    pub fn restart_idle(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
-        let is_reusable = |idle: &&mut Operation| idle.phase == Phase::Idle && idle.origin.is_same_as(origin);
-        let idle = self.at(origin.purpose).filter(is_reusable);
+    pub fn restart_idle_operation(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
+        let is_reusable =
+            |idle: &&mut Operation| idle.phase == OperationPhase::Idle && idle.origin.is_same_as(origin);
+        let idle = self.operation_for(origin.purpose).filter(is_reusable);
         idle.is_some_and(|idle| {
             let starts = idle.context.restart(params);
             if starts {
-                idle.phase = Phase::Active;
+                idle.phase = OperationPhase::Active;
                 idle.is_multi_part = false;
             }
             starts
@@ -495,14 +502,14 @@ impl Operations {
     }
 
     /// Runs one step of an operation, and ends the operation if the life cycle requires it. A panic also ends it, so
-    /// that no call continues from a partly updated state. Get the state from [`super::Library::state_for`].
+    /// that no call continues from a partly updated state. Get the state from [`super::Library::lock_state_and_check_key`].
     pub fn step<T>(
         &mut self,
         purpose: Purpose,
         ends: bool,
         step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
-        let operation = match self.running(purpose) {
+        let operation = match self.active_operation(purpose) {
             Ok(operation) => operation,
             Err(error) => {
                 if error == Error::UserNotLoggedIn {
@@ -511,7 +518,7 @@ impl Operations {
                 return Err(error);
             }
         };
-        operation.phase = Phase::InStep;
+        operation.phase = OperationPhase::InStep;
         let result = step(operation);
         let continues = match &result {
             // `None` is the result of a length query: nothing was done.
@@ -520,8 +527,8 @@ impl Operations {
             Err(_) => false,
         };
         if continues {
-            operation.phase = Phase::Active;
-        } else if result.is_err() || !self.park(purpose) {
+            operation.phase = OperationPhase::Active;
+        } else if result.is_err() || !self.keep_for_reuse(purpose) {
             self.by_purpose[purpose as usize] = None;
         }
         result
@@ -529,7 +536,7 @@ impl Operations {
 
     /// Keeps a finished operation for reuse, if its mechanism supports restarting. An operation with a key is kept only
     /// if that key is the session's cached key, from the same token generation.
-    fn park(&mut self, purpose: Purpose) -> bool {
+    fn keep_for_reuse(&mut self, purpose: Purpose) -> bool {
         let Some(operation) = self.by_purpose.get_mut(purpose as usize).and_then(Option::as_mut) else {
             return false;
         };
@@ -538,9 +545,10 @@ impl Operations {
             (origin.key, origin.generation) == (last.handle, last.generation)
                 && !last.key.always_authenticate()
         });
-        let is_reusable = (origin.key == NO_KEY || uses_cached_key) && operation.context.park();
+        let is_reusable =
+            (origin.key == NO_KEY_HANDLE || uses_cached_key) && operation.context.keep_for_reuse();
         if is_reusable {
-            operation.phase = Phase::Idle;
+            operation.phase = OperationPhase::Idle;
         }
         is_reusable
     }
@@ -564,10 +572,11 @@ mod tests {
 
     #[test]
     fn a_panic_ends_the_operation() {
-        let mut operations = Operations::default();
+        let mut operations = SessionOperations::default();
         let context = OperationContext::Verifier(Box::new(PanickingVerifier));
         let mechanism = strongroom_model::mechanism::find(cryptoki_sys::CKM_SHA256).unwrap();
-        let origin = OperationOrigin { purpose: Purpose::Verify, mechanism, key: NO_KEY, generation: 0 };
+        let origin =
+            OperationOrigin { purpose: Purpose::Verify, mechanism, key: NO_KEY_HANDLE, generation: 0 };
         operations.begin(Operation::new(context, origin)).unwrap();
         let mut update = |data: &[u8]| {
             operations.step(Purpose::Verify, false, |operation| operation.verifier()?.update(data).map(Some))

@@ -20,10 +20,10 @@
 //! mechanism and the key handle, followed by the length-prefixed parameter and mechanism state.
 
 use super::Purpose;
-use super::key_check::key_use;
+use super::key_check::describe_key_use;
 use super::library::Library;
 use super::parameter;
-use super::running::{NO_KEY, Operation, OperationOrigin, OperationOutput, Operations};
+use super::running::{NO_KEY_HANDLE, Operation, OperationOrigin, OperationOutput, SessionOperations};
 use super::state::Session;
 use once_cell::sync::OnceCell;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use zeroize::Zeroizing;
 pub const MAX_SAVED_STATE_LENGTH: u64 = 4096;
 
 const NONCE_LENGTH: usize = 12;
-const TAG_LENGTH: usize = 16;
+const GCM_TAG_LENGTH: usize = 16;
 
 /// The purposes that can be saved, with their codes in a saved state.
 const SAVEABLE_PURPOSES: [(u8, Purpose); 3] =
@@ -51,7 +51,7 @@ struct SavedOperation<'a> {
     is_multi_part: bool,
     audits_at_end: bool,
     mechanism: u64,
-    /// The key's handle, or [`NO_KEY`] for a digest.
+    /// The key's handle, or [`NO_KEY_HANDLE`] for a digest.
     key: Handle,
     parameter: &'a [u8],
     state: &'a [u8],
@@ -62,11 +62,17 @@ impl Library {
     /// `StateUnsaveable` if one cannot be saved.
     pub fn save_state(&self, session: u64, output: &mut OperationOutput<'_>) -> Result<()> {
         let session = self.session(session)?;
-        let body = serialize(&mut session.state()?.operations)?;
-        if let Some(destination) = output.reserve(NONCE_LENGTH + body.len() + TAG_LENGTH)? {
+        let body = serialize_operations(&mut session.state()?.operations)?;
+        if let Some(destination) = output.reserve(NONCE_LENGTH + body.len() + GCM_TAG_LENGTH)? {
             let (nonce, sealed) = destination.split_at_mut(NONCE_LENGTH);
             random::fill(nonce)?;
-            state_key()?.seal(nonce, &self.state_binding(&session), TAG_LENGTH, &body, sealed)?;
+            state_encryption_key()?.seal(
+                nonce,
+                &self.state_associated_data(&session),
+                GCM_TAG_LENGTH,
+                &body,
+                sealed,
+            )?;
         }
         Ok(())
     }
@@ -83,16 +89,16 @@ impl Library {
     ) -> Result<()> {
         let session = self.session(session)?;
         let body = self.decrypt_state(&session, bytes)?;
-        let saved = parse(&body).ok_or(Error::SavedStateInvalid)?;
-        let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY);
+        let saved = parse_saved_operations(&body).ok_or(Error::SavedStateInvalid)?;
+        let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY_HANDLE);
         match (key, authentication_key) {
             // Some applications pass the same key for both arguments.
-            _ if encryption_key != NO_KEY && encryption_key != authentication_key => {
+            _ if encryption_key != NO_KEY_HANDLE && encryption_key != authentication_key => {
                 return Err(Error::KeyNotNeeded);
             }
-            (None, NO_KEY) => {}
+            (None, NO_KEY_HANDLE) => {}
             (None, _) => return Err(Error::KeyNotNeeded),
-            (Some(_), NO_KEY) => return Err(Error::KeyNeeded),
+            (Some(_), NO_KEY_HANDLE) => return Err(Error::KeyNeeded),
             (Some(key), provided) if key != provided => return Err(Error::KeyChanged),
             (Some(_), _) => {}
         }
@@ -101,13 +107,13 @@ impl Library {
         let token = &session.slot.token;
         let mut operations = Vec::new();
         for saved in &saved {
-            let (mechanism, generation) = (find(saved.mechanism)?, token.generation());
+            let (mechanism, generation) = (find(saved.mechanism)?, token.key_cache_generation());
             let origin = OperationOrigin { purpose: saved.purpose, mechanism, key: saved.key, generation };
             let params = parameter::decode(saved.parameter).ok_or(Error::SavedStateInvalid)?;
-            let wanted = key_use(&origin, &params);
-            let mut operation = if saved.key == NO_KEY {
-                session.check_approval(&wanted.service(None))?;
-                Operation::digest(origin, params)?
+            let wanted = describe_key_use(&origin, &params);
+            let mut operation = if saved.key == NO_KEY_HANDLE {
+                session.check_fips_approval(&wanted.to_fips_service(None))?;
+                Operation::new_digest(origin, params)?
             } else {
                 let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
                     // The handle was valid when the state was saved, so report that the key has changed.
@@ -116,7 +122,7 @@ impl Library {
                 })?;
                 let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
                 if saved.audits_at_end {
-                    operation.record_at_end(token, key.audit_entry())?
+                    operation.with_audit_on_finish(token, key.audit_entry())?
                 } else {
                     operation.last_audited = key.record_use()?.audits_use().then(Instant::now);
                     operation
@@ -133,16 +139,16 @@ impl Library {
     fn decrypt_state(&self, session: &Session, bytes: &[u8]) -> Result<Secret> {
         let invalid = Error::SavedStateInvalid;
         let (nonce, sealed) = bytes.split_at_checked(NONCE_LENGTH).ok_or(invalid)?;
-        let mut body = Secret::zeroed(sealed.len().checked_sub(TAG_LENGTH).ok_or(invalid)?);
-        state_key()?
-            .open(nonce, &self.state_binding(session), TAG_LENGTH, sealed, &mut body)
+        let mut body = Secret::zeroed(sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(invalid)?);
+        state_encryption_key()?
+            .open(nonce, &self.state_associated_data(session), GCM_TAG_LENGTH, sealed, &mut body)
             .map_err(|_| invalid)?;
         Ok(body)
     }
 
     /// Returns the associated data that binds a saved state to its slot and to this period between C_Initialize and
     /// C_Finalize.
-    fn state_binding(&self, session: &Session) -> [u8; 24] {
+    fn state_associated_data(&self, session: &Session) -> [u8; 24] {
         let [initialized, finalized] = self.lifetime_id();
         let mut index = [0; 24];
         for (destination, number) in index.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])
@@ -154,14 +160,14 @@ impl Library {
 }
 
 /// Returns the random per-process key that encrypts saved states.
-fn state_key() -> Result<&'static GcmKey> {
+fn state_encryption_key() -> Result<&'static GcmKey> {
     static KEY: OnceCell<GcmKey> = OnceCell::new();
     KEY.get_or_try_init(|| GcmKey::new(&Secret::random(32)?))
 }
 
 /// Serialises the active operations, before encryption.
-fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
-    if operations.all().next().is_none() {
+fn serialize_operations(operations: &mut SessionOperations) -> Result<Zeroizing<Vec<u8>>> {
+    if operations.active_operations().next().is_none() {
         return Err(Error::OperationNotInitialized);
     }
     // C_SetOperationState accepts only one authentication key, so it could not restore both a signature and a
@@ -170,7 +176,7 @@ fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
         return Err(Error::StateUnsaveable);
     }
     let mut body = Zeroizing::new(Vec::with_capacity(MAX_SAVED_STATE_LENGTH as usize));
-    for operation in operations.all() {
+    for operation in operations.active_operations() {
         if operation.one_result {
             return Err(Error::StateUnsaveable);
         }
@@ -194,8 +200,8 @@ fn serialize(operations: &mut Operations) -> Result<Zeroizing<Vec<u8>>> {
     Ok(body)
 }
 
-/// Parses the output of [`serialize`].
-fn parse(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
+/// Parses the output of [`serialize_operations`].
+fn parse_saved_operations(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
     fn read_u64(rest: &mut &[u8]) -> Option<u64> {
         let (read_u64, after) = rest.split_first_chunk()?;
         *rest = after;

@@ -21,12 +21,12 @@ pub struct SessionInfo {
 
 impl Library {
     /// Locks a session's state; waits for another call on the same session.
-    pub(super) fn state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
+    pub(super) fn lock_session_state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
         self.sessions.lock(handle)
     }
 
     pub(super) fn session(&self, handle: u64) -> Result<Session> {
-        self.state(handle)?.session()
+        self.lock_session_state(handle)?.session()
     }
 
     /// Returns whether this session exists. Takes no lock.
@@ -91,7 +91,7 @@ impl Library {
     /// the `fips` build, if the cryptographic module is in FIPS mode and the last operation was an approved service,
     /// returns the flag of that module's validation object.
     pub fn validation_flags(&self, session: u64, kind: u64) -> Result<u64> {
-        let approved = self.state(session)?.approved;
+        let approved = self.lock_session_state(session)?.approved;
         let last = kind == CKS_LAST_VALIDATION_OK;
         Ok(if last && approved && crypto::in_fips_mode() { VALIDATION_FLAG } else { 0 })
     }

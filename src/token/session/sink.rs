@@ -47,13 +47,13 @@ impl LogSink {
     }
 
     /// Returns whether both sinks write to the same destination.
-    pub fn opened_id(&self, other: &LogSink) -> bool {
+    pub fn has_same_destination(&self, other: &LogSink) -> bool {
         match (self, other) {
             (LogSink::StandardError, LogSink::StandardError) => true,
             (
-                LogSink::File { path, file_id: opened_id, .. },
+                LogSink::File { path, file_id: has_same_destination, .. },
                 LogSink::File { path: other, file_id: other_id, .. },
-            ) => (path, opened_id) == (other, other_id),
+            ) => (path, has_same_destination) == (other, other_id),
             _ => false,
         }
     }
@@ -61,7 +61,7 @@ impl LogSink {
     /// Writes a line. Never fails: a call must not fail because of a lost line.
     pub fn write(&self, line: &str) {
         let _ = match self {
-            LogSink::StandardError => to_standard_error(line.as_bytes()),
+            LogSink::StandardError => write_to_standard_error(line.as_bytes()),
             LogSink::File { path, mode, file, file_id: opened_id } => {
                 let is_same =
                     |now: Result<Metadata>| now.is_ok_and(|now| device_and_inode(&now) == *opened_id);
@@ -74,7 +74,7 @@ impl LogSink {
                     // If the write fails (for example on a full disk), fall back to standard error. Our descriptor is
                     // still valid, so the application has not closed and reused its descriptors, and writing to
                     // standard error is safe.
-                    (&*file).write_all(line.as_bytes()).or_else(|_| to_standard_error(line.as_bytes()))
+                    (&*file).write_all(line.as_bytes()).or_else(|_| write_to_standard_error(line.as_bytes()))
                 } else {
                     Ok(())
                 }
@@ -83,7 +83,7 @@ impl LogSink {
     }
 }
 
-fn to_standard_error(mut bytes: &[u8]) -> Result<()> {
+fn write_to_standard_error(mut bytes: &[u8]) -> Result<()> {
     while !bytes.is_empty() {
         let written = rustix::io::retry_on_intr(|| rustix::io::write(std::io::stderr(), bytes))?;
         bytes = &bytes[written..];

@@ -19,15 +19,15 @@ pub(super) struct Slot {
 
 impl Slot {
     pub fn new(config: SlotConfig) -> Slot {
-        Slot::of(Token::new(config).with_majority_writer(cluster_sync()))
+        Slot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
     /// A fresh slot for a forked child: see [`Token::for_forked_child`].
     pub fn for_forked_child(&self) -> Slot {
-        Slot::of(self.token.for_forked_child())
+        Slot::from_token(self.token.for_forked_child())
     }
 
-    pub fn of(token: Token) -> Slot {
+    pub fn from_token(token: Token) -> Slot {
         Slot {
             id: token.config().id,
             token,
@@ -78,7 +78,7 @@ impl Slot {
     pub fn close(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
-        self.token.retire();
+        self.token.close_permanently();
     }
 }
 

@@ -1,6 +1,6 @@
 //! An open session and its state.
 
-use super::running::Operations;
+use super::running::SessionOperations;
 use super::slot::Slot;
 use super::table::SessionTable;
 use crate::audit::PendingAuditEntry;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::Key;
-use strongroom_model::mechanism::approval::{self, FipsService, Unapproved};
+use strongroom_model::mechanism::approval::{self, ApprovalFailure, FipsService};
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
 
@@ -28,10 +28,10 @@ pub(super) struct Session {
 pub(super) struct SessionState {
     /// The session that this state belongs to; `None` while the cell is free.
     pub session: Option<Session>,
-    pub operations: Operations,
+    pub operations: SessionOperations,
     /// Search results not yet returned, in reverse order.
     pub search: Option<Vec<Handle>>,
-    /// Whether the last operation was a FIPS 140-3 approved service. Maintained only if [`Session::tracks_approval`].
+    /// Whether the last operation was a FIPS 140-3 approved service. Maintained only if [`Session::tracks_fips_approval`].
     pub approved: bool,
 }
 
@@ -42,16 +42,16 @@ impl SessionState {
 
     /// Checks that a call's mechanism is enabled, and records whether the call is an approved service. A slot with
     /// `approved_only` rejects unapproved services.
-    pub fn check_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
+    pub fn check_fips_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
         let session = self.session()?;
-        let allowed = session.slot.token.allowed();
+        let allowed = session.slot.token.relaxed_rules();
         service.mechanism.check_enabled(allowed, 0)?;
-        if !session.tracks_approval() {
+        if !session.tracks_fips_approval() {
             return Ok(());
         }
         let verdict = service.check();
         self.approved = verdict.is_ok();
-        if allowed.is_approved_only() { verdict.map_err(Unapproved::refused) } else { Ok(()) }
+        if allowed.is_approved_only() { verdict.map_err(ApprovalFailure::into_error) } else { Ok(()) }
     }
 }
 
@@ -69,11 +69,11 @@ impl Session {
     /// Stores the objects created by a call that started under `initial_login`. Returns `UserNotLoggedIn` if that login
     /// has since ended, because private objects would outlive the logout, or `SessionHandleInvalid` if the session was
     /// closed.
-    pub fn store<T: AsRef<[Object]>, U>(
+    pub fn store_new_objects<T: AsRef<[Object]>, U>(
         &self,
         initial_login: &Option<Arc<Login>>,
         objects: T,
-        store: impl FnOnce(Access<'_>, T) -> Result<U>,
+        store_new_objects: impl FnOnce(Access<'_>, T) -> Result<U>,
     ) -> Result<U> {
         let login = self.slot.login.read();
         let same = |initial_login: &Arc<Login>| {
@@ -82,10 +82,12 @@ impl Session {
         if !initial_login.as_ref().is_none_or(same) {
             return Err(Error::UserNotLoggedIn);
         }
-        if self.tracks_approval() && objects.as_ref().iter().any(|object| approval::object(object).is_err()) {
+        if self.tracks_fips_approval()
+            && objects.as_ref().iter().any(|object| approval::object(object).is_err())
+        {
             self.state()?.approved = false;
         }
-        let stored = store(self.access(initial_login), objects)?;
+        let stored = store_new_objects(self.access(initial_login), objects)?;
         if !self.is_open() {
             self.slot.token.close_session(self.handle);
             return Err(Error::SessionHandleInvalid);
@@ -93,7 +95,7 @@ impl Session {
         Ok(stored)
     }
 
-    /// Atomically stores new objects, as `Token::insert_all` does. Also fails as [`Session::store`] does.
+    /// Atomically stores new objects, as `Token::insert_all` does. Also fails as [`Session::store_new_objects`] does.
     pub fn insert(
         &self,
         initial_login: &Option<Arc<Login>>,
@@ -106,7 +108,7 @@ impl Session {
             }
             objects => {
                 let objects = objects.map_or_else(|all| all, Vec::from);
-                self.store(initial_login, objects, |access, objects| {
+                self.store_new_objects(initial_login, objects, |access, objects| {
                     self.slot.token.insert_all(access, objects, audit_entry)
                 })
             }
@@ -127,23 +129,23 @@ impl Session {
                 .copied()
                 .ok_or(Error::GeneralError);
         }
-        self.store(initial_login, [object], |access, [object]| {
-            self.slot.token.insert_in_memory(access, object)
+        self.store_new_objects(initial_login, [object], |access, [object]| {
+            self.slot.token.insert_session_object(access, object)
         })
     }
 
     /// Returns whether this session's calls are checked for FIPS 140-3 approval. The check is skipped where its result
     /// is not needed, because it slows every operation.
-    pub fn tracks_approval(&self) -> bool {
-        strongroom_crypto::IS_FIPS_BUILD || self.slot.token.allowed().is_approved_only()
+    pub fn tracks_fips_approval(&self) -> bool {
+        strongroom_crypto::IS_FIPS_BUILD || self.slot.token.relaxed_rules().is_approved_only()
     }
 
-    /// [`SessionState::check_approval`] for this session.
-    pub fn check_approval(&self, service: &FipsService<'_>) -> Result<()> {
-        if self.tracks_approval() {
-            return self.state()?.check_approval(service);
+    /// [`SessionState::check_fips_approval`] for this session.
+    pub fn check_fips_approval(&self, service: &FipsService<'_>) -> Result<()> {
+        if self.tracks_fips_approval() {
+            return self.state()?.check_fips_approval(service);
         }
-        service.mechanism.check_enabled(self.slot.token.allowed(), 0)
+        service.mechanism.check_enabled(self.slot.token.relaxed_rules(), 0)
     }
 
     /// Looks up a key with `Token::key_for_use` under the slot's login, and records whether the use is a
@@ -154,10 +156,10 @@ impl Session {
         handle: Handle,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        self.record_approval(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
+        self.record_fips_approval(self.slot.token.key_for_use(self.access(login), handle, wanted), wanted)
     }
 
-    /// Revalidates a cached key with `Token::cached_key_for_use`, and records whether the use is a FIPS-approved
+    /// Revalidates a cached key with `Token::authorize_cached_key`, and records whether the use is a FIPS-approved
     /// service.
     pub fn recheck_key<'a>(
         &self,
@@ -165,17 +167,20 @@ impl Session {
         key: Arc<Key>,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        self.record_approval(self.slot.token.cached_key_for_use(self.access(login), key, wanted), wanted)
+        self.record_fips_approval(
+            self.slot.token.authorize_cached_key(self.access(login), key, wanted),
+            wanted,
+        )
     }
 
-    fn record_approval<'a>(
+    fn record_fips_approval<'a>(
         &self,
         found: Result<UsableKey<'a>>,
         wanted: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
-        if self.tracks_approval() {
+        if self.tracks_fips_approval() {
             let key = found.as_deref().ok();
-            self.state()?.approved = key.is_some_and(|key| wanted.service(Some(key)).check().is_ok());
+            self.state()?.approved = key.is_some_and(|key| wanted.to_fips_service(Some(key)).check().is_ok());
         }
         found
     }

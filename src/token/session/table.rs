@@ -11,19 +11,19 @@ use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
 use strongroom_crypto::guarded::heap;
 
 /// The low bits of a handle hold the cell's index plus one.
-const INDEX_BITS: u32 = 24;
+const HANDLE_INDEX_BITS: u32 = 24;
 /// The number of cells allocated at first. It is small because most applications open only a few sessions, and the
 /// service keeps a separate table for each application.
-const INITIAL_CELLS: u64 = 8;
+const INITIAL_CELL_COUNT: u64 = 8;
 /// Further cells are allocated one row at a time, to bound the allocation in any one call.
 const CELLS_PER_ROW: u64 = 512;
 const MAX_ROWS: usize = 2048;
 const _: () = assert!(
-    CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << INDEX_BITS,
+    CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << HANDLE_INDEX_BITS,
     "every session index must fit into a handle"
 );
 /// Rows are never freed, so a new one is allocated only if this much memory remains available.
-const MIN_FREE_MEMORY: usize = 32 << 20;
+const MIN_FREE_MEMORY_BYTES: usize = 32 << 20;
 
 pub(super) struct SessionCell<T> {
     /// The session's handle; 0 while there is none.
@@ -52,7 +52,7 @@ type Row<T> = OnceLock<Box<[SessionCell<T>]>>;
 /// Maps session handles to per-session state `T`.
 pub(super) struct SessionTable<T> {
     initial_cells: Row<T>,
-    /// The lazily allocated rows of cells. The first `INITIAL_CELLS` cells of row 0 are unused, because `initial_cells`
+    /// The lazily allocated rows of cells. The first `INITIAL_CELL_COUNT` cells of row 0 are unused, because `initial_cells`
     /// serves those indices.
     rows: OnceLock<Box<[Row<T>]>>,
     free: RwLock<FreeList>,
@@ -103,14 +103,14 @@ impl<T: Default> SessionTable<T> {
     }
 
     fn cell(&self, index: u64) -> Option<&SessionCell<T>> {
-        if index < INITIAL_CELLS {
+        if index < INITIAL_CELL_COUNT {
             return self.initial_cells.get()?.get(index as usize);
         }
         self.rows.get()?.get((index / CELLS_PER_ROW) as usize)?.get()?.get((index % CELLS_PER_ROW) as usize)
     }
 
     fn cell_for_handle(&self, handle: u64) -> Option<&SessionCell<T>> {
-        self.cell((handle & ((1 << INDEX_BITS) - 1)).checked_sub(1)?)
+        self.cell((handle & ((1 << HANDLE_INDEX_BITS) - 1)).checked_sub(1)?)
     }
 
     /// Returns whether a session is open. Takes no lock.
@@ -126,7 +126,7 @@ impl<T: Default> SessionTable<T> {
         if cell.handle.load(Ordering::Acquire) != handle {
             return Err(Error::SessionHandleInvalid);
         }
-        let state = cell.lock(self.forks())?;
+        let state = cell.lock(self.fork_count())?;
         // The session may have been closed, and the cell reused, while this call waited.
         if cell.handle.load(Ordering::Acquire) == handle {
             Ok(state)
@@ -143,14 +143,14 @@ impl<T: Default> SessionTable<T> {
             let cell = self.cell(index).ok_or(Error::GeneralError)?;
             // In a forked child, even a free cell can stay locked forever: a thread of the parent may have held the
             // lock during the fork, while looking up a closed session. Such a cell is skipped and leaked.
-            if let Ok(held) = cell.lock(self.forks()) {
+            if let Ok(held) = cell.lock(self.fork_count()) {
                 break (index, cell, held);
             }
         };
         cell.slot.store(slot, Ordering::Relaxed);
         cell.write.store(write, Ordering::Relaxed);
-        cell.forks.store(self.forks(), Ordering::Relaxed);
-        let handle = cell.reuse_count.load(Ordering::Relaxed) << INDEX_BITS | (index + 1);
+        cell.forks.store(self.fork_count(), Ordering::Relaxed);
+        let handle = cell.reuse_count.load(Ordering::Relaxed) << HANDLE_INDEX_BITS | (index + 1);
         *held = state(handle);
         cell.handle.store(handle, Ordering::Release);
         Ok(handle)
@@ -163,14 +163,14 @@ impl<T: Default> SessionTable<T> {
             return Ok(index);
         }
         let index = free.used;
-        let (cells, length) = if index < INITIAL_CELLS {
-            (&self.initial_cells, INITIAL_CELLS)
+        let (cells, length) = if index < INITIAL_CELL_COUNT {
+            (&self.initial_cells, INITIAL_CELL_COUNT)
         } else {
             let rows = self.rows.get_or_init(|| (0..MAX_ROWS).map(|_| Row::new()).collect());
             (rows.get((index / CELLS_PER_ROW) as usize).ok_or(Error::SessionCount)?, CELLS_PER_ROW)
         };
         if cells.get().is_none() {
-            heap::check_allocation(MIN_FREE_MEMORY)?;
+            heap::check_allocation(MIN_FREE_MEMORY_BYTES)?;
             cells.get_or_init(|| (0..length).map(|_| SessionCell::new()).collect());
         }
         free.used += 1;
@@ -193,7 +193,7 @@ impl<T: Default> SessionTable<T> {
                 drop(state);
                 let mut free = self.free.write();
                 cell.next_free.store(free.first, Ordering::Relaxed);
-                free.first = handle & ((1 << INDEX_BITS) - 1);
+                free.first = handle & ((1 << HANDLE_INDEX_BITS) - 1);
             }
             // A thread of the parent process held the cell's lock during the fork, so it will never be released. Close
             // the session and leak the cell.
@@ -229,7 +229,7 @@ impl<T: Default> SessionTable<T> {
 
     /// Returns the number of forks that led to this process. Anything created at a lower count was inherited from a
     /// parent.
-    pub fn forks(&self) -> u64 {
+    pub fn fork_count(&self) -> u64 {
         self.forks.load(Ordering::Relaxed)
     }
 
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_held_over_a_fork_fails_and_does_not_hang() {
+    fn session_locked_across_fork_fails_instead_of_hanging() {
         let table = SessionTable::new();
         let handle = insert(&table, 0);
         let _held = table.lock(handle).unwrap();

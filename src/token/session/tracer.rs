@@ -11,7 +11,7 @@ use strongroom_base::warning::print_warning;
 use strongroom_model::config::{self, Config};
 
 static TRACE_ENABLED: AtomicBool = AtomicBool::new(false);
-static SINK: OnceLock<Option<LogSink>> = OnceLock::new();
+static TRACE_SINK: OnceLock<Option<LogSink>> = OnceLock::new();
 
 /// Whether calls are traced.
 #[inline(always)]
@@ -22,21 +22,21 @@ pub fn is_enabled() -> bool {
 /// Starts tracing if `STRONGROOM_TRACE` is set. Called by functions that may run before C_Initialize.
 pub fn start_from_environment() {
     if let Some(path) = config::variable("STRONGROOM_TRACE") {
-        start(Path::new(&path));
+        start_tracing(Path::new(&path));
     }
 }
 
 /// Starts tracing if the configuration enables it, unless it is already on.
 pub fn install(config: &Config) {
     if let Some(path) = &config.trace {
-        start(path);
+        start_tracing(path);
     }
 }
 
 /// Starts tracing to `path`. The first destination is kept for the life of the process. A file that cannot be opened is
 /// reported once on standard error.
-fn start(path: &Path) {
-    let sink = SINK.get_or_init(|| {
+fn start_tracing(path: &Path) {
+    let sink = TRACE_SINK.get_or_init(|| {
         let opened = LogSink::open(path, 0o600);
         opened
             .inspect_err(|error| {
@@ -51,7 +51,7 @@ fn start(path: &Path) {
 
 /// Writes one line. Never fails: a call must not fail because of its trace.
 pub fn write(line: &str) {
-    if let Some(Some(sink)) = SINK.get() {
+    if let Some(Some(sink)) = TRACE_SINK.get() {
         sink.write(line);
     }
 }

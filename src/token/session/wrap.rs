@@ -46,7 +46,7 @@ impl<'a> AuthorizedWrap<'a> {
         let wrap = mechanism.wrap.ok_or(Error::MechanismInvalid)?;
         let wanted = KeyUse { generates_nonce, ..KeyUse::new(mechanism, CKA_WRAP, params) };
         let wrapping = session.key_for_use(login, wrapping_key, &wanted).map_err(to_wrapping_key_error)?;
-        let key = token.key_to_wrap(access, key, &wrapping, params.intermediate_key_bits())?;
+        let key = token.get_key_to_wrap(access, key, &wrapping, params.intermediate_key_bits())?;
         let plain = key::encode_for_wrapping(&key)?;
         Ok(AuthorizedWrap { token, access, mechanism, wrap, wrapping, key, plain })
     }
@@ -126,7 +126,7 @@ impl Library {
     ) -> Result<bool> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let (mechanism, allowed) = (wrapping.mechanism, session.slot.token.allowed());
+        let (mechanism, allowed) = (wrapping.mechanism, session.slot.token.relaxed_rules());
         let generates_nonce = message.fixed_bits.is_some();
         if !generates_nonce && mechanism.check_enabled(allowed, 0).is_ok() {
             mechanism.check_enabled(allowed, CKF_WRAP).map_err(|_| Error::MechanismParamInvalid)?;

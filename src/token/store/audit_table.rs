@@ -22,12 +22,12 @@ pub type AuditLine = (u64, Option<Vec<u8>>);
 
 impl WriteTransaction<'_> {
     /// The end of the log as this transaction sees it.
-    pub fn tip(&self) -> AuditTip {
+    pub fn audit_tip(&self) -> AuditTip {
         self.state.log
     }
 
     /// Appends a line to the audit log.
-    pub fn append(&mut self, line: Vec<u8>) -> Result<()> {
+    pub fn append_audit_line(&mut self, line: Vec<u8>) -> Result<()> {
         self.check_state()?;
         let tip = self.state.log.advance(&line);
         let mut statement =
@@ -44,7 +44,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Reads an audit line as this transaction sees it. Returns `None` if it is missing or fails to decrypt.
-    pub fn line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
+    pub fn read_audit_line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
         let mut statement =
             self.connection.prepare_cached("SELECT body FROM audit WHERE sequence = ?").map_err(sql_error)?;
         let body = statement.query_row([sequence as i64], |row| row.get::<_, Vec<u8>>(0)).optional();
@@ -62,7 +62,7 @@ impl WriteTransaction<'_> {
     }
 
     /// The lines that this transaction added.
-    pub fn lines(&self) -> &[Vec<u8>] {
+    pub fn audit_lines(&self) -> &[Vec<u8>] {
         &self.audit_lines
     }
 }
@@ -93,10 +93,10 @@ impl Store {
     }
 
     /// Returns up to `limit` audit lines, starting at sequence number `from`.
-    pub fn lines(&self, from: u64, limit: usize) -> Result<Vec<AuditLine>> {
+    pub fn audit_lines(&self, from: u64, limit: usize) -> Result<Vec<AuditLine>> {
         let from = i64::try_from(from).map_err(|_| Error::ArgumentsBad)?;
         self.read(|connection| {
-            let mut lines = Vec::new();
+            let mut audit_lines = Vec::new();
             let mut statement = connection
                 .prepare_cached(
                     "SELECT sequence, body FROM audit WHERE sequence >= ? ORDER BY sequence LIMIT ?",
@@ -106,9 +106,9 @@ impl Store {
             while let Some(row) = rows.next().map_err(sql_error)? {
                 let sequence = row.get::<_, i64>(0).map_err(sql_error)? as u64;
                 let body: Vec<u8> = row.get(1).map_err(sql_error)?;
-                lines.push((sequence, encryption::decrypt_audit_line(&self.keys, sequence, &body)));
+                audit_lines.push((sequence, encryption::decrypt_audit_line(&self.keys, sequence, &body)));
             }
-            Ok(lines)
+            Ok(audit_lines)
         })
     }
 }

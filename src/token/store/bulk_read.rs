@@ -4,8 +4,8 @@
 //! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
 //! Repeating that for each record would make the cost of a listing grow faster than the number of records.
 
-use super::export::{keys_of, terms_of};
-use super::search::select_with_row;
+use super::export::{read_search_terms, read_wrapped_keys};
+use super::search::select_record_with_row_id;
 use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
 use rusqlite::Connection;
 use strongroom_base::error::{Error, Result};
@@ -26,7 +26,7 @@ impl Store {
         mut ids: Vec<Id>,
         visit: &mut dyn FnMut(Id, LoadResult) -> Result<()>,
     ) -> Result<()> {
-        ids.sort_unstable_by_key(|id| (digest::bucket(*id), id.0));
+        ids.sort_unstable_by_key(|id| (digest::bucket_number_of(*id), id.0));
         let mut checked = None;
         for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
             // `visit` may also read the file, so it is called after the transaction ends.
@@ -50,17 +50,21 @@ impl Store {
         id: Id,
         checked: &mut Option<(u16, Result<digest::VerifiedBucket>)>,
     ) -> LoadResult {
-        let number = digest::bucket(id);
+        let number = digest::bucket_number_of(id);
         checked.take_if(|(last, _)| *last != number);
         let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
         let bucket = bucket.as_ref().map_err(|error| *error)?;
-        let Some((record, element, row_id)) = select_with_row(connection, kind, id)? else {
+        let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
             digest::check_absent(connection, kind, id)?;
             return Ok(None);
         };
         bucket.check_contains(id, &element)?;
-        let row = RecordRow { keys: keys_of(connection, id)?, terms: terms_of(connection, id)?, record };
-        digest::check_element_of(&self.keys, &row, &element)?;
+        let row = RecordRow {
+            keys: read_wrapped_keys(connection, id)?,
+            terms: read_search_terms(connection, id)?,
+            record,
+        };
+        digest::check_row_element(&self.keys, &row, &element)?;
         Ok(Some((row, row_id)))
     }
 

@@ -8,7 +8,7 @@ use super::format;
 use super::key_slot::KeySlotKey;
 use super::read_records::{ReadRecords, RecordSource};
 use super::replica;
-use super::{BodyKey, ChangeSet, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, select};
+use super::{BodyKey, ChangeSet, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, select_record};
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
@@ -88,7 +88,7 @@ pub struct WriteTransaction<'a> {
 }
 
 /// Runs `f` in one write transaction and commits it.
-pub fn transact<T>(
+pub fn with_write_transaction<T>(
     connection: &Connection,
     keys: &StoreKeys,
     f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
@@ -156,8 +156,8 @@ pub fn run_in_transaction<T>(
 
 impl WriteTransaction<'_> {
     /// Deletes the file's contents and initialises a new token with this transaction's keys.
-    pub(super) fn clear(&mut self, wrapping: &KeySlotKey) -> Result<()> {
-        for table in format::TABLES {
+    pub(super) fn reset_to_new_token(&mut self, wrapping: &KeySlotKey) -> Result<()> {
+        for table in format::TABLES_CLEARED_ON_INIT {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
         self.state = StateRow::default();
@@ -179,13 +179,13 @@ impl WriteTransaction<'_> {
     }
 
     /// Loads and verifies a record as this transaction sees it, along with its stored digest element.
-    fn load_stored(&self, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
+    fn load_with_digest_element(&self, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
         let bucket = self.check_bucket(id)?;
-        let Some((record, element)) = select(self.connection, kind, id)? else { return Ok(None) };
+        let Some((record, element)) = select_record(self.connection, kind, id)? else { return Ok(None) };
         if !self.modified_ids.contains(&(kind, id)) {
             match bucket {
                 Some(bucket) => bucket.check_contains(id, &element)?,
-                None => digest::check_indexed(self.connection, id, &element)?,
+                None => digest::check_element_is_indexed(self.connection, id, &element)?,
             }
             digest::check_element(self.connection, self.keys, &record, &element)?;
         }
@@ -195,7 +195,7 @@ impl WriteTransaction<'_> {
     /// Verifies the digest bucket that contains `id`. Returns `None` if this transaction has already modified the
     /// bucket, because the bucket was verified before that modification.
     fn check_bucket(&self, id: Id) -> Result<Option<digest::VerifiedBucket>> {
-        match self.modified_buckets.contains(&digest::bucket(id)) {
+        match self.modified_buckets.contains(&digest::bucket_number_of(id)) {
             true => Ok(None),
             false => digest::check_bucket(self.connection, id).map(Some),
         }
@@ -210,7 +210,7 @@ impl WriteTransaction<'_> {
     /// The headers of all objects of an owner.
     pub fn objects_owned_by(&mut self, owner: Id) -> Result<Vec<RecordHeader>> {
         let mut found = Vec::new();
-        super::search::search(self.connection, RecordKind::Object, owner, &[], &mut found)?;
+        super::search::append_matching_records(self.connection, RecordKind::Object, owner, &[], &mut found)?;
         Ok(found)
     }
 
@@ -227,14 +227,14 @@ impl WriteTransaction<'_> {
     /// Marks a record as about to be modified, and saves its current digest element. Verifies the record on first use.
     pub(super) fn mark_modified(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
         self.check_state()?;
-        let stored = self.load_stored(kind, id)?;
+        let stored = self.load_with_digest_element(kind, id)?;
         self.account_generation.1 |= kind != RecordKind::Object;
         if self.modified_ids.insert((kind, id)) {
             let old = stored
                 .as_ref()
                 .map_or(Ok(DigestSum::default()), |(_, element)| DigestSum::from_bytes(element))?;
             self.modified_records.push((kind, id, old));
-            self.modified_buckets.insert(digest::bucket(id));
+            self.modified_buckets.insert(digest::bucket_number_of(id));
         }
         Ok(stored.map(|(record, _)| record.header))
     }
@@ -278,10 +278,10 @@ impl WriteTransaction<'_> {
         let (mut terms, mut sums) = (Vec::new(), BTreeMap::new());
         for row in rows {
             let header = row.record.header;
-            let bucket = digest::bucket(header.id);
+            let bucket = digest::bucket_number_of(header.id);
             self.check_bucket(header.id)?;
             self.modified_buckets.insert(bucket);
-            let element = digest::element_of(self.keys, row)?;
+            let element = digest::compute_row_element(self.keys, row)?;
             self.insert_with_element(&header, &row.record.body, &element.to_bytes())?;
             self.insert_keys(row)?;
             terms.extend(row.terms.iter().map(|term| (*term, header.id)));
@@ -326,7 +326,7 @@ impl WriteTransaction<'_> {
             header.version = (current_version / VERSIONS_PER_OWNER + 1) * VERSIONS_PER_OWNER;
         }
         let body = encryption::encrypt_record(self.keys, &header, key, plain)?;
-        self.insert(&header, &body)?;
+        self.insert_record_row(&header, &body)?;
         let mut delete =
             self.connection.prepare_cached("DELETE FROM terms WHERE object = ?").map_err(sql_error)?;
         delete.execute([header.id.0]).map_err(sql_error)?;
@@ -334,7 +334,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Writes a record's row. Its digest element is filled in at the end of the transaction.
-    pub(super) fn insert(&self, header: &RecordHeader, body: &[u8]) -> Result<()> {
+    pub(super) fn insert_record_row(&self, header: &RecordHeader, body: &[u8]) -> Result<()> {
         self.insert_with_element(header, body, b"")
     }
 
@@ -353,7 +353,7 @@ impl WriteTransaction<'_> {
             header.author.0,
             header.owner.0,
             header.flags,
-            digest::bucket(header.id),
+            digest::bucket_number_of(header.id),
             element,
             body
         ]);
@@ -371,14 +371,14 @@ impl WriteTransaction<'_> {
         self.mark_modified(RecordKind::Object, object)?;
         let query = "DELETE FROM terms WHERE term = ? AND object = ?";
         let mut delete = self.connection.prepare_cached(query).map_err(sql_error)?;
-        delete.execute(params![self.keys.term(scope, term), object.0]).map(drop).map_err(sql_error)
+        delete.execute(params![self.keys.index_entry(scope, term), object.0]).map(drop).map_err(sql_error)
     }
 
     fn write_terms(&self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
         let mut insert =
             self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql_error)?;
         for term in terms {
-            insert.execute(params![self.keys.term(scope, term), object.0]).map_err(sql_error)?;
+            insert.execute(params![self.keys.index_entry(scope, term), object.0]).map_err(sql_error)?;
         }
         Ok(())
     }
@@ -433,7 +433,7 @@ impl WriteTransaction<'_> {
     /// tombstone (kind `Gone`), so that the other members delete it too.
     pub fn remove(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         let Some(old) = self.mark_modified(kind, id)? else { return Ok(()) };
-        self.erase(kind, id)?;
+        self.erase_record_rows(kind, id)?;
         if self.member.is_some() { self.put_tombstone(old) } else { Ok(()) }
     }
 
@@ -447,7 +447,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Removes the rows of a record that was passed to `mark_modified`.
-    pub(super) fn erase(&mut self, kind: RecordKind, id: Id) -> Result<()> {
+    pub(super) fn erase_record_rows(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         self.erase_keys_and_terms(id)?;
         let mut statement = self
             .connection
@@ -469,9 +469,9 @@ impl WriteTransaction<'_> {
         self.modified_ids.clear();
         self.modified_buckets.clear();
         for (kind, id, old) in std::mem::take(&mut self.modified_records) {
-            let new = match select(self.connection, kind, id)? {
+            let new = match select_record(self.connection, kind, id)? {
                 Some((record, _)) => {
-                    let new = digest::element(self.connection, self.keys, &record)?;
+                    let new = digest::compute_element(self.connection, self.keys, &record)?;
                     let mut statement = self
                         .connection
                         .prepare_cached("UPDATE records SET element = ? WHERE kind = ? AND id = ?")
@@ -528,14 +528,14 @@ impl RecordSource for WriteTransaction<'_> {
         f(self.connection)
     }
 
-    fn is_changed(&self, kind: RecordKind, id: Id) -> bool {
+    fn is_modified_in_transaction(&self, kind: RecordKind, id: Id) -> bool {
         self.modified_ids.contains(&(kind, id))
     }
 }
 
 impl ReadRecords for WriteTransaction<'_> {
     fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
-        Ok(self.load_stored(kind, id)?.map(|(record, _)| record))
+        Ok(self.load_with_digest_element(kind, id)?.map(|(record, _)| record))
     }
 
     fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
@@ -562,7 +562,7 @@ pub fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Opti
 }
 
 /// Returns the change log entries after sequence number `since`.
-pub fn changes(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
+pub fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
     StateRow::load(connection, keys)?;
     // Each subquery is a single B-tree lookup. With `min` and `max` in one query, SQLite would scan all rows.
     let bounds =
@@ -570,20 +570,20 @@ pub fn changes(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<
     let mut bounds = connection.prepare_cached(bounds).map_err(sql_error)?;
     let (oldest, newest): (i64, i64) =
         bounds.query_row([], |row| Ok((row.get(0)?, row.get(1)?))).map_err(sql_error)?;
-    let mut changes = ChangeSet { upto: newest as u64, ..ChangeSet::default() };
-    if since == u64::MAX || since == changes.upto {
-        return Ok(changes);
+    let mut change_set = ChangeSet { upto: newest as u64, ..ChangeSet::default() };
+    if since == u64::MAX || since == change_set.upto {
+        return Ok(change_set);
     }
-    if since > changes.upto || since + 1 < oldest as u64 {
-        changes.reset = true;
-        return Ok(changes);
+    if since > change_set.upto || since + 1 < oldest as u64 {
+        change_set.reset = true;
+        return Ok(change_set);
     }
     let mut statement =
         connection.prepare_cached("SELECT kind, id FROM changes WHERE seq > ?").map_err(sql_error)?;
     let mut rows = statement.query([since as i64]).map_err(sql_error)?;
     while let Some(row) = rows.next().map_err(sql_error)? {
         let kind = RecordKind::from_row(row.get(0).map_err(sql_error)?)?;
-        changes.records.push((kind, row.get(1).map(Id).map_err(sql_error)?));
+        change_set.records.push((kind, row.get(1).map(Id).map_err(sql_error)?));
     }
-    Ok(changes)
+    Ok(change_set)
 }

@@ -4,7 +4,7 @@
 //! closed before a fork, because the child would rely on file locks that it does not inherit. `vfork` and `posix_spawn`
 //! do not incur this cost.
 
-use super::{READER_TIMEOUT, busy, vfs};
+use super::{WAL_PURGE_READER_TIMEOUT, busy, vfs};
 use rusqlite::config::DbConfig;
 use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
@@ -18,7 +18,7 @@ use strongroom_base::lock::{Rank, RwLock};
 
 /// Read-locked while a connection is in use, and write-locked around a fork: SQLite's locks and mappings must not be
 /// carried into a child.
-pub static FORK_GATE: RwLock<()> = RwLock::new(Rank::StoreGate, ());
+pub static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
 /// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
 /// `false` after ten seconds, or after one second inside [`busy::with_short_timeout`].
@@ -43,7 +43,7 @@ thread_local! {
 
 /// Runs `f` without logging disk-full errors. Use it when `f` retries after such an error and reports the final result
 /// itself.
-pub fn expecting_full_disk<T>(f: impl FnOnce() -> T) -> T {
+pub fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
     let before = EXPECTS_FULL_DISK.replace(true);
     let result = f();
     EXPECTS_FULL_DISK.set(before);
@@ -57,7 +57,7 @@ pub fn disk_full_error(reason: impl Display) -> Error {
 
 /// Converts a SQLite error to a PKCS#11 error, and logs the reason.
 pub fn sql_error(error: rusqlite::Error) -> Error {
-    if let Some(refused) = vfs::conflict() {
+    if let Some(refused) = vfs::last_wal_conflict() {
         return refused;
     }
     let mapped = match error.sqlite_error_code() {
@@ -100,7 +100,8 @@ pub fn io_error(path: &Path, error: &std::io::Error) -> Error {
 /// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
 /// other files.
 pub fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
-    let connection = Connection::open_with_flags_and_vfs(path, flags, vfs::name()?).map_err(sql_error)?;
+    let connection =
+        Connection::open_with_flags_and_vfs(path, flags, vfs::register_and_get_name()?).map_err(sql_error)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
     Ok(connection)
 }
@@ -145,7 +146,7 @@ pub fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>>
 /// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no
 /// new space. The WAL is not truncated, so that other files cannot take its disk space.
 pub fn restart_wal(connection: &mut Connection) {
-    let _ = connection.busy_timeout(READER_TIMEOUT);
+    let _ = connection.busy_timeout(WAL_PURGE_READER_TIMEOUT);
     let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
     let _ = connection.busy_handler(Some(wait_for_writer));
 }

@@ -6,7 +6,7 @@ use super::connection::{
 use super::library_claim::LibraryClaim;
 use super::location::{self, FileId, file_id};
 use super::new_file::{create_directory, create_file};
-use super::reader::{self, FileStamps, Reader, write_access_error};
+use super::reader::{self, Reader, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::{check_no_leftover_wal, sync_parent_directory, temp_path_for};
 use super::{format, vfs};
@@ -48,28 +48,30 @@ impl Connector {
     /// Opens the file and checks its format, and returns the reader used for that. Returns `TokenNotRecognized` if it
     /// is not a token file or has a newer format.
     pub fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
-        location::check(config)?;
-        let mut connector = Connector::at(&config.path);
+        location::check_location_is_safe(config)?;
+        let mut connector = Connector::for_path(&config.path);
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let reader = connector.reader().map_err(|error| match error {
                 Error::TokenNotRecognized | Error::DeviceRemoved => error,
                 _ => Error::TokenNotRecognized
                     .because(format_args!("{}: the token file cannot be opened", connector.path.display())),
             })?;
-            if let Some(checked) = reader.read(|connection| format::check(connection, &connector.path)) {
+            if let Some(checked) =
+                reader.read(|connection| format::check_format_supported(connection, &connector.path))
+            {
                 checked?;
                 connector.file = file_id(&connector.path).ok();
                 return Ok((connector, reader));
             }
         }
-        Err(connector.too_many_retries_error())
+        Err(connector.build_too_many_retries_error())
     }
 
     /// Creates a file under a temporary name, calls `fill` to write its content, and moves it into place atomically.
     /// Opens no connection afterwards, because nothing may fail once the file exists. Returns `DeviceError` if an
     /// earlier file's WAL is still next to the path.
     pub fn create(config: &SlotConfig, fill: impl FnOnce(&Connection) -> Result<()>) -> Result<Connector> {
-        location::check(config)?;
+        location::check_location_is_safe(config)?;
         let path = &config.path;
         let failed = |e: std::io::Error| io_error(path, &e);
         if let Some(directory) = path.parent() {
@@ -107,10 +109,10 @@ impl Connector {
             leftover.push(suffix);
             let _ = fs::remove_file(leftover);
         }
-        result.map(|()| Connector { file: file_id(path).ok(), ..Connector::at(path) })
+        result.map(|()| Connector { file: file_id(path).ok(), ..Connector::for_path(path) })
     }
 
-    fn at(path: &Path) -> Connector {
+    fn for_path(path: &Path) -> Connector {
         let resolved_path = super::real_path(path).unwrap_or_else(|_| path.to_owned());
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
@@ -136,7 +138,7 @@ impl Connector {
 
     /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.
     pub fn is_sole_user_of_unlinked_wal(&self) -> bool {
-        self.file.is_some_and(|file| vfs::holds_unlinked_wal_alone(|one| one == file))
+        self.file.is_some_and(|file| vfs::is_only_user_of_unlinked_wal(|one| one == file))
     }
 
     /// Returns whether this process currently lacks write access to the file.
@@ -155,7 +157,7 @@ impl Connector {
     }
 
     /// The disk space reserved for this token.
-    pub fn reserve(&self) -> DiskReserve {
+    pub fn disk_reserve(&self) -> DiskReserve {
         DiskReserve::of(&self.resolved_path)
     }
 
@@ -170,7 +172,7 @@ impl Connector {
         let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
         // Registering the custom VFS also installs the file descriptor checks. Connections that use a built-in VFS need
         // these checks too.
-        vfs::name()?;
+        vfs::register_and_get_name()?;
         // Detect file descriptors that the application has closed, so that SQLite does not reuse one from its cache.
         vfs::check_descriptors();
         self.claim.acquire(&self.path)?;
@@ -204,7 +206,7 @@ impl Connector {
         let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
         let probe = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
         if probe.is_err()
-            && let Some(refusal) = vfs::conflict()
+            && let Some(refusal) = vfs::last_wal_conflict()
         {
             return Err(refusal);
         }
@@ -221,24 +223,24 @@ impl Connector {
             }
             std::thread::sleep(RETRY_INTERVAL);
         }
-        Err(self.too_many_retries_error())
+        Err(self.build_too_many_retries_error())
     }
 
     /// Opens a read-only reader that uses other processes' WAL index, or no index if the files are idle. Returns `None`
     /// if neither is possible right now.
     fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<Reader>> {
-        if let Some(unreadable) = reader::unreadable_sidecar(&self.resolved_path) {
+        if let Some(unreadable) = reader::find_unreadable_wal_file(&self.resolved_path) {
             // Another process may have just created this file and not yet set its mode.
             return if attempt < MAX_WAL_INDEX_ATTEMPTS {
                 Ok(None)
             } else {
-                Err(reader::unreadable_sidecar_error(&self.resolved_path, &unreadable))
+                Err(reader::build_unreadable_wal_error(&self.resolved_path, &unreadable))
             };
         }
-        let files = FileStamps::of(&self.resolved_path);
+        let files = TokenFilesSnapshot::of(&self.resolved_path);
         let needs_index =
             files.has_wal_content() && files.has_wal_index() && attempt < MAX_WAL_INDEX_ATTEMPTS;
-        if !needs_index && files.are_settled() {
+        if !needs_index && files.is_next_change_detectable() {
             return Ok(Some(Reader::with_file_stamps(
                 &self.resolved_path,
                 self.connect_without_locks(files.has_wal_content())?,
@@ -248,7 +250,7 @@ impl Connector {
         if files.has_wal_index() { self.open_reader_with_shared_index() } else { Ok(None) }
     }
 
-    pub fn too_many_retries_error(&self) -> Error {
+    pub fn build_too_many_retries_error(&self) -> Error {
         Error::FunctionFailed.because(format_args!(
             "{}: cannot get a consistent read: this process has no write access to the directory, and other \
              processes change the file too often",
@@ -260,7 +262,7 @@ impl Connector {
     /// now.
     fn open_reader_with_shared_index(&self) -> Result<Option<Reader>> {
         // This parameter stops SQLite from creating a WAL index, which other processes might be unable to write.
-        let file = uri(&self.resolved_path, "readonly_shm=1");
+        let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
         let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
         let reader = Reader::with_shared_index(&self.resolved_path, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
@@ -270,7 +272,7 @@ impl Connector {
     fn connect_without_locks(&self, with_wal: bool) -> Result<Connection> {
         let mode = OpenFlags::SQLITE_OPEN_READ_ONLY;
         if !with_wal {
-            return self.connect(&uri(&self.resolved_path, "immutable=1"), mode, None);
+            return self.connect(&build_sqlite_uri(&self.resolved_path, "immutable=1"), mode, None);
         }
         let connection = self.connect(&self.resolved_path, mode, Some("unix-none"))?;
         connection.query_row("PRAGMA locking_mode = EXCLUSIVE", [], |_| Ok(())).map_err(sql_error)?;
@@ -301,7 +303,7 @@ impl Connector {
                  PRAGMA trusted_schema = OFF; \
                  PRAGMA journal_size_limit = {}; PRAGMA max_page_count = {};",
                 DEFAULT_CHECKPOINT_PAGES * 4096,
-                vfs::MAX_PAGES
+                vfs::MAX_DATABASE_PAGES
             ))
             .map_err(sql_error)?;
         format::migrate(&connection)?;
@@ -310,7 +312,7 @@ impl Connector {
 }
 
 /// Builds a SQLite URI from a path and a query parameter.
-fn uri(path: &Path, parameter: &str) -> PathBuf {
+fn build_sqlite_uri(path: &Path, parameter: &str) -> PathBuf {
     let mut name = b"file:".to_vec();
     for byte in path.as_os_str().as_bytes() {
         match byte {

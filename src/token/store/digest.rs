@@ -69,7 +69,7 @@ impl DigestSum {
     }
 }
 
-pub fn bucket(id: Id) -> u16 {
+pub fn bucket_number_of(id: Id) -> u16 {
     u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKET_COUNT
 }
 
@@ -83,7 +83,7 @@ fn root_contribution(keys: &StoreKeys, bucket: u16, sum: DigestSum) -> DigestSum
 }
 
 /// Computes a record's digest element, which covers everything stored for the record.
-pub fn element(connection: &Connection, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
+pub fn compute_element(connection: &Connection, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
     let mut attached = AttachmentHasher::new();
     for query in [
         "SELECT holder, wrapped FROM keys WHERE object = ? ORDER BY holder",
@@ -99,7 +99,7 @@ pub fn element(connection: &Connection, keys: &StoreKeys, record: &Record) -> Re
         }
         attached.end_list();
     }
-    attached.element(keys, record)
+    attached.compute_element(keys, record)
 }
 
 /// Hashes the rows attached to a record: its wrapped keys sorted by grantee, then its sorted terms.
@@ -119,7 +119,7 @@ impl AttachmentHasher {
         self.0.update(b"|");
     }
 
-    fn element(mut self, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
+    fn compute_element(mut self, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
         let mut attached = [0; 32];
         self.0.finish(&mut attached);
         let header = header_bytes(&record.header);
@@ -128,7 +128,7 @@ impl AttachmentHasher {
 }
 
 /// Like [`element`], for a record in memory. Its keys and terms must be sorted as in the file.
-pub fn element_of(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
+pub fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
     let mut attached = AttachmentHasher::new();
     for (grantee, wrapped) in &row.keys {
         attached.add(&grantee.0);
@@ -140,17 +140,17 @@ pub fn element_of(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
         attached.add(b"");
     }
     attached.end_list();
-    attached.element(keys, &row.record)
+    attached.compute_element(keys, &row.record)
 }
 
 /// Computes the root from these bucket sums.
-pub fn root_of(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
+pub fn compute_root(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
     sums.into_iter()
         .fold(DigestSum::default(), |root, (bucket, sum)| root.plus(root_contribution(keys, bucket, sum)))
 }
 
 /// The sum of a bucket as stored in the table `digest`.
-fn stored_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
+fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
     let mut statement =
         connection.prepare_cached("SELECT sum FROM digest WHERE bucket = ?").map_err(sql_error)?;
     let sum = statement.query_row([bucket], |row| row.get(0)).optional().map_err(sql_error)?;
@@ -166,18 +166,22 @@ pub struct VerifiedBucket(Vec<DigestSum>);
 impl VerifiedBucket {
     /// Returns `DeviceError` if the record's stored digest element is not in this bucket.
     pub fn check_contains(&self, id: Id, stored: &[u8]) -> Result<()> {
-        if self.0.contains(&DigestSum::from_bytes(stored)?) { Ok(()) } else { Err(not_in_bucket(id)) }
+        if self.0.contains(&DigestSum::from_bytes(stored)?) {
+            Ok(())
+        } else {
+            Err(build_altered_record_error(id))
+        }
     }
 }
 
-fn not_in_bucket(id: Id) -> Error {
+fn build_altered_record_error(id: Id) -> Error {
     Error::DeviceError.because(format_args!("record {id} was altered"))
 }
 
 /// Verifies the bucket of `id` against its stored sum. Returns `DeviceError` if a record was deleted, added or rolled
 /// back.
 pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
-    let bucket = bucket(id);
+    let bucket = bucket_number_of(id);
     let mut statement =
         connection.prepare_cached("SELECT element FROM records WHERE bucket = ?").map_err(sql_error)?;
     let mut rows = statement.query([bucket]).map_err(sql_error)?;
@@ -187,7 +191,7 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
         sum = sum.plus(element);
         elements.push(element);
     }
-    if stored_sum(connection, bucket)? != sum {
+    if read_bucket_sum(connection, bucket)? != sum {
         return Err(Error::DeviceError.because(format_args!(
             "integrity check failed: the records in digest bucket {bucket} of the token file were altered"
         )));
@@ -197,13 +201,13 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
 
 /// Checks that the bucket index contains the record's stored digest element. Used instead of
 /// [`VerifiedBucket::check_contains`] when the bucket was not read, or the transaction has modified it.
-pub fn check_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
+pub fn check_element_is_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
-    if statement.exists(params![bucket(id), stored]).map_err(sql_error)? {
+    if statement.exists(params![bucket_number_of(id), stored]).map_err(sql_error)? {
         Ok(())
     } else {
-        Err(not_in_bucket(id))
+        Err(build_altered_record_error(id))
     }
 }
 
@@ -213,7 +217,7 @@ pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result
     let query =
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
-    if statement.exists(params![bucket(id), kind as u8, id.0]).map_err(sql_error)? {
+    if statement.exists(params![bucket_number_of(id), kind as u8, id.0]).map_err(sql_error)? {
         return Err(
             Error::DeviceError.because(format_args!("record {id} exists, but its index entry is damaged"))
         );
@@ -228,22 +232,22 @@ pub fn check_element(
     record: &Record,
     stored: &[u8],
 ) -> Result<()> {
-    if element(connection, keys, record)? != DigestSum::from_bytes(stored)? {
+    if compute_element(connection, keys, record)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", record.header.id)));
     }
     Ok(())
 }
 
 /// As [`check_element`], for a record that was read with its keys and terms.
-pub fn check_element_of(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
-    if element_of(keys, row)? != DigestSum::from_bytes(stored)? {
+pub fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
+    if compute_row_element(keys, row)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", row.record.header.id)));
     }
     Ok(())
 }
 
 /// The root, computed from the table `digest`.
-pub fn sum_of_buckets(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
+pub fn compute_root_from_table(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
     let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql_error)?;
     let mut rows = statement.query([]).map_err(sql_error)?;
     let mut root = DigestSum::default();
@@ -317,8 +321,8 @@ impl StateRow {
         old: DigestSum,
         new: DigestSum,
     ) -> Result<()> {
-        let bucket = bucket(id);
-        let before = stored_sum(connection, bucket)?;
+        let bucket = bucket_number_of(id);
+        let before = read_bucket_sum(connection, bucket)?;
         let after = before.minus(old).plus(new);
         let mut statement = connection
             .prepare_cached("INSERT OR REPLACE INTO digest (bucket, sum) VALUES (?, ?)")
@@ -339,7 +343,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sums_form_a_group(a in any::<[u64; 4]>(), b in any::<[u64; 4]>(), c in any::<[u64; 4]>()) {
+        fn digest_sum_addition_is_invertible_commutative_and_associative(a in any::<[u64; 4]>(), b in any::<[u64; 4]>(), c in any::<[u64; 4]>()) {
             let (a, b, c) = (DigestSum(a), DigestSum(b), DigestSum(c));
             prop_assert_eq!(a.plus(b).minus(b), a);
             prop_assert_eq!(a.plus(b), b.plus(a));

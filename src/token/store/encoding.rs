@@ -35,11 +35,11 @@ impl RecordRow {
     /// length-prefixed wrapped key, term count, and each term (16). Lengths and counts are little-endian `u32`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.record.header.to_bytes().to_vec();
-        put_with_length(&mut out, &self.record.body);
+        append_length_prefixed(&mut out, &self.record.body);
         out.extend_from_slice(&encode_length(self.keys.len()));
         for (holder, wrapped) in &self.keys {
             out.extend_from_slice(&holder.0);
-            put_with_length(&mut out, wrapped);
+            append_length_prefixed(&mut out, wrapped);
         }
         out.extend_from_slice(&encode_length(self.terms.len()));
         self.terms.iter().for_each(|term| out.extend_from_slice(term));
@@ -49,15 +49,15 @@ impl RecordRow {
     /// Decodes a record. Returns `None` unless the input is exactly one record.
     pub fn decode(bytes: &[u8]) -> Option<RecordRow> {
         let mut rest = Cursor(bytes);
-        let header = RecordHeader::from_bytes(&rest.take()?).ok()?;
-        let record = Record { header, body: rest.bytes()?.to_vec() };
+        let header = RecordHeader::from_bytes(&rest.read_array()?).ok()?;
+        let record = Record { header, body: rest.read_length_prefixed()?.to_vec() };
         let mut keys = Vec::new();
         for _ in 0..rest.read_u32()? {
-            keys.push((Id(rest.take()?), rest.bytes()?.to_vec()));
+            keys.push((Id(rest.read_array()?), rest.read_length_prefixed()?.to_vec()));
         }
         let mut terms = Vec::new();
         for _ in 0..rest.read_u32()? {
-            terms.push(rest.take()?);
+            terms.push(rest.read_array()?);
         }
         rest.0.is_empty().then_some(RecordRow { record, keys, terms })
     }
@@ -65,14 +65,14 @@ impl RecordRow {
     /// Encodes several records, each with a length prefix.
     pub fn encode_all(rows: &[RecordRow]) -> Vec<u8> {
         let mut out = Vec::new();
-        rows.iter().for_each(|row| put_with_length(&mut out, &row.encode()));
+        rows.iter().for_each(|row| append_length_prefixed(&mut out, &row.encode()));
         out
     }
 
     pub fn decode_all(bytes: &[u8]) -> Option<Vec<RecordRow>> {
         let (mut rest, mut rows) = (Cursor(bytes), Vec::new());
         while !rest.0.is_empty() {
-            rows.push(RecordRow::decode(rest.bytes()?)?);
+            rows.push(RecordRow::decode(rest.read_length_prefixed()?)?);
         }
         Some(rows)
     }
@@ -83,7 +83,7 @@ fn encode_length(bytes: usize) -> [u8; 4] {
     (bytes as u32).to_le_bytes()
 }
 
-fn put_with_length(out: &mut Vec<u8>, bytes: &[u8]) {
+fn append_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&encode_length(bytes.len()));
     out.extend_from_slice(bytes);
 }
@@ -92,17 +92,17 @@ fn put_with_length(out: &mut Vec<u8>, bytes: &[u8]) {
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (taken, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
         Some(*taken)
     }
 
     fn read_u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
+        self.read_array().map(u32::from_le_bytes)
     }
 
-    fn bytes(&mut self) -> Option<&'a [u8]> {
+    fn read_length_prefixed(&mut self) -> Option<&'a [u8]> {
         let length = self.read_u32()? as usize;
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;

@@ -80,11 +80,11 @@ impl StoreKeys {
     }
 
     /// Computes the blind index entry for a term in an owner's scope.
-    pub fn term(&self, owner: Id, (kind, value): &IndexTerm) -> [u8; 16] {
+    pub fn index_entry(&self, owner: Id, (kind, value): &IndexTerm) -> [u8; 16] {
         let hash = self.index.sha256(&[&owner.0, &kind.to_le_bytes(), value]);
-        let mut term = [0; 16];
-        term.copy_from_slice(&hash[..16]);
-        term
+        let mut index_entry = [0; 16];
+        index_entry.copy_from_slice(&hash[..16]);
+        index_entry
     }
 }
 
@@ -101,9 +101,9 @@ pub fn header_bytes(header: &RecordHeader) -> [u8; 65] {
     out
 }
 
-fn base_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) -> Result<&'a Secret> {
+fn select_body_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) -> Result<&'a Secret> {
     match key {
-        BodyKey::Seal => keys.body_keys(header).ok_or_else(|| {
+        BodyKey::Seal => keys.body_key_for(header).ok_or_else(|| {
             Error::DeviceError.because(format_args!(
                 "record {} is encrypted with the key of epoch {}, which this token file does not have",
                 header.id, header.epoch
@@ -113,13 +113,13 @@ fn base_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<'a>) ->
     }
 }
 
-fn record_cipher(base: &Secret, salt: &[u8]) -> Result<GcmKey> {
+fn derive_record_cipher(base: &Secret, salt: &[u8]) -> Result<GcmKey> {
     #[cfg(test)]
     super::vfs::work_counter::count_cipher_call();
     GcmKey::new(&Secret::from(&Hmac::sha256(base, &[b"record", salt])[..]))
 }
 
-fn associated(keys: &StoreKeys, header: &RecordHeader) -> Vec<u8> {
+fn build_record_aad(keys: &StoreKeys, header: &RecordHeader) -> Vec<u8> {
     [&keys.token.0[..], &header_bytes(header)].concat()
 }
 
@@ -130,7 +130,7 @@ pub fn encrypt_record(
     key: BodyKey<'_>,
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    encrypt_bytes(base_key(keys, header, key)?, &associated(keys, header), plain)
+    encrypt_bytes(select_body_key(keys, header, key)?, &build_record_aad(keys, header), plain)
 }
 
 /// Re-encrypts a body for a new epoch. The salt is derived from the header and content, so that all hosts produce the
@@ -140,7 +140,7 @@ pub fn encrypt_record_deterministic(
     header: &RecordHeader,
     plain: &[u8],
 ) -> Result<Vec<u8>> {
-    let (base, associated) = (base_key(keys, header, BodyKey::Seal)?, associated(keys, header));
+    let (base, associated) = (select_body_key(keys, header, BodyKey::Seal)?, build_record_aad(keys, header));
     let mut salt = [0; SALT_LENGTH];
     let content = Hash::Sha256.digest(plain);
     salt.copy_from_slice(&Hmac::sha256(base, &[b"sealed again", &associated, &content])[..SALT_LENGTH]);
@@ -161,13 +161,19 @@ fn encrypt_with_salt(
 ) -> Result<Vec<u8>> {
     let mut body = vec![0; SALT_LENGTH + plain.len() + TAG_LENGTH];
     body[..SALT_LENGTH].copy_from_slice(&salt);
-    record_cipher(base, &salt)?.seal(&ZERO_NONCE, associated, TAG_LENGTH, plain, &mut body[SALT_LENGTH..])?;
+    derive_record_cipher(base, &salt)?.seal(
+        &ZERO_NONCE,
+        associated,
+        TAG_LENGTH,
+        plain,
+        &mut body[SALT_LENGTH..],
+    )?;
     Ok(body)
 }
 
 /// Decrypts the body of a record. Returns `DeviceError` on failure.
 pub fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
-    match restored::inner(keys, record)? {
+    match restored::inner_record(keys, record)? {
         Some(inner) => decrypt_outer_layer(keys, &inner, key),
         None => decrypt_outer_layer(keys, record, key),
     }
@@ -175,13 +181,13 @@ pub fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Re
 
 /// Like `decrypt_record`, for a body under one of the token's own keys, but does not log failures.
 pub fn try_decrypt_record(keys: &StoreKeys, record: &Record) -> Option<Secret> {
-    decrypt_bytes(keys.body_keys(&record.header)?, &associated(keys, &record.header), &record.body)
+    decrypt_bytes(keys.body_key_for(&record.header)?, &build_record_aad(keys, &record.header), &record.body)
 }
 
 /// Like `decrypt_record`, but removes only the outer layer of a double-encrypted body.
 pub fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
-    let base = base_key(keys, &record.header, key)?;
-    let opened = decrypt_bytes(base, &associated(keys, &record.header), &record.body);
+    let base = select_body_key(keys, &record.header, key)?;
+    let opened = decrypt_bytes(base, &build_record_aad(keys, &record.header), &record.body);
     opened.ok_or_else(|| {
         Error::DeviceError.because(format_args!("record {} cannot be decrypted", record.header.id))
     })
@@ -190,13 +196,16 @@ pub fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) 
 pub(super) fn decrypt_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Option<Secret> {
     let (salt, sealed) = body.split_at_checked(SALT_LENGTH)?;
     let mut plain = Secret::zeroed(sealed.len().checked_sub(TAG_LENGTH)?);
-    record_cipher(base, salt).ok()?.open(&ZERO_NONCE, associated, TAG_LENGTH, sealed, &mut plain).ok()?;
+    derive_record_cipher(base, salt)
+        .ok()?
+        .open(&ZERO_NONCE, associated, TAG_LENGTH, sealed, &mut plain)
+        .ok()?;
     Some(plain)
 }
 
 /// Encrypts a message for every host that has the given epoch's secret, or the root secret if the epoch is `None`. Each
 /// purpose uses a separate key.
-pub fn seal_for(
+pub fn encrypt_for_purpose(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),
     associated: &[u8],
@@ -211,7 +220,7 @@ pub fn seal_for(
 }
 
 /// Decrypts the output of `encrypt_for_purpose`. Returns `None` on failure.
-pub fn open_for(
+pub fn decrypt_for_purpose(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),
     associated: &[u8],

@@ -8,8 +8,8 @@ use super::connection::{self, sql_error};
 use super::digest::{self, DigestSum, StateRow};
 use super::encryption::{self, StoreKeys};
 use super::{
-    BodyKey, FORK_GATE, HEADER_COLUMNS, Id, IndexTerm, KeyRing, KeySlotKey, Record, RecordKind, Store,
-    WriteTransaction, audit_table, header,
+    BodyKey, FORK_LOCK, HEADER_COLUMNS, Id, IndexTerm, KeyRing, KeySlotKey, Record, RecordKind, Store,
+    WriteTransaction, audit_table, read_header_from_row,
 };
 use crate::audit::AuditTip;
 use rusqlite::{Connection, params};
@@ -69,12 +69,12 @@ impl ExportVerifier {
     }
 
     /// The expected number of records.
-    pub fn records(&self) -> u64 {
+    pub fn expected_record_count(&self) -> u64 {
         self.state.records
     }
 
     /// The expected end of the audit log.
-    pub fn tip(&self) -> AuditTip {
+    pub fn expected_audit_tip(&self) -> AuditTip {
         self.state.log
     }
 
@@ -83,32 +83,32 @@ impl ExportVerifier {
         self.log
     }
 
-    pub fn record(&mut self, row: &RecordRow) -> Result<()> {
-        let sum = self.sums.entry(digest::bucket(row.record.header.id)).or_default();
-        *sum = sum.plus(digest::element_of(&self.keys, row)?);
+    pub fn add_record_to_digest(&mut self, row: &RecordRow) -> Result<()> {
+        let sum = self.sums.entry(digest::bucket_number_of(row.record.header.id)).or_default();
+        *sum = sum.plus(digest::compute_row_element(&self.keys, row)?);
         self.records += 1;
         Ok(())
     }
 
     /// Verifies and decrypts the next audit line.
-    pub fn line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
+    pub fn verified_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
         let next = is_next_sequence(self.log, sequence);
-        let line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
-        let line = line.ok_or_else(|| {
+        let verified_audit_line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
+        let verified_audit_line = verified_audit_line.ok_or_else(|| {
             Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
         })?;
-        self.log = AuditTip { sequence: sequence - 1, ..self.log }.advance(&line);
-        Ok(line)
+        self.log = AuditTip { sequence: sequence - 1, ..self.log }.advance(&verified_audit_line);
+        Ok(verified_audit_line)
     }
 
     /// Decrypts a body that is under one of the token's own keys.
-    pub fn open(&self, record: &Record) -> Result<Secret> {
+    pub fn decrypt_body(&self, record: &Record) -> Result<Secret> {
         encryption::decrypt_record(&self.keys, record, BodyKey::Seal)
     }
 
     /// Returns whether the record's owner can find it by searching for `term`.
     pub fn has_term(&self, row: &RecordRow, term: &IndexTerm) -> bool {
-        row.terms.contains(&self.keys.term(row.record.header.owner, term))
+        row.terms.contains(&self.keys.index_entry(row.record.header.owner, term))
     }
 
     /// Checks that the rows seen match the state row exactly. Returns `DeviceError` otherwise.
@@ -118,7 +118,9 @@ impl ExportVerifier {
                 Error::DeviceError.because("the end of the audit log does not match the token's state")
             );
         }
-        if self.records != self.state.records || digest::root_of(&self.keys, self.sums) != self.state.root {
+        if self.records != self.state.records
+            || digest::compute_root(&self.keys, self.sums) != self.state.root
+        {
             return Err(Error::DeviceError
                 .because("the records do not match the token's state digest: some were altered or deleted"));
         }
@@ -135,7 +137,7 @@ impl Store {
     /// writes continue; only a fork of this process has to wait. Returns `DeviceError` if the file is corrupt or was
     /// tampered with.
     pub fn export(&self, visit: &mut dyn FnMut(ExportedRow) -> Result<()>) -> Result<()> {
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         self.export_rows(visit)
     }
 
@@ -143,7 +145,7 @@ impl Store {
     fn export_rows(&self, visit: &mut dyn FnMut(ExportedRow) -> Result<()>) -> Result<()> {
         self.connector.check_not_moved()?;
         let exported = self.connector.reader()?.read(|connection| self.export_rows_from(connection, visit));
-        exported.unwrap_or_else(|| Err(self.connector.too_many_retries_error()))
+        exported.unwrap_or_else(|| Err(self.connector.build_too_many_retries_error()))
     }
 
     fn export_rows_from(
@@ -167,12 +169,12 @@ impl Store {
             format!("kind > {object} ORDER BY kind, id"),
         ] {
             self.export_records(connection, &selection, &mut |row| {
-                check.record(&row)?;
+                check.add_record_to_digest(&row)?;
                 visit(ExportedRow::Record(row))
             })?;
         }
         audit_table::export_audit_lines(connection, &mut |sequence, body| {
-            check.line(sequence, &body)?;
+            check.verified_audit_line(sequence, &body)?;
             visit(ExportedRow::Line(sequence, body))
         })?;
         check.finish()
@@ -188,12 +190,15 @@ impl Store {
         let mut statement = connection.prepare(&query).map_err(sql_error)?;
         let mut rows = statement.query([]).map_err(sql_error)?;
         while let Some(row) = rows.next().map_err(sql_error)? {
-            let record = Record { header: header(row)?, body: row.get(7).map_err(sql_error)? };
+            let record = Record { header: read_header_from_row(row)?, body: row.get(7).map_err(sql_error)? };
             let id = record.header.id;
-            let record_row =
-                RecordRow { keys: keys_of(connection, id)?, terms: terms_of(connection, id)?, record };
+            let record_row = RecordRow {
+                keys: read_wrapped_keys(connection, id)?,
+                terms: read_search_terms(connection, id)?,
+                record,
+            };
             let stored = row.get(8).map_err(sql_error)?;
-            if digest::element_of(&self.keys, &record_row)? != stored {
+            if digest::compute_row_element(&self.keys, &record_row)? != stored {
                 return Err(Error::DeviceError.because(format_args!("record {id} was altered")));
             }
             visit(record_row)?;
@@ -209,7 +214,7 @@ impl Store {
         }
         for _ in 0..MAX_TRUNCATE_ATTEMPTS {
             {
-                let _gate = FORK_GATE.read();
+                let _gate = FORK_LOCK.read();
                 let Ok(mut connection) = self.connector.writer() else { return };
                 if connection::truncate_wal(&mut connection, Duration::ZERO) {
                     return;
@@ -228,7 +233,7 @@ impl Store {
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
         let wrapping = KeySlotKey::from_config(&config.seal)?;
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         Self::create_new_file(
             config,
             StoreKeys::for_new_file(identity.token, identity.ring.clone())?,
@@ -247,7 +252,7 @@ impl Store {
         let wrapping = KeySlotKey::from_config(&config.seal)?;
         from.refresh()?;
         let keys = StoreKeys::for_new_file(from.keys.token, from.keys.ring().clone())?;
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         Self::create_new_file(config, keys, &wrapping, |change| {
             let mut identity = None;
             from.export_rows(&mut |row| match row {
@@ -279,7 +284,7 @@ fn is_next_sequence(end: AuditTip, sequence: u64) -> bool {
     if end == AuditTip::default() { sequence > 0 } else { sequence == end.sequence + 1 }
 }
 
-pub(super) fn keys_of(connection: &Connection, object: Id) -> Result<Vec<(Id, Vec<u8>)>> {
+pub(super) fn read_wrapped_keys(connection: &Connection, object: Id) -> Result<Vec<(Id, Vec<u8>)>> {
     let query = "SELECT holder, wrapped FROM keys WHERE object = ? ORDER BY holder";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = statement.query([object.0]).map_err(sql_error)?;
@@ -290,7 +295,7 @@ pub(super) fn keys_of(connection: &Connection, object: Id) -> Result<Vec<(Id, Ve
     Ok(found)
 }
 
-pub(super) fn terms_of(connection: &Connection, object: Id) -> Result<Vec<[u8; 16]>> {
+pub(super) fn read_search_terms(connection: &Connection, object: Id) -> Result<Vec<[u8; 16]>> {
     let query = "SELECT term FROM terms WHERE object = ? ORDER BY term";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = statement.query([object.0]).map_err(sql_error)?;
@@ -327,7 +332,7 @@ impl WriteTransaction<'_> {
         let Record { header, body } = &row.record;
         self.remove(header.kind, header.id)?;
         self.mark_modified(header.kind, header.id)?;
-        self.insert(header, body)?;
+        self.insert_record_row(header, body)?;
         self.insert_keys_and_terms(row)
     }
 

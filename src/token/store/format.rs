@@ -14,10 +14,10 @@ const APPLICATION_ID: i64 = 0x5374_7267;
 /// The format version of the first release, which [`SCHEMA`] creates.
 const FIRST_FORMAT_VERSION: i64 = 4;
 /// The format version that this build writes.
-const CURRENT_FORMAT_VERSION: i64 = version_after(MIGRATIONS);
+const CURRENT_FORMAT_VERSION: i64 = version_after_migrations(MIGRATIONS);
 
 /// The tables that are emptied when a token is reinitialised.
-pub const TABLES: &[&str] =
+pub const TABLES_CLEARED_ON_INIT: &[&str] =
     &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
 
 /// SQL that brings a file from one format to the next. The first migration leads from 4 to 5.
@@ -45,7 +45,7 @@ CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NU
 ";
 
 /// Returns the format version after these migrations.
-const fn version_after(migrations: &[&str]) -> i64 {
+const fn version_after_migrations(migrations: &[&str]) -> i64 {
     FIRST_FORMAT_VERSION + migrations.len() as i64
 }
 
@@ -60,7 +60,7 @@ fn create_schema_with(connection: &Connection, migrations: &[&str]) -> Result<()
         connection.execute_batch(migration).map_err(sql_error)?;
     }
     connection.pragma_update(None, "application_id", APPLICATION_ID).map_err(sql_error)?;
-    connection.pragma_update(None, "user_version", version_after(migrations)).map_err(sql_error)
+    connection.pragma_update(None, "user_version", version_after_migrations(migrations)).map_err(sql_error)
 }
 
 /// Reads a file's format version.
@@ -75,7 +75,7 @@ pub fn migrate(connection: &Connection) -> Result<()> {
 }
 
 fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
-    if read_version(connection)? == version_after(migrations) {
+    if read_version(connection)? == version_after_migrations(migrations) {
         return Ok(());
     }
     let transaction =
@@ -86,13 +86,15 @@ fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
         transaction.execute_batch(migration).map_err(sql_error)?;
     }
     if applied < migrations.len() {
-        transaction.pragma_update(None, "user_version", version_after(migrations)).map_err(sql_error)?;
+        transaction
+            .pragma_update(None, "user_version", version_after_migrations(migrations))
+            .map_err(sql_error)?;
     }
     transaction.commit().map_err(sql_error)
 }
 
 /// Returns `TokenNotRecognized` if the file is not a token file, or has an unsupported format version.
-pub fn check(connection: &Connection, path: &Path) -> Result<()> {
+pub fn check_format_supported(connection: &Connection, path: &Path) -> Result<()> {
     let pragma = |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
     let unrecognized =
         |reason: &str| Error::TokenNotRecognized.because(format_args!("{}: {reason}", path.display()));
@@ -130,7 +132,7 @@ mod tests {
     const FUTURE_MIGRATIONS: &[&str] =
         &["CREATE TABLE notes (text TEXT) STRICT;", "ALTER TABLE notes ADD COLUMN author BLOB;"];
 
-    fn new_file(migrations: &[&str]) -> Connection {
+    fn create_in_memory_database(migrations: &[&str]) -> Connection {
         let file = Connection::open_in_memory().unwrap();
         create_schema_with(&file, migrations).unwrap();
         file
@@ -146,11 +148,11 @@ mod tests {
     #[test]
     fn migrated_schema_matches_new_schema() {
         for applied in 0..=FUTURE_MIGRATIONS.len() {
-            let file = new_file(&FUTURE_MIGRATIONS[..applied]);
+            let file = create_in_memory_database(&FUTURE_MIGRATIONS[..applied]);
             migrate_with(&file, FUTURE_MIGRATIONS).unwrap();
             assert_eq!(
                 schema_and_version(&file),
-                schema_and_version(&new_file(FUTURE_MIGRATIONS)),
+                schema_and_version(&create_in_memory_database(FUTURE_MIGRATIONS)),
                 "{applied} migrations were done"
             );
         }
@@ -158,17 +160,17 @@ mod tests {
 
     #[test]
     fn a_migration_that_fails_changes_nothing() {
-        let file = new_file(&[]);
+        let file = create_in_memory_database(&[]);
         assert!(migrate_with(&file, &[FUTURE_MIGRATIONS[0], "no SQL"]).is_err());
-        assert_eq!(schema_and_version(&file), schema_and_version(&new_file(&[])));
+        assert_eq!(schema_and_version(&file), schema_and_version(&create_in_memory_database(&[])));
     }
 
     #[test]
     fn files_of_other_formats_are_refused() {
         let opens = |format: i64| {
-            let file = new_file(&[]);
+            let file = create_in_memory_database(&[]);
             file.pragma_update(None, "user_version", format).unwrap();
-            check(&file, Path::new("token.db")).is_ok()
+            check_format_supported(&file, Path::new("token.db")).is_ok()
         };
         assert_eq!((-1..=6).filter(|format| opens(*format)).collect::<Vec<_>>(), [4]);
     }

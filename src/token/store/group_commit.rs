@@ -4,10 +4,10 @@
 //! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
 //! returns only after that commit, so no write is visible or acknowledged before it is on disk.
 
-use super::connection::{self, FORK_GATE, sql_error};
+use super::connection::{self, FORK_LOCK, sql_error};
 use super::{
-    CommitMode, DigestSum, READER_TIMEOUT, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA,
-    WAL_MAY_HOLD_DELETED_DATA, WriteTransaction, busy, change, vfs,
+    CommitMode, DigestSum, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA, WAL_MAY_HOLD_DELETED_DATA,
+    WAL_PURGE_READER_TIMEOUT, WriteTransaction, busy, change, vfs,
 };
 use rusqlite::Connection;
 use std::sync::atomic::Ordering;
@@ -79,22 +79,23 @@ impl CommitSignal {
 }
 
 impl Writer {
-    fn run(&self, command: &str) -> rusqlite::Result<()> {
+    fn execute_sql(&self, command: &str) -> rusqlite::Result<()> {
         self.connection.prepare_cached(command)?.execute([]).map(drop)
     }
 
     /// Applies a write to the open group, or starts a new group. A failed write is rolled back without affecting the
     /// others in the group.
-    fn change<T>(
+    fn apply_write<T>(
         &mut self,
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
-        let begun = self.run(if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
+        let begun =
+            self.execute_sql(if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
         begun.map_err(|error| busy::map_begin_error(&self.connection, error))?;
         let mut guard = RollbackGuard { writer: self, succeeded: false };
         let (result, effects) = f(&guard.writer.connection)?;
         if guard.writer.open_group.is_some() {
-            guard.writer.run("RELEASE one").map_err(sql_error)?;
+            guard.writer.execute_sql("RELEASE one").map_err(sql_error)?;
         }
         guard.succeeded = true;
         drop(guard);
@@ -114,10 +115,15 @@ impl Drop for RollbackGuard<'_> {
             return;
         }
         if self.writer.open_group.is_none() {
-            let _ = self.writer.run("ROLLBACK");
-        } else if self.writer.run("ROLLBACK TO one").and_then(|()| self.writer.run("RELEASE one")).is_err() {
+            let _ = self.writer.execute_sql("ROLLBACK");
+        } else if self
+            .writer
+            .execute_sql("ROLLBACK TO one")
+            .and_then(|()| self.writer.execute_sql("RELEASE one"))
+            .is_err()
+        {
             // On a full disk SQLite rolls back the whole transaction, including the group's other writes.
-            let _ = self.writer.run("ROLLBACK");
+            let _ = self.writer.execute_sql("ROLLBACK");
             if let Some(group) = self.writer.open_group.take() {
                 group.signal.complete(Err(Error::DeviceMemory));
             }
@@ -150,11 +156,11 @@ impl WriterGuard<'_> {
     fn commit(&mut self) {
         let Some(writer) = &mut *self.slot else { return };
         let Some(group) = writer.open_group.take() else { return };
-        let commit_result = writer.run("COMMIT").map_err(sql_error);
+        let commit_result = writer.execute_sql("COMMIT").map_err(sql_error);
         if commit_result.is_ok() {
-            self.store.after_commit(&mut writer.connection, &group);
+            self.store.finish_committed_group(&mut writer.connection, &group);
         } else {
-            let _ = writer.run("ROLLBACK");
+            let _ = writer.execute_sql("ROLLBACK");
         }
         group.signal.complete(commit_result);
     }
@@ -188,7 +194,7 @@ impl Store {
             return Err(Error::TokenWriteProtected);
         }
         self.connector.check_not_moved()?;
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         self.prepare_to_write()?;
         let f = |connection: &Connection| change::run_in_transaction(connection, &self.keys, f);
         let changed = match commit {
@@ -206,7 +212,7 @@ impl Store {
         let slot = self.writer.lock();
         self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
         let mut writer_guard = WriterGuard { store: self, slot };
-        let changed = writer_guard.writer()?.change(f)?;
+        let changed = writer_guard.writer()?.apply_write(f)?;
         drop(writer_guard);
         changed.signal.wait().map(|()| changed)
     }
@@ -221,7 +227,7 @@ impl Store {
         let writer = writer_guard.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
         connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
-        let changed = writer.change(f);
+        let changed = writer.apply_write(f);
         writer_guard.commit();
         let connection = &writer_guard.writer()?.connection;
         if let Err(error) = connection::set_synchronous(connection, true) {
@@ -239,7 +245,7 @@ impl Store {
         Ok(changed)
     }
 
-    fn after_commit(&self, connection: &mut Connection, group: &CommitGroup) {
+    fn finish_committed_group(&self, connection: &mut Connection, group: &CommitGroup) {
         let mut verified_root = self.verified_root.lock();
         if *verified_root == Some(group.roots.0) {
             *verified_root = Some(group.roots.1);
@@ -248,7 +254,10 @@ impl Store {
         if group.removed {
             self.wal_residue.store(WAL_HOLDS_DELETED_DATA, Ordering::Relaxed);
         }
-        self.purge_deleted_data_with(connection, if group.removed { READER_TIMEOUT } else { Duration::ZERO });
+        self.purge_deleted_data_with(
+            connection,
+            if group.removed { WAL_PURGE_READER_TIMEOUT } else { Duration::ZERO },
+        );
         self.checkpoint_unlinked_wal_after_write(connection);
     }
 
@@ -266,7 +275,7 @@ impl Store {
         if self.wal_residue.load(Ordering::Relaxed) == WAL_CLEAN {
             return;
         }
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         if let Some(writer) = self.writer.lock().as_mut().filter(|writer| writer.open_group.is_none()) {
             self.purge_deleted_data_with(&mut writer.connection, wait);
         }

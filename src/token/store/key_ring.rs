@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, derive};
 
-const META_ROW_NAME: &str = "ring";
+const KEY_RING_ROW_NAME: &str = "ring";
 /// The epoch of a new token.
 pub const FIRST_EPOCH: u32 = 1;
 
@@ -123,7 +123,7 @@ impl StoreKeys {
     }
 
     /// Returns the token key that encrypts this record's body, or `None` if this file lacks the secret of its epoch.
-    pub(super) fn body_keys(&self, header: &RecordHeader) -> Option<&Secret> {
+    pub(super) fn body_key_for(&self, header: &RecordHeader) -> Option<&Secret> {
         let is_independent = is_epoch_independent(header) || header.is_double_encrypted();
         if is_independent {
             Some(&self.epoch_independent_key)
@@ -139,8 +139,8 @@ impl StoreKeys {
 
     /// Loads the keys of a file. Returns `DeviceError` if its key ring was tampered with.
     pub fn read(connection: &Connection, token: Id, file: Secret) -> Result<StoreKeys> {
-        let row = read_meta(connection, META_ROW_NAME)?.unwrap_or_default();
-        let ring = decrypt_ring_row(token, &file, &row).ok_or_else(tampered_error)?;
+        let row = read_meta(connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
+        let ring = decrypt_ring_row(token, &file, &row).ok_or_else(build_tampered_ring_error)?;
         let mut keys = StoreKeys::new(token, file, ring.clone());
         keys.initial_ring = CachedRing::new(token, row, ring);
         Ok(keys)
@@ -149,7 +149,7 @@ impl StoreKeys {
     /// Reloads the key ring if it has changed. If the file now holds a different token, its ring cannot be decrypted
     /// and is ignored. The error is reported later, when the state row is read.
     pub(super) fn refresh(&self, connection: &Connection) -> Result<()> {
-        let row = read_meta(connection, META_ROW_NAME)?.unwrap_or_default();
+        let row = read_meta(connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
         let cached_ring = self.cached_ring();
         if cached_ring.row != row
             && let Some(ring) = decrypt_ring_row(self.token, &self.file, &row)
@@ -160,34 +160,38 @@ impl StoreKeys {
     }
 
     pub(super) fn save_ring(&self, connection: &Connection, ring: &KeyRing) -> Result<()> {
-        let (key, associated) = (row_key(self.token, &self.file), row_aad(self.token));
+        let (key, associated) = (derive_ring_row_key(self.token, &self.file), build_ring_row_aad(self.token));
         let row = encryption::encrypt_bytes(&key, &associated, &ring.encode())?;
         let mut statement = connection
             .prepare("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)")
             .map_err(sql_error)?;
-        statement.execute(params![META_ROW_NAME, row]).map(drop).map_err(sql_error)
+        statement.execute(params![KEY_RING_ROW_NAME, row]).map(drop).map_err(sql_error)
     }
 }
 
-fn row_key(token: Id, file: &Secret) -> Secret {
+fn derive_ring_row_key(token: Id, file: &Secret) -> Secret {
     derive::hkdf_sha256(&token.0, file, b"strongroom key ring", 32)
 }
 
-fn row_aad(token: Id) -> Vec<u8> {
-    [&token.0[..], META_ROW_NAME.as_bytes()].concat()
+fn build_ring_row_aad(token: Id) -> Vec<u8> {
+    [&token.0[..], KEY_RING_ROW_NAME.as_bytes()].concat()
 }
 
 /// Decrypts a key ring row with the file key. Returns `None` if it was tampered with or belongs to another token.
 fn decrypt_ring_row(token: Id, file: &Secret, row: &[u8]) -> Option<KeyRing> {
-    KeyRing::decode(&encryption::decrypt_bytes(&row_key(token, file), &row_aad(token), row)?)
+    KeyRing::decode(&encryption::decrypt_bytes(
+        &derive_ring_row_key(token, file),
+        &build_ring_row_aad(token),
+        row,
+    )?)
 }
 
-fn tampered_error() -> Error {
+fn build_tampered_ring_error() -> Error {
     Error::DeviceError.because("the token's key ring was altered")
 }
 
 /// SQL condition for records whose bodies are encrypted under an epoch before `?1`.
-const STALE_CONDITION: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 4 AND flags NOT IN (5, 6) OR kind = 3 AND owner = x'00000000000000000000000000000000')";
+const OLD_EPOCH_SQL_CONDITION: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 4 AND flags NOT IN (5, 6) OR kind = 3 AND owner = x'00000000000000000000000000000000')";
 
 /// The position of a re-encryption scan over the records. A scan starts at the default value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -195,8 +199,8 @@ pub struct ReencryptCursor(i64);
 
 impl WriteTransaction<'_> {
     fn ring(&self) -> Result<KeyRing> {
-        let row = read_meta(self.connection, META_ROW_NAME)?.unwrap_or_default();
-        decrypt_ring_row(self.keys.token, &self.keys.file, &row).ok_or_else(tampered_error)
+        let row = read_meta(self.connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
+        decrypt_ring_row(self.keys.token, &self.keys.file, &row).ok_or_else(build_tampered_ring_error)
     }
 
     /// The number of the current epoch.
@@ -233,7 +237,7 @@ impl WriteTransaction<'_> {
         limit: usize,
     ) -> Result<Option<ReencryptCursor>> {
         let current_epoch = self.keys.ring().current_epoch();
-        let found = stale(self.connection, from, current_epoch, limit)?;
+        let found = stale_records(self.connection, from, current_epoch, limit)?;
         found.iter().try_for_each(|(_, kind, id)| self.reencrypt_record(*kind, *id))?;
         Ok(found.last().map(|(row, ..)| ReencryptCursor(*row)))
     }
@@ -247,7 +251,10 @@ impl WriteTransaction<'_> {
         let header = RecordHeader { epoch: self.keys.ring().current_epoch(), ..record.header };
         let plain = encryption::decrypt_record(self.keys, &record, super::BodyKey::Seal)?;
         self.mark_modified(kind, id)?;
-        self.insert(&header, &encryption::encrypt_record_deterministic(self.keys, &header, &plain)?)
+        self.insert_record_row(
+            &header,
+            &encryption::encrypt_record_deterministic(self.keys, &header, &plain)?,
+        )
     }
 
     /// Deletes the secrets of earlier epochs and returns their numbers. Deletes nothing while any record still needs
@@ -255,7 +262,7 @@ impl WriteTransaction<'_> {
     pub fn drop_old_epochs(&mut self) -> Result<Vec<u32>> {
         let mut ring = self.ring()?;
         let current_epoch = ring.current_epoch();
-        if !stale(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
+        if !stale_records(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
             return Ok(Vec::new());
         }
         let dropped = ring.epochs.keys().copied().filter(|number| *number != current_epoch).collect();
@@ -266,14 +273,14 @@ impl WriteTransaction<'_> {
     }
 }
 
-fn stale(
+fn stale_records(
     connection: &Connection,
     from: ReencryptCursor,
     current_epoch: u32,
     limit: usize,
 ) -> Result<Vec<(i64, RecordKind, Id)>> {
     let query = format!(
-        "SELECT rowid, kind, id FROM records WHERE rowid > ?2 AND {STALE_CONDITION} ORDER BY rowid LIMIT ?3"
+        "SELECT rowid, kind, id FROM records WHERE rowid > ?2 AND {OLD_EPOCH_SQL_CONDITION} ORDER BY rowid LIMIT ?3"
     );
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let mut rows = statement.query(params![current_epoch, from.0, limit as i64]).map_err(sql_error)?;
@@ -308,16 +315,16 @@ impl Store {
 
     /// Returns whether a record of any kind has this id.
     pub fn contains(&self, id: Id) -> Result<bool> {
-        self.read(|connection| Ok(super::replica::header_by_id(connection, id)?.is_some()))
+        self.read(|connection| Ok(super::replica::load_header_by_id(connection, id)?.is_some()))
     }
 
     /// Counts the records still encrypted under an earlier epoch.
-    pub fn stale(&self) -> Result<u64> {
+    pub fn stale_records(&self) -> Result<u64> {
         if self.keys.ring().epochs.len() < 2 {
             return Ok(0);
         }
         self.read(|connection| {
-            let query = format!("SELECT count(*) FROM records WHERE {STALE_CONDITION}");
+            let query = format!("SELECT count(*) FROM records WHERE {OLD_EPOCH_SQL_CONDITION}");
             let count =
                 connection.query_row(&query, [self.keys.ring().current_epoch()], |row| row.get::<_, i64>(0));
             count.map(|count| count as u64).map_err(sql_error)
@@ -330,14 +337,18 @@ impl Store {
     }
 
     /// Returns whether this file has the epoch key needed for a record's body.
-    pub fn has_epoch_of(&self, header: &RecordHeader) -> bool {
-        !uses_epoch_key(header) || self.keys.body_keys(header).is_some()
+    pub fn has_epoch_key_for(&self, header: &RecordHeader) -> bool {
+        !uses_epoch_key(header) || self.keys.body_key_for(header).is_some()
     }
 
     /// Reloads the key ring if the record's epoch is unknown, since another process may have started it. Called before
     /// decryption.
     pub(super) fn ensure_epoch_loaded(&self, record: &Record) -> Result<()> {
         let header = &record.header;
-        if uses_epoch_key(header) && self.keys.body_keys(header).is_none() { self.refresh() } else { Ok(()) }
+        if uses_epoch_key(header) && self.keys.body_key_for(header).is_none() {
+            self.refresh()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -18,14 +18,14 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Secret, random};
 use strongroom_model::config::{SealConfig, SlotConfig};
 
-const VERSION: u8 = 2;
+const KEY_SLOT_FORMAT_VERSION: u8 = 2;
 /// Byte offsets of the nonce and the HMAC in a row.
 const NONCE_OFFSET: usize = 42;
 const MAC_OFFSET: usize = 102;
 const ARGON2_MEMORY_KIB: u32 = 65536;
 const ARGON2_PASSES: u32 = 3;
 /// Attempt limit for rereading the rows and the key while a rotation is changing both.
-const MAX_ATTEMPTS: usize = 20;
+const MAX_UNLOCK_ATTEMPTS: usize = 20;
 
 /// A derived wrapping key with its KDF parameters, ready to be written as a key slot.
 pub struct KeySlotKey {
@@ -97,9 +97,9 @@ impl KeySlotKey {
     }
 
     /// Encodes a row that wraps the file key of `keys`.
-    fn wrap(&self, keys: &StoreKeys, number: u32, replaces: u32) -> Result<Vec<u8>> {
+    fn wrap_file_key(&self, keys: &StoreKeys, number: u32, replaces: u32) -> Result<Vec<u8>> {
         let created_at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let mut row = vec![VERSION, self.kdf.provider as u8];
+        let mut row = vec![KEY_SLOT_FORMAT_VERSION, self.kdf.provider as u8];
         row.extend_from_slice(&number.to_le_bytes());
         row.extend_from_slice(&replaces.to_le_bytes());
         row.extend_from_slice(&created_at.to_le_bytes());
@@ -124,8 +124,11 @@ impl KeySlotKey {
         number: u32,
         replaces: u32,
     ) -> Result<KeySlotRow> {
-        let row =
-            KeySlotRow { number, name: format!("seal-{number}"), bytes: self.wrap(keys, number, replaces)? };
+        let row = KeySlotRow {
+            number,
+            name: format!("seal-{number}"),
+            bytes: self.wrap_file_key(keys, number, replaces)?,
+        };
         let mut statement = connection
             .prepare("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)")
             .map_err(sql_error)?;
@@ -137,7 +140,7 @@ impl KeySlotKey {
 impl KeySlotRow {
     /// Parses the plaintext fields. Returns `None` if the row is corrupt or of a newer version.
     pub fn fields(&self) -> Option<KeySlotFields> {
-        if self.bytes.len() != MAC_OFFSET + 32 || self.bytes[0] != VERSION {
+        if self.bytes.len() != MAC_OFFSET + 32 || self.bytes[0] != KEY_SLOT_FORMAT_VERSION {
             return None;
         }
         let kdf = KdfParameters {
@@ -185,7 +188,12 @@ impl KeySlotRow {
     }
 
     /// Unwraps the file key. Returns `None` if `material` is not the right key.
-    fn open(&self, fields: &KeySlotFields, token: Id, material: &Secret) -> Result<Option<Secret>> {
+    fn try_unwrap_file_key(
+        &self,
+        fields: &KeySlotFields,
+        token: Id,
+        material: &Secret,
+    ) -> Result<Option<Secret>> {
         let KdfParameters { provider, salt, memory_kib, passes } = fields.kdf;
         let key = provider.derive_key(material, &salt, memory_kib, passes)?;
         let (clear, rest) = self.bytes.split_at(NONCE_OFFSET);
@@ -205,25 +213,25 @@ impl UnlockedKeySlot {
     /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
     /// the slot was unlocked.
     pub fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
-        rows.contains(&self.row) && provider::material(config).is_ok_and(|now| now == self.material)
+        rows.contains(&self.row) && provider::load_key_material(config).is_ok_and(|now| now == self.material)
     }
 }
 
 /// Reads all key slots, sorted by slot number.
-pub fn rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
+pub fn key_slot_rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
     let mut statement = connection
         .prepare_cached("SELECT name, value FROM meta WHERE name GLOB 'seal-*'")
         .map_err(sql_error)?;
     let mut found = statement.query([]).map_err(sql_error)?;
-    let mut rows = Vec::new();
+    let mut key_slot_rows = Vec::new();
     while let Some(row) = found.next().map_err(sql_error)? {
         let name: String = row.get(0).map_err(sql_error)?;
         // A row with an unparsable name gets number 0, which no valid slot has.
         let number = name["seal-".len()..].parse().unwrap_or(0);
-        rows.push(KeySlotRow { number, name, bytes: row.get(1).map_err(sql_error)? });
+        key_slot_rows.push(KeySlotRow { number, name, bytes: row.get(1).map_err(sql_error)? });
     }
-    rows.sort_by_key(|row| row.number);
-    Ok(rows)
+    key_slot_rows.sort_by_key(|row| row.number);
+    Ok(key_slot_rows)
 }
 
 /// A snapshot of the key slots and the configured key material.
@@ -238,13 +246,13 @@ struct SlotSnapshot {
 impl SlotSnapshot {
     /// Tries each slot in turn. An error on one slot, such as running out of memory for Argon2id, does not stop the
     /// others from being tried.
-    fn open(&self, provider: SealProvider, token: Id) -> Result<Option<(Secret, KeySlotRow)>> {
+    fn try_unwrap_file_key(&self, provider: SealProvider, token: Id) -> Result<Option<(Secret, KeySlotRow)>> {
         let mut failed = None;
         let materials = std::iter::once(&self.material).chain(&self.undecoded);
         for (material, row) in materials.flat_map(|material| self.rows.iter().map(move |row| (material, row)))
         {
             let Some(fields) = row.fields().filter(|fields| fields.provider == provider) else { continue };
-            match row.open(&fields, token, material) {
+            match row.try_unwrap_file_key(&fields, token, material) {
                 Ok(Some(file_key)) => return Ok(Some((file_key, row.clone()))),
                 Ok(None) => {}
                 Err(error) => failed = Some(error),
@@ -254,24 +262,24 @@ impl SlotSnapshot {
     }
 }
 
-fn no_key_slot_error() -> Error {
+fn build_no_key_slot_error() -> Error {
     Error::DeviceError.because("the token file contains no seal (wrapped file key)")
 }
 
 /// Unlocks the slot that the configured key or passphrase opens, if any. `rows` reads the current slots. Returns
 /// `TokenNotRecognized` if the key or passphrase is missing or invalid.
-pub fn find(
+pub fn unlock_with_configured_key(
     rows: impl Fn() -> Result<Vec<KeySlotRow>>,
     token: Id,
     config: &SealConfig,
 ) -> Result<Option<UnlockedKeySlot>> {
     let read = || {
-        let (rows, material) = (rows()?, provider::material(config)?);
-        Ok(SlotSnapshot { rows, material, undecoded: provider::undecoded_material(config) })
+        let (rows, material) = (rows()?, provider::load_key_material(config)?);
+        Ok(SlotSnapshot { rows, material, undecoded: provider::load_raw_passphrase_file(config) })
     };
     let mut snapshot: SlotSnapshot = read()?;
-    for _ in 0..MAX_ATTEMPTS {
-        if let Some((file_key, row)) = snapshot.open(SealProvider::of(config), token)? {
+    for _ in 0..MAX_UNLOCK_ATTEMPTS {
+        if let Some((file_key, row)) = snapshot.try_unwrap_file_key(SealProvider::of(config), token)? {
             return Ok(Some(UnlockedKeySlot { file_key, row, material: snapshot.material }));
         }
         // The key and the slots are not read atomically, and a rotation may be changing both.
@@ -286,26 +294,26 @@ pub fn find(
 
 /// Unwraps the file key and loads the token's keys. On failure, logs the reason and returns `TokenNotRecognized`.
 pub fn unseal(connection: &Connection, config: &SlotConfig) -> Result<StoreKeys> {
-    let token = Id::from_bytes(&read_meta(connection, "token")?.ok_or_else(no_key_slot_error)?)?;
-    let present = rows(connection)?;
+    let token = Id::from_bytes(&read_meta(connection, "token")?.ok_or_else(build_no_key_slot_error)?)?;
+    let present = key_slot_rows(connection)?;
     let fits = |row: &KeySlotRow| {
         row.fields().is_some_and(|fields| fields.provider == SealProvider::of(&config.seal))
     };
     // Load the configured key only if the token has a seal of that kind. Otherwise the error would report a missing key
     // instead of the mismatch between token and configuration.
     let opened = match present.iter().any(fits) {
-        true => find(|| rows(connection), token, &config.seal)?,
+        true => unlock_with_configured_key(|| key_slot_rows(connection), token, &config.seal)?,
         false => None,
     };
     match opened {
         Some(opened) => StoreKeys::read(connection, token, opened.file_key),
-        None => Err(explain_unseal_failure(&rows(connection)?, config)),
+        None => Err(explain_unseal_failure(&key_slot_rows(connection)?, config)),
     }
 }
 
 fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
     if rows.is_empty() {
-        return no_key_slot_error();
+        return build_no_key_slot_error();
     }
     let wanted = SealProvider::of(&config.seal);
     let (mut others, mut damaged) = (Vec::new(), Vec::new());
@@ -339,7 +347,7 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
 }
 
 /// Returns one message for each key slot that was tampered with.
-pub fn tampered_slots(connection: &Connection, keys: &StoreKeys) -> Result<Vec<String>> {
-    let altered = rows(connection)?.into_iter().filter(|row| !row.is_authentic(keys));
+pub fn describe_tampered_slots(connection: &Connection, keys: &StoreKeys) -> Result<Vec<String>> {
+    let altered = key_slot_rows(connection)?.into_iter().filter(|row| !row.is_authentic(keys));
     Ok(altered.map(|row| format!("seal {} was altered", row.number)).collect())
 }

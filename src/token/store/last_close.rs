@@ -14,12 +14,12 @@ use std::path::Path;
 
 /// The maximum number of checkpoint attempts. Retries are needed when processes exit at the same time, and each sees
 /// the other as still using the file.
-const MAX_ATTEMPTS: usize = 10;
+const MAX_CHECKPOINT_ATTEMPTS: usize = 10;
 
 /// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the
 /// file.
 pub fn checkpoint_if_unused(path: &Path) {
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_CHECKPOINT_ATTEMPTS {
         if !has_wal(path) || is_in_use(path) {
             return;
         }

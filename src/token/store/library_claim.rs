@@ -23,11 +23,11 @@ use strongroom_base::warning::print_warning;
 use strongroom_crypto::random;
 
 /// The markers that this copy of the library holds, by name.
-static HELD_MARKERS: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
+static HELD_CLAIM_MARKERS: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
 
 /// The maximum number of attempts to claim a file. A retry is needed when two library copies claim it at the same time
 /// and both back off.
-const MAX_ATTEMPTS: usize = 10;
+const MAX_CLAIM_ATTEMPTS: usize = 10;
 
 /// A memfd whose name marks a token file as claimed.
 struct Marker {
@@ -100,7 +100,7 @@ impl LibraryClaim {
             return Ok(());
         }
         release(claim.take(), |_| {});
-        let mut held = locked(&HELD_MARKERS);
+        let mut held = locked(&HELD_CLAIM_MARKERS);
         let known = held.iter().find(|(known, marker)| *known == name && marker.is_open());
         let marker = match known.map(|(_, marker)| Arc::clone(marker)) {
             Some(marker) => marker,
@@ -110,7 +110,7 @@ impl LibraryClaim {
                     held.push((name.clone(), Arc::clone(&marker)));
                     marker
                 }
-                Ok(None) => return Err(already_claimed_error(path)),
+                Ok(None) => return Err(build_already_claimed_error(path)),
                 Err(error) => {
                     log::warn!(
                         "{}: cannot check whether another copy of the library has this file open: {error}",
@@ -127,7 +127,7 @@ impl LibraryClaim {
 
 /// Creates a marker with this name. Returns `None` if another copy of the library has one.
 fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_CLAIM_ATTEMPTS {
         let marker = Marker::create(name)?;
         if !marker.has_duplicate(name)? {
             return Ok(Some(marker));
@@ -148,19 +148,19 @@ impl Drop for LibraryClaim {
 }
 
 /// Releases a reference to a claim. Releasing the last reference calls `on_last_close` and then removes the marker.
-/// Both happen under the `HELD_MARKERS` lock, so no other thread can reuse the marker in between.
+/// Both happen under the `HELD_CLAIM_MARKERS` lock, so no other thread can reuse the marker in between.
 fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
     let Some(ClaimRef { name, marker, path }) = claim else { return };
-    let mut held = locked(&HELD_MARKERS);
+    let mut held = locked(&HELD_CLAIM_MARKERS);
     // A count of 2 means that this is the last claim: one reference is being released, and the other belongs to
-    // `HELD_MARKERS`.
+    // `HELD_CLAIM_MARKERS`.
     if Arc::strong_count(&marker) <= 2 {
         // Skip `on_last_close` in two cases where the file is still in use. In a forked child, the claim was inherited
         // from the parent, which still has the file open. And if the application closed this marker's descriptor, this
         // process may have claimed the file again with a new marker.
         let is_newer = |known: &Arc<Marker>| !Arc::ptr_eq(known, &marker) && known.is_open();
         let is_last = !held.iter().any(|(other, known)| *other == name && is_newer(known));
-        if is_last && name.starts_with(&process_prefix()) {
+        if is_last && name.starts_with(&marker_name_prefix()) {
             on_last_close(&path);
         }
         held.retain(|(_, known)| !Arc::ptr_eq(known, &marker));
@@ -172,18 +172,18 @@ fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
 pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD_MARKERS))
+    ForkGuard(locked(&HELD_CLAIM_MARKERS))
 }
 
-fn already_claimed_error(path: &Path) -> Error {
+fn build_already_claimed_error(path: &Path) -> Error {
     let text = format!(
         "{}: open in another copy of Strongroom in this process; two copies would corrupt it, so load only one",
         path.display()
     );
     // This is a configuration mistake and logging may be off, so also print it to standard error. Print it only once,
     // because clients keep retrying.
-    static WARNED: AtomicBool = AtomicBool::new(false);
-    if !WARNED.swap(true, Ordering::Relaxed) {
+    static WARNING_PRINTED: AtomicBool = AtomicBool::new(false);
+    if !WARNING_PRINTED.swap(true, Ordering::Relaxed) {
         print_warning(&text);
     }
     Error::TokenNotRecognized.because(text)
@@ -196,10 +196,10 @@ fn marker_name(device: u64, inode: u64) -> String {
     // The command name, in parentheses, may contain spaces; the start time is the 20th field after it.
     let start =
         stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19)).unwrap_or_default();
-    format!("{}{start} {device:x}:{inode:x}", process_prefix())
+    format!("{}{start} {device:x}:{inode:x}", marker_name_prefix())
 }
 
-fn process_prefix() -> String {
+fn marker_name_prefix() -> String {
     format!("strongroom {} ", std::process::id())
 }
 

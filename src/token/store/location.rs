@@ -34,16 +34,16 @@ pub fn file_id(path: &Path) -> std::io::Result<FileId> {
 
 /// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.
 /// The file need not exist yet.
-pub fn check(slot: &SlotConfig) -> Result<()> {
-    match location_problem(&slot.path, slot.one_host_only) {
+pub fn check_location_is_safe(slot: &SlotConfig) -> Result<()> {
+    match find_location_problem(&slot.path, slot.one_host_only) {
         Some(reason) => {
-            Err(setup_error(Error::TokenNotRecognized, format!("{}: {reason}", slot.path.display())))
+            Err(report_setup_error(Error::TokenNotRecognized, format!("{}: {reason}", slot.path.display())))
         }
         None => Ok(()),
     }
 }
 
-fn location_problem(path: &Path, one_host_only: bool) -> Option<String> {
+fn find_location_problem(path: &Path, one_host_only: bool) -> Option<String> {
     // SQLite follows symlinks, and puts the WAL next to the target.
     let found = real_path(path).and_then(|file| fs::metadata(&file).map(|found| (file, found)));
     let directory = match found {
@@ -102,9 +102,9 @@ fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
 
 /// Reports a setup error. If logging is off, the reason is printed to standard error for the administrator. Each reason
 /// is printed only once, because clients keep retrying.
-pub fn setup_error(error: Error, reason: String) -> Error {
-    static REPORTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut reported = locked(&REPORTED);
+pub fn report_setup_error(error: Error, reason: String) -> Error {
+    static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut reported = locked(&REPORTED_REASONS);
     if log::max_level() == log::LevelFilter::Off && !reported.contains(&reason) {
         print_warning(&reason);
         reported.push(reason.clone());
@@ -119,9 +119,11 @@ mod tests {
     #[test]
     fn unsuitable_paths_are_reported() {
         let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| location_problem(&directory.path().join(name), false);
+        let at = |name: &str| find_location_problem(&directory.path().join(name), false);
         assert!(at("").unwrap().starts_with("a directory"));
-        assert!(location_problem(Path::new("/dev/null"), false).unwrap().starts_with("not a regular file"));
+        assert!(
+            find_location_problem(Path::new("/dev/null"), false).unwrap().starts_with("not a regular file")
+        );
         assert_eq!(at("token.db"), None);
         assert_eq!(at("not/there/yet/token.db"), None);
         fs::write(directory.path().join("token.db"), "").unwrap();

@@ -67,7 +67,7 @@ pub enum MergeOutcome {
 }
 
 /// Resolves a conflict. `local` is this file's record with the same id, if any.
-pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
+pub fn resolve_conflict(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
     let Some(local) = local else { return MergeOutcome::TakeRemote };
     let (local_value, other) = (local.record.header.kind, remote.record.header.kind);
     if local_value != other && local_value != RecordKind::Gone && other != RecordKind::Gone {
@@ -82,13 +82,13 @@ pub fn resolve(local: Option<&RecordRow>, remote: &RecordRow) -> MergeOutcome {
 
 /// Like [`resolve_conflict`], for when `remote` is already stored in etcd and `local` is not. If both are updates of
 /// the same earlier version, `remote` wins, because its write has already been acknowledged.
-pub fn resolve_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
+pub fn resolve_conflict_with_unreplicated(local: &RecordRow, remote: &RecordRow) -> MergeOutcome {
     let (local_value, other) = (&local.record.header, &remote.record.header);
     let rank = |row: &RecordRow| {
         let Precedence { restore_count, is_tombstone, strictness, version, epoch, .. } = Precedence::of(row);
         (restore_count, is_tombstone, strictness, version, epoch)
     };
-    match resolve(Some(local), remote) {
+    match resolve_conflict(Some(local), remote) {
         MergeOutcome::KeepLocal if local_value.author != other.author && rank(local) == rank(remote) => {
             MergeOutcome::TakeRemote
         }
@@ -110,8 +110,8 @@ mod tests {
     }
 
     fn assert_wins(greater: &RecordRow, less: &RecordRow) {
-        assert_eq!(resolve(Some(less), greater), MergeOutcome::TakeRemote);
-        assert_eq!(resolve(Some(greater), less), MergeOutcome::KeepLocal);
+        assert_eq!(resolve_conflict(Some(less), greater), MergeOutcome::TakeRemote);
+        assert_eq!(resolve_conflict(Some(greater), less), MergeOutcome::KeepLocal);
     }
 
     #[test]
@@ -125,8 +125,8 @@ mod tests {
         reencrypted.record.header.epoch = 2;
         assert_wins(&reencrypted, &object(2, 2, 1));
         assert_wins(&object(3, 1, 1), &reencrypted);
-        assert_eq!(resolve(Some(&object(2, 2, 1)), &object(2, 2, 1)), MergeOutcome::Identical);
-        assert_eq!(resolve(None, &object(1, 1, 0)), MergeOutcome::TakeRemote);
+        assert_eq!(resolve_conflict(Some(&object(2, 2, 1)), &object(2, 2, 1)), MergeOutcome::Identical);
+        assert_eq!(resolve_conflict(None, &object(1, 1, 0)), MergeOutcome::TakeRemote);
         // A restored record wins over its earlier deletion, but not over a later one.
         let back = |flags: u32| 1 << 20 | flags;
         assert_wins(&object(1, 1, back(0)), &record(RecordKind::Gone, 9, 1, RecordKind::Object as u32, 0));
@@ -134,9 +134,18 @@ mod tests {
         assert_wins(&record(RecordKind::Gone, 2, 1, back(3), 0), &object(9, 9, back(63)));
         assert_wins(&object(2, 1, back(0)), &object(1, 9, back(0) | 1 << 19));
         // Of two concurrent changes, the one in etcd wins, unless the other is newer or stricter.
-        assert_eq!(resolve_unreplicated(&object(2, 2, 1), &object(2, 1, 1)), MergeOutcome::TakeRemote);
-        assert_eq!(resolve_unreplicated(&object(3, 2, 1), &object(2, 1, 1)), MergeOutcome::KeepLocal);
-        assert_eq!(resolve_unreplicated(&object(2, 2, 3), &object(2, 1, 1)), MergeOutcome::KeepLocal);
+        assert_eq!(
+            resolve_conflict_with_unreplicated(&object(2, 2, 1), &object(2, 1, 1)),
+            MergeOutcome::TakeRemote
+        );
+        assert_eq!(
+            resolve_conflict_with_unreplicated(&object(3, 2, 1), &object(2, 1, 1)),
+            MergeOutcome::KeepLocal
+        );
+        assert_eq!(
+            resolve_conflict_with_unreplicated(&object(2, 2, 3), &object(2, 1, 1)),
+            MergeOutcome::KeepLocal
+        );
         let held = RecordRow { keys: vec![(Id([7; 16]), vec![1])], ..object(2, 2, 1) };
         assert_wins(&object(2, 2, 1), &held);
         let rewrapped =
@@ -144,12 +153,15 @@ mod tests {
         assert_wins(&rewrapped, &held);
         // A rolled-back host wrote the same version twice: all hosts must pick the same winner.
         let (one, two) = (record(RecordKind::Object, 2, 1, 1, 0), record(RecordKind::Object, 2, 1, 1, 1));
-        assert_ne!(resolve(Some(&one), &two), resolve(Some(&two), &one));
-        assert_eq!(resolve(Some(&one), &record(RecordKind::User, 9, 9, 9, 0)), MergeOutcome::KindMismatch);
+        assert_ne!(resolve_conflict(Some(&one), &two), resolve_conflict(Some(&two), &one));
+        assert_eq!(
+            resolve_conflict(Some(&one), &record(RecordKind::User, 9, 9, 9, 0)),
+            MergeOutcome::KindMismatch
+        );
     }
 
     /// A model of a cluster, holding each host's records and every replication message sent so far.
-    struct Model {
+    struct ClusterModel {
         hosts: Vec<BTreeMap<u8, RecordRow>>,
         sent: Vec<(u8, RecordRow)>,
     }
@@ -189,15 +201,15 @@ mod tests {
         ]
     }
 
-    impl Model {
-        fn receive(&mut self, host: usize, name: u8, remote: &RecordRow) {
+    impl ClusterModel {
+        fn receive_record(&mut self, host: usize, name: u8, remote: &RecordRow) {
             let local = self.hosts[host].get(&name);
-            if resolve(local, remote) == MergeOutcome::TakeRemote {
+            if resolve_conflict(local, remote) == MergeOutcome::TakeRemote {
                 self.hosts[host].insert(name, remote.clone());
             }
         }
 
-        fn run(&mut self, step: &ClusterAction) {
+        fn apply_action(&mut self, step: &ClusterAction) {
             match *step {
                 ClusterAction::Change { host, record: name, stricter, body } => {
                     let now = self.hosts[usize::from(host)].get(&name);
@@ -207,20 +219,28 @@ mod tests {
                     let (version, flags) =
                         now.map_or((0, 0), |now| (now.record.header.version, now.record.header.flags));
                     let flags = if stricter { flags | 1 << (body % 4) } else { flags };
-                    self.write(host, name, record(RecordKind::Object, version + 1, host, flags, body));
+                    self.write_and_send_record(
+                        host,
+                        name,
+                        record(RecordKind::Object, version + 1, host, flags, body),
+                    );
                 }
                 ClusterAction::Destroy { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
                         let (version, flags) =
                             (now.record.header.version + 1, now.record.header.tombstone_flags());
-                        self.write(host, name, record(RecordKind::Gone, version, host, flags, 0));
+                        self.write_and_send_record(
+                            host,
+                            name,
+                            record(RecordKind::Gone, version, host, flags, 0),
+                        );
                     }
                 }
                 ClusterAction::Restore { host, record: name } => {
                     if let Some(now) = self.hosts[usize::from(host)].get(&name) {
                         let (restore_count, version) =
                             (now.record.header.restore_count() + 1, now.record.header.version + 1);
-                        self.write(
+                        self.write_and_send_record(
                             host,
                             name,
                             record(RecordKind::Object, version, host, restore_count << 20, 0),
@@ -230,18 +250,18 @@ mod tests {
                 ClusterAction::Deliver { host, message } => {
                     let Some(last) = self.sent.len().checked_sub(1) else { return };
                     let (name, row) = self.sent[usize::from(message) % (last + 1)].clone();
-                    self.receive(usize::from(host), name, &row);
+                    self.receive_record(usize::from(host), name, &row);
                 }
             }
         }
 
-        fn write(&mut self, host: u8, name: u8, row: RecordRow) {
+        fn write_and_send_record(&mut self, host: u8, name: u8, row: RecordRow) {
             self.hosts[usize::from(host)].insert(name, row.clone());
             self.sent.push((name, row));
         }
 
         /// Delivers all hosts' records to every host, in a different order for each.
-        fn converge(&mut self, order: &[u16]) {
+        fn deliver_all_records(&mut self, order: &[u16]) {
             let have: Vec<(u8, RecordRow)> = self
                 .hosts
                 .iter()
@@ -252,7 +272,7 @@ mod tests {
                 for (position, to) in order.iter().enumerate().filter(|_| !have.is_empty()) {
                     messages.swap(position % have.len(), (usize::from(*to) + host) % have.len());
                 }
-                messages.iter().for_each(|(name, row)| self.receive(host, *name, row));
+                messages.iter().for_each(|(name, row)| self.receive_record(host, *name, row));
             }
         }
     }
@@ -264,9 +284,9 @@ mod tests {
             steps in proptest::collection::vec(cluster_action_strategy(), 0..60),
             order in proptest::collection::vec(any::<u16>(), 12),
         ) {
-            let mut model = Model { hosts: vec![BTreeMap::new(); 4], sent: Vec::new() };
-            steps.iter().for_each(|step| model.run(step));
-            model.converge(&order);
+            let mut model = ClusterModel { hosts: vec![BTreeMap::new(); 4], sent: Vec::new() };
+            steps.iter().for_each(|step| model.apply_action(step));
+            model.deliver_all_records(&order);
             for host in &model.hosts[1..] {
                 prop_assert_eq!(host, &model.hosts[0]);
             }

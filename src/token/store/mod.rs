@@ -55,11 +55,11 @@ pub use audit_table::{AuditLine, AuditLogEnd};
 pub use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_short_timeout};
 pub use change::{WriteEffects, WriteTransaction};
-pub use connection::{FORK_GATE, expecting_full_disk, io_error as file_error};
+pub use connection::{FORK_LOCK, io_error as file_error, without_disk_full_logging};
 pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
-pub use location::setup_error;
+pub use location::report_setup_error;
 pub use new_file::{create_directory, create_file};
 pub use provider::{SealProvider, forbidden_mode_bits, passphrase};
 pub use read_records::ReadRecords;
@@ -82,9 +82,9 @@ use encryption::StoreKeys;
 use group_commit::Writer;
 use read_records::RecordSource;
 use reader::Reader;
-use record::{HEADER_COLUMNS, header};
+use record::{HEADER_COLUMNS, read_header_from_row};
 use rusqlite::Connection;
-use search::{find, select, select_with_row};
+use search::{find, select_record, select_record_with_row_id};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
@@ -125,7 +125,7 @@ pub struct IntegrityReport {
 }
 
 /// How long a deletion waits for active readers to finish, so that the deleted data can be purged from the WAL.
-const READER_TIMEOUT: Duration = Duration::from_millis(50);
+const WAL_PURGE_READER_TIMEOUT: Duration = Duration::from_millis(50);
 
 const WAL_CLEAN: u8 = 0;
 /// WAL state: a killed process may have left deleted data in the WAL. Writes try to purge that data, but do not wait
@@ -191,17 +191,17 @@ impl Store {
     /// Runs `attempt` on the read connection. If `attempt` returns `None`, or the application has closed the
     /// connection's file descriptors, reopens the connection and retries.
     fn with_reader<T>(&self, mut attempt: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         let mut slot = self.reader.lock();
         for _ in 0..MAX_READ_ATTEMPTS {
-            slot.take_if(|reader| reader.is_revoked());
+            slot.take_if(|reader| reader.has_revoked_descriptors());
             if slot.is_none() {
                 *slot = Some(self.connector.reader()?);
                 self.reader_serial.store(next_connection_serial(), Ordering::Relaxed);
             }
             if let Some(reader) = slot.as_ref()
                 && let Some(result) = attempt(reader)
-                && (result.is_ok() || !reader.is_revoked())
+                && (result.is_ok() || !reader.has_revoked_descriptors())
             {
                 return result;
             }
@@ -209,7 +209,7 @@ impl Store {
             // to a connection.
             *slot = None;
         }
-        Err(self.connector.too_many_retries_error())
+        Err(self.connector.build_too_many_retries_error())
     }
 
     /// Closes the read connection if it was opened read-only, since it would prevent this process from writing.
@@ -219,8 +219,13 @@ impl Store {
         }
     }
 
-    fn load_in(&self, connection: &Connection, kind: RecordKind, id: Id) -> Result<Option<(Record, RowId)>> {
-        let record = select_with_row(connection, kind, id)?;
+    fn load_verified_record(
+        &self,
+        connection: &Connection,
+        kind: RecordKind,
+        id: Id,
+    ) -> Result<Option<(Record, RowId)>> {
+        let record = select_record_with_row_id(connection, kind, id)?;
         let bucket = digest::check_bucket(connection, id)?;
         self.check_root(connection)?;
         let Some((record, element, row)) = record else {
@@ -236,7 +241,7 @@ impl Store {
     fn check_root(&self, connection: &Connection) -> Result<()> {
         let root = digest::StateRow::load(connection, &self.keys)?.root;
         if *self.verified_root.lock() != Some(root) {
-            if digest::sum_of_buckets(connection, &self.keys)? != root {
+            if digest::compute_root_from_table(connection, &self.keys)? != root {
                 return Err(
                     Error::DeviceError.because("the state digest does not match: the token file was altered")
                 );
@@ -249,7 +254,7 @@ impl Store {
     /// Like `load`, but also returns the row id and the data key wrapped for `grantee`.
     pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
-            let record = self.load_in(connection, kind, id)?;
+            let record = self.load_verified_record(connection, kind, id)?;
             record
                 .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
                 .transpose()
@@ -259,8 +264,13 @@ impl Store {
     /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first list has the objects that the
     /// user owns and whose wrapped data key is `own_length` bytes long. The second list has the rest of the user's
     /// objects, and the objects that are indexed for the user under the search term `shared`.
-    pub fn objects_of(&self, user: Id, own_length: usize, shared: &IndexTerm) -> Result<(Vec<Id>, Vec<Id>)> {
-        self.read(|connection| search::objects_of(connection, &self.keys, user, own_length, shared))
+    pub fn list_private_objects(
+        &self,
+        user: Id,
+        own_length: usize,
+        shared: &IndexTerm,
+    ) -> Result<(Vec<Id>, Vec<Id>)> {
+        self.read(|connection| search::list_private_objects(connection, &self.keys, user, own_length, shared))
     }
 
     /// Like `find`, but returns only the ids. Twice as fast for large results.
@@ -277,7 +287,7 @@ impl Store {
     }
 
     /// Returns whether the file still holds the token that was opened. Another process may have reinitialised it.
-    pub fn is_current(&self) -> Result<bool> {
+    pub fn still_holds_opened_token(&self) -> Result<bool> {
         self.current_version().map(|version| version.is_some())
     }
 
@@ -294,8 +304,8 @@ impl Store {
     }
 
     /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
-    pub fn changes(&self, since: u64) -> Result<ChangeSet> {
-        self.read(|connection| change::changes(connection, &self.keys, since))
+    pub fn changes_since(&self, since: u64) -> Result<ChangeSet> {
+        self.read(|connection| change::change_set(connection, &self.keys, since))
     }
 
     /// Verifies the whole file against the state digest. Never modifies the file.
@@ -309,7 +319,7 @@ impl Store {
     }
 
     /// Closes the connections so that a fork inherits none; the next use opens them again. The
-    /// caller holds [`FORK_GATE`] for writing.
+    /// caller holds [`FORK_LOCK`] for writing.
     pub fn close_for_fork(&self) {
         self.checkpoint_unlinked_wal_before_close();
         connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
@@ -326,14 +336,14 @@ impl RecordSource for Store {
         self.read(f)
     }
 
-    fn is_changed(&self, _: RecordKind, _: Id) -> bool {
+    fn is_modified_in_transaction(&self, _: RecordKind, _: Id) -> bool {
         false
     }
 }
 
 impl ReadRecords for Store {
     fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
-        Ok(self.read(|connection| self.load_in(connection, kind, id))?.map(|(record, _)| record))
+        Ok(self.read(|connection| self.load_verified_record(connection, kind, id))?.map(|(record, _)| record))
     }
 
     fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
@@ -356,6 +366,6 @@ impl Drop for Store {
         // Checkpoint while the connections are still open, because an unlinked WAL is lost when the last connection
         // closes.
         self.checkpoint_unlinked_wal_before_close();
-        self.refill_reserve();
+        self.close_connections_and_refill_reserve();
     }
 }

@@ -1,6 +1,6 @@
 //! Creating, reinitialising and opening a token file.
 
-use super::connection::{self, FORK_GATE};
+use super::connection::{self, FORK_LOCK};
 use super::connector::Connector;
 use super::encryption::StoreKeys;
 use super::key_slot::{self, KeySlotKey};
@@ -33,38 +33,43 @@ impl Store {
         config: &SlotConfig,
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        Self::create_with(config, StoreKeys::random()?, populate)
+        Self::create_with_keys(config, StoreKeys::random()?, populate)
     }
 
-    pub(super) fn create_with(
+    pub(super) fn create_with_keys(
         config: &SlotConfig,
         keys: StoreKeys,
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        Self::create_sealed_with(config, keys, &provider::load_or_create_material(&config.seal)?, populate)
+        Self::create_with_seal_material(
+            config,
+            keys,
+            &provider::load_or_create_material(&config.seal)?,
+            populate,
+        )
     }
 
     /// Creates the token, sealed with the key or passphrase in `material`. After locking an existing file, this reads
     /// the configured key or passphrase again, and returns `FunctionFailed` if it differs from `material`. A difference
     /// means that another process has rotated the seal key, so the new token could not be opened later.
-    pub(super) fn create_sealed_with(
+    pub(super) fn create_with_seal_material(
         config: &SlotConfig,
         keys: StoreKeys,
         material: &Secret,
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
         let wrapping = KeySlotKey::from_material(SealProvider::of(&config.seal), material)?;
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         if Self::exists(config) {
             let (connector, _) = Connector::open(config)?;
             let mut connection = connector.writer()?;
-            change::transact(&connection, &keys, |change| {
-                if provider::material(&config.seal)? != *material {
+            change::with_write_transaction(&connection, &keys, |change| {
+                if provider::load_key_material(&config.seal)? != *material {
                     return Err(Error::FunctionFailed.because(
                         "another process replaced the seal key in the meantime: the token is unchanged; try again",
                     ));
                 }
-                change.clear(&wrapping)?;
+                change.reset_to_new_token(&wrapping)?;
                 populate(change)
             })?;
             connection::truncate_wal(&mut connection, Duration::ZERO);
@@ -81,8 +86,8 @@ impl Store {
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
         let connector = Connector::create(config, |connection| {
-            change::transact(connection, &keys, |change| {
-                change.clear(wrapping)?;
+            change::with_write_transaction(connection, &keys, |change| {
+                change.reset_to_new_token(wrapping)?;
                 populate(change)
             })
         })?;
@@ -95,13 +100,13 @@ impl Store {
     /// Errors, each logged with advice: `TokenNotRecognized` if the key or passphrase is missing, unreadable or wrong,
     /// or the file is not a token file or has a newer format; `DeviceError` if it is corrupt.
     pub fn open(config: &SlotConfig) -> Result<Store> {
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         for _ in 0..MAX_READ_ATTEMPTS {
             let (connector, reader) = Connector::open(config)?;
             // Unseal outside a transaction, because unsealing must see new commits if the seal key is being rotated
             // concurrently.
             let keys = key_slot::unseal(reader.connection(), config);
-            if reader.is_current() {
+            if reader.is_up_to_date() {
                 let store = Store::from_parts(connector, keys?);
                 *store.reader.lock() = Some(reader);
                 return Ok(store);

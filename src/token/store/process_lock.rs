@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 
-static HELD_LOCKS: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
+static HELD_FILE_LOCKS: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
 
 struct HeldLock {
     /// The PID that took the lock. A forked child inherits the list, but none of the locks.
@@ -60,17 +60,17 @@ fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
-fn held() -> MutexGuard<'static, Vec<HeldLock>> {
-    let mut held = locked(&HELD_LOCKS);
-    held.retain(|lock| lock.process == std::process::id() && lock.is_open());
-    held
+fn held_locks() -> MutexGuard<'static, Vec<HeldLock>> {
+    let mut held_locks = locked(&HELD_FILE_LOCKS);
+    held_locks.retain(|lock| lock.process == std::process::id() && lock.is_open());
+    held_locks
 }
 
 impl ProcessLock {
     /// Acquires the lock at `path`, creating the lock file if needed. Returns `None` if the lock is held, by this
     /// process or another.
     pub fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
-        let mut held = held();
+        let mut held = held_locks();
         if device_and_inode(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
         }
@@ -90,8 +90,8 @@ impl ProcessLock {
     }
 
     /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
-    pub fn holder(path: &Path) -> Option<u32> {
-        let held = held();
+    pub fn holder_pid(path: &Path) -> Option<u32> {
+        let held = held_locks();
         let file_id = device_and_inode(path)?;
         if held.iter().any(|lock| lock.file_id == file_id) {
             return Some(std::process::id());
@@ -106,7 +106,7 @@ impl Drop for ProcessLock {
     fn drop(&mut self) {
         // Only the process that took the lock releases it. In a forked child, the lock still belongs to the parent.
         if self.process == std::process::id() {
-            held().retain(|lock| lock.serial != self.serial);
+            held_locks().retain(|lock| lock.serial != self.serial);
         }
     }
 }
@@ -115,12 +115,12 @@ impl Drop for ProcessLock {
 pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
 pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD_LOCKS))
+    ForkGuard(locked(&HELD_FILE_LOCKS))
 }
 
 /// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.
 pub fn close_inherited_locks() {
-    drop(held());
+    drop(held_locks());
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
     use std::process::Command;
 
     /// Whether another process could take the lock.
-    fn is_free_to_others(path: &Path) -> bool {
+    fn can_other_process_acquire(path: &Path) -> bool {
         let mut other = Command::new(std::env::current_exe().unwrap());
         other.args(["--exact", "store::process_lock::tests::role_other", "--ignored"]).env("LOCK", path);
         let output = other.output().unwrap();
@@ -149,18 +149,18 @@ mod tests {
     fn lock_is_exclusive_and_survives_holder_queries() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
-        assert_eq!(ProcessLock::holder(&path), None);
+        assert_eq!(ProcessLock::holder_pid(&path), None);
         let lock = ProcessLock::try_acquire(&path, directory.path()).unwrap().unwrap();
         let link = directory.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         for name in [&path, &link] {
             assert!(ProcessLock::try_acquire(name, directory.path()).unwrap().is_none());
-            assert_eq!(ProcessLock::holder(name), Some(std::process::id()));
+            assert_eq!(ProcessLock::holder_pid(name), Some(std::process::id()));
         }
-        assert!(!is_free_to_others(&path));
+        assert!(!can_other_process_acquire(&path));
         drop(lock);
-        assert_eq!(ProcessLock::holder(&path), None);
-        assert!(is_free_to_others(&path));
+        assert_eq!(ProcessLock::holder_pid(&path), None);
+        assert!(can_other_process_acquire(&path));
         assert!(ProcessLock::try_acquire(&path, directory.path()).unwrap().is_some());
     }
 }

@@ -81,16 +81,16 @@ pub fn describe_source(config: &SealConfig) -> String {
 
 /// Loads the configured key material: a 32-byte key, or the bytes of a passphrase. Returns `TokenNotRecognized`, and
 /// logs the reason, if it is missing or invalid.
-pub fn material(config: &SealConfig) -> Result<Secret> {
+pub fn load_key_material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),
         // systemd grants the service's user access through an ACL, which shows up in the group permission bits.
         SealConfig::Credential { name, directory } => {
             read_key_file(&credential_path(name, directory.as_deref())?, |_| 0o007)
         }
-        SealConfig::Passphrase(PassphraseSource::File(path)) => {
-            passphrase(parse_password_file(read_small(path).map_err(|e| unreadable_error(path, &e))?))
-        }
+        SealConfig::Passphrase(PassphraseSource::File(path)) => passphrase(parse_password_file(
+            read_small(path).map_err(|e| build_unreadable_key_error(path, &e))?,
+        )),
         SealConfig::Passphrase(PassphraseSource::Environment) => {
             let unset = || Error::TokenNotRecognized.because("STRONGROOM_SEAL_PASSPHRASE is not set");
             let value = std::env::var_os("STRONGROOM_SEAL_PASSPHRASE").ok_or_else(unset)?;
@@ -101,7 +101,7 @@ pub fn material(config: &SealConfig) -> Result<Secret> {
 
 /// Returns the raw bytes of a passphrase file if they differ from the decoded passphrase ([`load_key_material`]). Older
 /// builds (up to commit 02bb76b) sealed tokens with the raw bytes, including any byte-order mark or UTF-16 encoding.
-pub fn undecoded_material(config: &SealConfig) -> Option<Secret> {
+pub fn load_raw_passphrase_file(config: &SealConfig) -> Option<Secret> {
     let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
     let bytes = read_small(path).ok()?;
     let undecoded = trim_line_endings(bytes.clone());
@@ -115,7 +115,7 @@ pub fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     {
         create_key_file(path)?;
     }
-    material(config)
+    load_key_material(config)
 }
 
 fn credential_path(name: &str, directory: Option<&Path>) -> Result<PathBuf> {
@@ -136,7 +136,7 @@ pub fn passphrase(bytes: Vec<u8>) -> Result<Secret> {
     Ok(secret)
 }
 
-fn unreadable_error(path: &Path, error: &std::io::Error) -> Error {
+fn build_unreadable_key_error(path: &Path, error: &std::io::Error) -> Error {
     Error::TokenNotRecognized.because(format_args!("seal key {}: {error}", path.display()))
 }
 
@@ -148,7 +148,7 @@ pub fn forbidden_mode_bits(file: &fs::Metadata) -> u32 {
 
 /// Reads the 32-byte key from a key file. Rejects the file if it has any of the `forbidden` permission bits.
 fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
-    let file = fs::metadata(path).map_err(|e| unreadable_error(path, &e))?;
+    let file = fs::metadata(path).map_err(|e| build_unreadable_key_error(path, &e))?;
     if file.mode() & forbidden(&file) != 0 {
         return Err(Error::TokenNotRecognized.because(format_args!(
             "seal key {} may be read by others (mode {:o}): chmod 600 it; a file owned by root may have mode 640",
@@ -156,7 +156,7 @@ fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Sec
             file.mode() & 0o777
         )));
     }
-    let text = Secret::from(read_small(path).map_err(|e| unreadable_error(path, &e))?);
+    let text = Secret::from(read_small(path).map_err(|e| build_unreadable_key_error(path, &e))?);
     let line =
         text.split(|b| *b == b'\n').find(|line| !line.is_empty() && line[0] != b'#').unwrap_or_default();
     decode_hex(line).ok_or_else(|| {
@@ -223,7 +223,7 @@ pub struct StagedSealKey {
 impl StagedSealKey {
     /// Stages a new random key for a key file, or `new_passphrase` for a passphrase file, preserving owner and mode.
     /// Returns `ActionProhibited` for an environment variable or a credential, which this code cannot write.
-    pub fn write(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
+    pub fn stage(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
         let (path, material, text) = match (config, new_passphrase) {
             (SealConfig::KeyFile(path), None) => {
                 let key = Secret::random(32)?;
@@ -243,7 +243,7 @@ impl StagedSealKey {
             }
         };
         // If the path is a symlink, its target is replaced.
-        let target = super::real_path(path).map_err(|e| unreadable_error(path, &e))?;
+        let target = super::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
         let successor = StagedSealKey { material, temp_path: temp_path_for(&target), target };
         successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;
         Ok(successor)

@@ -2,8 +2,8 @@
 
 use super::connection::{read_meta, sql_error};
 use super::encryption::StoreKeys;
-use super::replica::row_by_id;
-use super::search::{find, list};
+use super::replica::load_row_by_id;
+use super::search::{find, list_headers};
 use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, change, digest};
 use rusqlite::{Connection, params};
 use strongroom_base::error::Result;
@@ -15,7 +15,7 @@ pub trait RecordSource {
     /// Runs `f` on a connection, in one transaction. `f` may be called more than once.
     fn with_connection<T>(&self, f: impl FnMut(&Connection) -> Result<T>) -> Result<T>;
     /// Returns whether the transaction has modified this record, in which case its digest element is not yet computed.
-    fn is_changed(&self, kind: RecordKind, id: Id) -> bool;
+    fn is_modified_in_transaction(&self, kind: RecordKind, id: Id) -> bool;
 }
 
 /// Read access to records, implemented by [`Store`](super::Store) for committed data and by
@@ -40,19 +40,20 @@ pub trait ReadRecords: RecordSource {
     /// Loads the record with this id, of any kind, with its wrapped keys and terms, and verifies it against its digest
     /// element.
     fn full_record(&self, id: Id) -> Result<Option<RecordRow>> {
-        let Some((full_record, element)) = self.with_connection(|connection| row_by_id(connection, id))?
+        let Some((full_record, element)) =
+            self.with_connection(|connection| load_row_by_id(connection, id))?
         else {
             return Ok(None);
         };
-        if !self.is_changed(full_record.record.header.kind, id) {
-            digest::check_element_of(self.keys(), &full_record, &element)?;
+        if !self.is_modified_in_transaction(full_record.record.header.kind, id) {
+            digest::check_row_element(self.keys(), &full_record, &element)?;
         }
         Ok(Some(full_record))
     }
 
     /// The headers of all records of a kind.
     fn list(&self, kind: RecordKind) -> Result<Vec<RecordHeader>> {
-        self.with_connection(|connection| list(connection, kind))
+        self.with_connection(|connection| list_headers(connection, kind))
     }
 
     /// Returns the headers of the records of a kind that have all `terms` in one of the `scopes`. With no terms,
@@ -68,14 +69,14 @@ pub trait ReadRecords: RecordSource {
         let has = self.with_connection(|connection| {
             let query = "SELECT 1 FROM terms WHERE term = ? AND object = ?";
             let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
-            statement.exists(params![self.keys().term(scope, term), object.0]).map_err(sql_error)
+            statement.exists(params![self.keys().index_entry(scope, term), object.0]).map_err(sql_error)
         })?;
         Ok(has && self.load(RecordKind::Object, object)?.is_some())
     }
 
     /// Returns whether an already loaded record, from this or another file of the token, has a term in a scope.
     fn row_has_term(&self, row: &RecordRow, scope: Id, term: &IndexTerm) -> bool {
-        row.terms.contains(&self.keys().term(scope, term))
+        row.terms.contains(&self.keys().index_entry(scope, term))
     }
 
     /// Returns the users who have an object's data key, sorted by id.
@@ -97,7 +98,7 @@ pub trait ReadRecords: RecordSource {
     }
 
     /// Returns whether the current version of this record has yet to be replicated.
-    fn is_pending(&self, id: Id) -> Result<bool> {
+    fn is_awaiting_replication(&self, id: Id) -> Result<bool> {
         self.with_connection(|connection| {
             let mut in_outbox =
                 connection.prepare_cached("SELECT 1 FROM outbox WHERE id = ?").map_err(sql_error)?;

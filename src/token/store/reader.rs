@@ -48,21 +48,21 @@ pub fn write_access_error(path: &Path) -> Option<Errno> {
 
 /// A snapshot of a file's metadata: device, inode, length and ctime.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct FileStamp {
+struct FileMetadataSnapshot {
     file: FileId,
     length: u64,
     changed: (i64, i64),
 }
 
-impl FileStamp {
-    fn of(path: &Path) -> Option<FileStamp> {
+impl FileMetadataSnapshot {
+    fn of(path: &Path) -> Option<FileMetadataSnapshot> {
         let found = std::fs::metadata(path).ok()?;
         let file = (found.dev(), found.ino());
-        Some(FileStamp { file, length: found.len(), changed: (found.ctime(), found.ctime_nsec()) })
+        Some(FileMetadataSnapshot { file, length: found.len(), changed: (found.ctime(), found.ctime_nsec()) })
     }
 
     /// Returns whether the last change is old enough that the next one will get a different timestamp.
-    fn is_settled(&self) -> bool {
+    fn is_older_than_timestamp_granularity(&self) -> bool {
         let (seconds, part) = self.changed;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let changed =
@@ -73,17 +73,17 @@ impl FileStamp {
 
 /// A metadata snapshot of the token file, the WAL and the WAL index.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct FileStamps {
-    token: Option<FileStamp>,
-    wal: Option<FileStamp>,
-    index: Option<FileStamp>,
+pub struct TokenFilesSnapshot {
+    token: Option<FileMetadataSnapshot>,
+    wal: Option<FileMetadataSnapshot>,
+    index: Option<FileMetadataSnapshot>,
 }
 
-impl FileStamps {
-    pub fn of(path: &Path) -> FileStamps {
-        let [wal, index] =
-            [WAL_SUFFIX, WAL_INDEX_SUFFIX].map(|suffix| FileStamp::of(&sidecar_path(path, suffix)));
-        FileStamps { token: FileStamp::of(path), wal, index }
+impl TokenFilesSnapshot {
+    pub fn of(path: &Path) -> TokenFilesSnapshot {
+        let [wal, index] = [WAL_SUFFIX, WAL_INDEX_SUFFIX]
+            .map(|suffix| FileMetadataSnapshot::of(&sidecar_path(path, suffix)));
+        TokenFilesSnapshot { token: FileMetadataSnapshot::of(path), wal, index }
     }
 
     /// Returns whether both the WAL and its index exist.
@@ -97,20 +97,23 @@ impl FileStamps {
     }
 
     /// Returns whether the next change to any of the files will be detectable.
-    pub fn are_settled(&self) -> bool {
-        [self.token, self.wal, self.index].iter().flatten().all(FileStamp::is_settled)
+    pub fn is_next_change_detectable(&self) -> bool {
+        [self.token, self.wal, self.index]
+            .iter()
+            .flatten()
+            .all(FileMetadataSnapshot::is_older_than_timestamp_granularity)
     }
 }
 
 /// Returns the path of the WAL or WAL index if this process may not read it. The latest commits are stored there.
-pub fn unreadable_sidecar(path: &Path) -> Option<PathBuf> {
+pub fn find_unreadable_wal_file(path: &Path) -> Option<PathBuf> {
     let files = [WAL_SUFFIX, WAL_INDEX_SUFFIX].map(|suffix| sidecar_path(path, suffix));
     files.into_iter().find(|file| access_error(file, Access::READ_OK).is_some())
 }
 
 /// Returns the error for an unreadable WAL or WAL index. The token cannot be opened in that case, because the main file
 /// alone may lack the latest commits.
-pub fn unreadable_sidecar_error(path: &Path, unreadable: &Path) -> Error {
+pub fn build_unreadable_wal_error(path: &Path, unreadable: &Path) -> Error {
     Error::DeviceError.because(format_args!(
         "{}: this user cannot read this file, which holds the latest changes: give it the same group and mode as \
          {} (chgrp, chmod)",
@@ -127,7 +130,7 @@ enum ChangeDetection {
     /// the token file and the index had when the reader was opened.
     SharedWalIndex([Option<FileId>; 2]),
     /// Commits are detected by comparing file metadata with this snapshot, taken when the reader was opened.
-    FileMetadata(FileStamps),
+    FileMetadata(TokenFilesSnapshot),
 }
 
 /// A read connection to the token file.
@@ -150,7 +153,7 @@ impl Reader {
         }
     }
 
-    pub fn with_file_stamps(path: &Path, connection: Connection, files: FileStamps) -> Reader {
+    pub fn with_file_stamps(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
         Reader { connection, path: path.to_owned(), detection: ChangeDetection::FileMetadata(files) }
     }
 
@@ -167,16 +170,16 @@ impl Reader {
     }
 
     /// Returns whether the application has closed a descriptor that this reader depends on.
-    pub fn is_revoked(&self) -> bool {
+    pub fn has_revoked_descriptors(&self) -> bool {
         super::vfs::is_revoked(&self.connection)
     }
 
     /// Returns whether this reader can still detect commits, and has missed none.
-    pub fn is_current(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         match &self.detection {
             ChangeDetection::OwnWalIndex => true,
             ChangeDetection::SharedWalIndex(opened) => token_and_index_ids(&self.path) == *opened,
-            ChangeDetection::FileMetadata(files) => FileStamps::of(&self.path) == *files,
+            ChangeDetection::FileMetadata(files) => TokenFilesSnapshot::of(&self.path) == *files,
         }
     }
 
@@ -194,7 +197,7 @@ impl Reader {
         }
         let result = f(&self.connection);
         drop(reading);
-        self.is_current().then_some(result)
+        self.is_up_to_date().then_some(result)
     }
 
     /// Returns SQLite's `data_version`, which changes with each commit by another connection. `None` has the same
@@ -206,7 +209,7 @@ impl Reader {
         })();
         match &self.detection {
             ChangeDetection::SharedWalIndex(_) if version.is_err() => None,
-            _ => self.is_current().then(|| version.map_err(sql_error)),
+            _ => self.is_up_to_date().then(|| version.map_err(sql_error)),
         }
     }
 }

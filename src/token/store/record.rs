@@ -89,7 +89,7 @@ pub type IndexTerm = (u64, Vec<u8>);
 /// The columns of a [`RecordHeader`], in the order that [`read_header_from_row`] reads them.
 pub(super) const HEADER_COLUMNS: &str = "kind, id, version, epoch, author, owner, flags";
 
-pub(super) fn header(row: &rusqlite::Row<'_>) -> Result<RecordHeader> {
+pub(super) fn read_header_from_row(row: &rusqlite::Row<'_>) -> Result<RecordHeader> {
     Ok(RecordHeader {
         kind: RecordKind::from_row(row.get(0).map_err(sql_error)?)?,
         id: row.get(1).map(Id).map_err(sql_error)?,

@@ -6,10 +6,10 @@
 
 use super::connection::{read_meta, sql_error};
 use super::encryption::{self, StoreKeys};
-use super::export::{keys_of, terms_of};
+use super::export::{read_search_terms, read_wrapped_keys};
 use super::{
     HEADER_COLUMNS, Id, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store,
-    WriteTransaction, change, header,
+    WriteTransaction, change, read_header_from_row,
 };
 use rusqlite::{Connection, OptionalExtension, params};
 use std::collections::HashSet;
@@ -18,7 +18,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
 /// The maximum number of entries in the `overruled` table, which lists local changes that lost a conflict.
-const MAX_OVERRULED_ENTRIES: i64 = 1_000;
+const MAX_LOST_CONFLICT_ENTRIES: i64 = 1_000;
 
 /// The position in etcd up to which a member has applied the other members' writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,38 +36,44 @@ pub(super) fn member_id(connection: &Connection) -> Result<Option<Id>> {
 
 /// Builds a query for the record with a given id, of any kind. It uses the primary key, so it stays fast in a large
 /// file.
-fn select_by_id(columns: &str) -> String {
+fn build_select_by_id_query(columns: &str) -> String {
     let kinds = RecordKind::ALL.map(|kind| (kind as u8).to_string()).join(", ");
     format!("SELECT {columns} FROM records WHERE kind IN ({kinds}) AND id = ?")
 }
 
 /// The header of the record with this id, whatever its kind.
-pub(super) fn header_by_id(connection: &Connection, id: Id) -> Result<Option<RecordHeader>> {
-    let mut statement = connection.prepare_cached(&select_by_id(HEADER_COLUMNS)).map_err(sql_error)?;
-    let found = statement.query_row([id.0], |row| Ok(header(row))).optional();
+pub(super) fn load_header_by_id(connection: &Connection, id: Id) -> Result<Option<RecordHeader>> {
+    let mut statement =
+        connection.prepare_cached(&build_select_by_id_query(HEADER_COLUMNS)).map_err(sql_error)?;
+    let found = statement.query_row([id.0], |row| Ok(read_header_from_row(row))).optional();
     found.map_err(sql_error)?.transpose()
 }
 
 /// Loads the record with this id, and its stored digest element.
-pub(super) fn row_by_id(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
+pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
     let mut statement = connection
-        .prepare_cached(&select_by_id(&format!("{HEADER_COLUMNS}, body, element")))
+        .prepare_cached(&build_select_by_id_query(&format!("{HEADER_COLUMNS}, body, element")))
         .map_err(sql_error)?;
-    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get::<_, Vec<u8>>(8)?));
+    let read =
+        |row: &rusqlite::Row<'_>| Ok((read_header_from_row(row), row.get(7)?, row.get::<_, Vec<u8>>(8)?));
     let Some((header, body, element)) = statement.query_row([id.0], read).optional().map_err(sql_error)?
     else {
         return Ok(None);
     };
-    super::digest::check_indexed(connection, id, &element)?;
+    super::digest::check_element_is_indexed(connection, id, &element)?;
     let record = Record { header: header?, body };
-    let record_row = RecordRow { record, keys: keys_of(connection, id)?, terms: terms_of(connection, id)? };
+    let record_row = RecordRow {
+        record,
+        keys: read_wrapped_keys(connection, id)?,
+        terms: read_search_terms(connection, id)?,
+    };
     Ok(Some((record_row, element)))
 }
 
 /// Loads the record with this id, and verifies it against its digest element.
-fn verified_row_by_id(connection: &Connection, keys: &StoreKeys, id: Id) -> Result<Option<RecordRow>> {
-    let Some((record_row, element)) = row_by_id(connection, id)? else { return Ok(None) };
-    super::digest::check_element_of(keys, &record_row, &element)?;
+fn load_verified_row_by_id(connection: &Connection, keys: &StoreKeys, id: Id) -> Result<Option<RecordRow>> {
+    let Some((record_row, element)) = load_row_by_id(connection, id)? else { return Ok(None) };
+    super::digest::check_row_element(keys, &record_row, &element)?;
     Ok(Some(record_row))
 }
 
@@ -128,7 +134,9 @@ impl WriteTransaction<'_> {
         let (mut ids, mut new) = (HashSet::new(), Vec::new());
         for row in rows {
             let id = row.record.header.id;
-            if self.can_bulk_insert(row) && !ids.contains(&id) && header_by_id(self.connection, id)?.is_none()
+            if self.can_bulk_insert(row)
+                && !ids.contains(&id)
+                && load_header_by_id(self.connection, id)?.is_none()
             {
                 ids.insert(id);
                 new.push(row);
@@ -144,7 +152,7 @@ impl WriteTransaction<'_> {
         // Invalidate cached account data for every replicated record, because an object record may hold a user's logout
         // counter.
         self.account_generation.1 = true;
-        match header_by_id(self.connection, id)? {
+        match load_header_by_id(self.connection, id)? {
             // The row itself is replaced below, and keeps its rowid.
             Some(old) if old.kind == kind => {
                 self.mark_modified(kind, id)?;
@@ -152,13 +160,13 @@ impl WriteTransaction<'_> {
             }
             Some(old) => {
                 self.mark_modified(old.kind, id)?;
-                self.erase(old.kind, id)?;
+                self.erase_record_rows(old.kind, id)?;
             }
             None if self.can_bulk_insert(new) => return self.bulk_insert(&[new]),
             None => {}
         }
         self.mark_modified(kind, id)?;
-        self.insert(&new.record.header, &new.record.body)?;
+        self.insert_record_row(&new.record.header, &new.record.body)?;
         for (grantee, wrapped) in &new.keys {
             self.put_key(id, *grantee, wrapped)?;
         }
@@ -183,7 +191,7 @@ impl WriteTransaction<'_> {
         let header = RecordHeader { epoch: self.keys.epoch_for_write(&header), ..header };
         self.mark_modified(RecordKind::Gone, old.id)?;
         let body = encryption::encrypt_record(self.keys, &header, super::BodyKey::Seal, b"")?;
-        self.insert(&header, &body)
+        self.insert_record_row(&header, &body)
     }
 
     /// Adds a record to the outbox for replication, unless it is already there.
@@ -215,21 +223,22 @@ impl WriteTransaction<'_> {
         if RecordKind::ALL.iter().any(|kind| self.modified_ids.contains(&(*kind, id))) {
             return Ok(self.full_record(id)?.is_none_or(|now| now == *expected));
         }
-        let mut statement = self.connection.prepare_cached(&select_by_id("element")).map_err(sql_error)?;
+        let mut statement =
+            self.connection.prepare_cached(&build_select_by_id_query("element")).map_err(sql_error)?;
         let stored: Option<Vec<u8>> =
             statement.query_row([id.0], |row| row.get(0)).optional().map_err(sql_error)?;
-        let element = super::digest::element_of(self.keys, expected)?.to_bytes();
+        let element = super::digest::compute_row_element(self.keys, expected)?.to_bytes();
         Ok(stored.is_none_or(|stored| stored == element))
     }
 
     /// Records that this host's changes to a record, up to `version`, lost a conflict to another member's version.
-    pub fn mark_overruled(&mut self, id: Id, version: u64) -> Result<()> {
+    pub fn record_lost_conflict(&mut self, id: Id, version: u64) -> Result<()> {
         let run = |query: &str, values: &[&dyn rusqlite::ToSql]| {
             self.connection.prepare_cached(query).map_err(sql_error)?.execute(values).map_err(sql_error)
         };
         run("DELETE FROM outbox WHERE id = ?", &[&id.0])?;
         run("INSERT OR REPLACE INTO overruled (id, version) VALUES (?, ?)", &[&id.0, &(version as i64)])?;
-        let kept = self.connection.last_insert_rowid() - MAX_OVERRULED_ENTRIES;
+        let kept = self.connection.last_insert_rowid() - MAX_LOST_CONFLICT_ENTRIES;
         run("DELETE FROM overruled WHERE number <= ?", &[&kept])?;
         Ok(())
     }
@@ -276,13 +285,13 @@ pub enum ReplicationOutcome {
 
 impl Store {
     /// Like `create`, for a replica of an existing token with this id and key ring.
-    pub fn create_from(
+    pub fn create_replica(
         config: &SlotConfig,
         token: Id,
         ring: KeyRing,
         populate: impl FnOnce(&mut WriteTransaction<'_>) -> Result<()>,
     ) -> Result<Store> {
-        Self::create_with(config, StoreKeys::for_new_file(token, ring)?, populate)
+        Self::create_with_keys(config, StoreKeys::for_new_file(token, ring)?, populate)
     }
 
     /// Computes what `derived_secret` returns for the token with this id and key ring.
@@ -306,7 +315,11 @@ impl Store {
     }
 
     /// Returns up to `limit` of the oldest unreplicated records whose ids pass the `include` filter.
-    pub fn outgoing(&self, limit: usize, include: impl Fn(Id) -> bool) -> Result<Vec<RecordRow>> {
+    pub fn list_unreplicated_records(
+        &self,
+        limit: usize,
+        include: impl Fn(Id) -> bool,
+    ) -> Result<Vec<RecordRow>> {
         self.read(|connection| {
             let mut out = Vec::new();
             if member_id(connection)?.is_none() {
@@ -320,7 +333,7 @@ impl Store {
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
                 if include(id) {
-                    out.extend(verified_row_by_id(connection, &self.keys, id)?);
+                    out.extend(load_verified_row_by_id(connection, &self.keys, id)?);
                 }
             }
             Ok(out)
@@ -328,8 +341,8 @@ impl Store {
     }
 
     /// Returns the number of records not yet replicated.
-    pub fn pending_count(&self) -> Result<u64> {
-        self.pending_count_up_to(OutboxMark(i64::MAX))
+    pub fn count_unreplicated(&self) -> Result<u64> {
+        self.count_unreplicated_up_to(OutboxMark(i64::MAX))
     }
 
     /// Returns the current end of the outbox.
@@ -342,7 +355,7 @@ impl Store {
 
     /// Counts the records that were in the outbox at `mark` and are still there. Unlike `count_unreplicated`, this
     /// count reaches zero even under continuous writes.
-    pub fn pending_count_up_to(&self, mark: OutboxMark) -> Result<u64> {
+    pub fn count_unreplicated_up_to(&self, mark: OutboxMark) -> Result<u64> {
         self.read(|connection| {
             if member_id(connection)?.is_none() {
                 return Ok(0);
@@ -388,12 +401,22 @@ impl Store {
 
     /// Encrypts a message for the members that have the given epoch, or for all members if the epoch is `None`. Each
     /// purpose uses a separate key.
-    pub fn seal_for(&self, purpose: (&str, Option<u32>), associated: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
-        encryption::seal_for(&self.keys, purpose, associated, plain)
+    pub fn encrypt_for_members(
+        &self,
+        purpose: (&str, Option<u32>),
+        associated: &[u8],
+        plain: &[u8],
+    ) -> Result<Vec<u8>> {
+        encryption::encrypt_for_purpose(&self.keys, purpose, associated, plain)
     }
 
     /// Decrypts the output of `encrypt_for_members`. Returns `None` if decryption fails.
-    pub fn open_for(&self, purpose: (&str, Option<u32>), associated: &[u8], sealed: &[u8]) -> Option<Secret> {
-        encryption::open_for(&self.keys, purpose, associated, sealed)
+    pub fn decrypt_from_member(
+        &self,
+        purpose: (&str, Option<u32>),
+        associated: &[u8],
+        sealed: &[u8],
+    ) -> Option<Secret> {
+        encryption::decrypt_for_purpose(&self.keys, purpose, associated, sealed)
     }
 }

@@ -4,7 +4,7 @@
 //! releases chunks of the reserve until it fits. The reserve is refilled as soon as there is space. Only failed-login
 //! counters may use it; otherwise an attacker who fills the disk could guess passwords without limit.
 
-use super::connection::{self, FORK_GATE, disk_full_error};
+use super::connection::{self, FORK_LOCK, disk_full_error};
 use super::new_file::create_file;
 use super::reader::sidecar_path;
 use super::{Store, WriteTransaction, change};
@@ -18,11 +18,11 @@ use strongroom_base::error::{Error, Result};
 
 /// The number of bytes of reserved disk space that are released at a time. Updating one failed-login counter needs two
 /// to four such chunks.
-const CHUNK_SIZE: u64 = 32 << 10;
-const RESERVE_SIZE: u64 = 32 * CHUNK_SIZE;
+const RESERVE_CHUNK_SIZE: u64 = 32 << 10;
+const RESERVE_SIZE: u64 = 32 * RESERVE_CHUNK_SIZE;
 /// The minimum free disk space for creating a reserve. On a fuller disk, the reserve would take too much of the
 /// remaining space.
-const MIN_FREE_SPACE: u64 = 8 * RESERVE_SIZE;
+const MIN_FREE_SPACE_FOR_RESERVE: u64 = 8 * RESERVE_SIZE;
 
 /// The preallocated file that holds the reserved space.
 pub struct DiskReserve {
@@ -58,10 +58,10 @@ impl DiskReserve {
         }
         let Ok(file) = self.open_or_create(token) else { return true };
         while length < to {
-            if let Err(error) = fallocate(&file, FallocateFlags::empty(), length, CHUNK_SIZE) {
+            if let Err(error) = fallocate(&file, FallocateFlags::empty(), length, RESERVE_CHUNK_SIZE) {
                 return !matches!(error, Errno::NOSPC | Errno::DQUOT);
             }
-            length += CHUNK_SIZE;
+            length += RESERVE_CHUNK_SIZE;
         }
         true
     }
@@ -73,7 +73,7 @@ impl DiskReserve {
 
     /// Returns whether the disk has space for the full reserve plus one chunk.
     fn has_spare_space(&self, token: &Path) -> bool {
-        let has = self.grow(token, RESERVE_SIZE + CHUNK_SIZE);
+        let has = self.grow(token, RESERVE_SIZE + RESERVE_CHUNK_SIZE);
         if self.length() > RESERVE_SIZE {
             let _ = self.truncate(RESERVE_SIZE);
         }
@@ -96,7 +96,7 @@ impl DiskReserve {
     /// Releases one chunk to the file system. Returns `false` if none is left.
     fn release_chunk(&self) -> bool {
         let length = self.length();
-        let truncate = || self.truncate(length.saturating_sub(CHUNK_SIZE));
+        let truncate = || self.truncate(length.saturating_sub(RESERVE_CHUNK_SIZE));
         length > 0 && truncate().or_else(|_| std::fs::remove_file(&self.path)).is_ok()
     }
 }
@@ -108,14 +108,14 @@ pub fn free_space(file: &Path) -> Option<u64> {
 }
 
 fn has_space_for_reserve(token: &Path) -> bool {
-    free_space(token).is_some_and(|free| free >= MIN_FREE_SPACE)
+    free_space(token).is_some_and(|free| free >= MIN_FREE_SPACE_FOR_RESERVE)
 }
 
 impl Store {
     /// Prepares for an ordinary write. Returns `DeviceMemory` if the write would use space released from the reserve.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         self.close_read_only_reader();
-        match self.connector.reserve().is_depleted(self.connector.resolved_path()) {
+        match self.connector.disk_reserve().is_depleted(self.connector.resolved_path()) {
             true => Err(disk_full_error(
                 "the disk is full, except for the space reserved for recording failed logins",
             )),
@@ -127,13 +127,13 @@ impl Store {
     /// if possible.
     pub fn can_record_failed_login(&self) -> bool {
         self.renew_reserve();
-        self.connector.reserve().length() > 0
+        self.connector.disk_reserve().length() > 0
             || free_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
     /// Refills the reserve. Returns `false` if there is not enough space.
     pub fn renew_reserve(&self) -> bool {
-        self.connector.reserve().grow(self.connector.resolved_path(), RESERVE_SIZE)
+        self.connector.disk_reserve().grow(self.connector.resolved_path(), RESERVE_SIZE)
     }
 
     /// Like [`Store::write`], but may use the reserve. `f` is retried after each released chunk, and must skip optional
@@ -146,7 +146,7 @@ impl Store {
             return Err(Error::TokenWriteProtected);
         }
         self.connector.check_not_moved()?;
-        let _gate = FORK_GATE.read();
+        let _gate = FORK_LOCK.read();
         loop {
             self.close_read_only_reader();
             // When there is no space for the WAL or WAL index, SQLite may report an I/O or read-only error instead of
@@ -155,7 +155,7 @@ impl Store {
                 Err(error @ (Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected)) => error,
                 other => return other,
             };
-            let reserve = self.connector.reserve();
+            let reserve = self.connector.disk_reserve();
             if error != Error::DeviceMemory && reserve.has_spare_space(self.connector.resolved_path()) {
                 return Err(error);
             }
@@ -171,15 +171,15 @@ impl Store {
     fn write_unbatched<T>(&self, f: &mut impl FnMut(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         let mut connection = self.connector.writer()?;
         connection::restart_wal(&mut connection);
-        change::transact(&connection, &self.keys, |change| {
+        change::with_write_transaction(&connection, &self.keys, |change| {
             change.uses_reserve = true;
             f(change)
         })
     }
 
     /// Refills a depleted reserve. The connections are closed first, which frees the disk space used by the WAL.
-    pub(super) fn refill_reserve(&mut self) {
-        let reserve = self.connector.reserve();
+    pub(super) fn close_connections_and_refill_reserve(&mut self) {
+        let reserve = self.connector.disk_reserve();
         if !self.read_only() && reserve.is_depleted(self.connector.resolved_path()) {
             *self.reader.lock() = None;
             *self.writer.lock() = None;

@@ -63,19 +63,20 @@ impl RecordHeader {
 
 /// Unwraps a double-encrypted record, or returns `None` for an ordinary one. Returns `DeviceError` if it was tampered
 /// with.
-pub(super) fn inner(keys: &StoreKeys, record: &Record) -> Result<Option<Record>> {
+pub(super) fn inner_record(keys: &StoreKeys, record: &Record) -> Result<Option<Record>> {
     let outer = record.header;
     if !outer.is_double_encrypted() {
         return Ok(None);
     }
     let plain = encryption::decrypt_outer_layer(keys, record, BodyKey::Seal)?;
-    let inner = plain.split_first_chunk::<HEADER_LENGTH>();
-    let inner = inner.and_then(|(header, body)| Some((RecordHeader::from_bytes(header).ok()?, body)));
+    let inner_record = plain.split_first_chunk::<HEADER_LENGTH>();
+    let inner_record =
+        inner_record.and_then(|(header, body)| Some((RecordHeader::from_bytes(header).ok()?, body)));
     let same = |header: &RecordHeader| {
         (header.kind, header.id, header.owner) == (outer.kind, outer.id, outer.owner)
             && !header.is_double_encrypted()
     };
-    match inner.filter(|(header, _)| same(header)) {
+    match inner_record.filter(|(header, _)| same(header)) {
         Some((header, body)) => Ok(Some(Record { header, body: body.to_vec() })),
         None => Err(Error::DeviceError.because(format_args!(
             "restored record {} is corrupt: the record nested in it does not match its header",
@@ -89,7 +90,7 @@ impl WriteTransaction<'_> {
     /// and version are increased so that it wins conflict resolution. Returns `ActionProhibited` after 4,095 restores.
     pub fn restore_record(&mut self, row: &RecordRow) -> Result<()> {
         let header = row.record.header;
-        match replica::header_by_id(self.connection, header.id)? {
+        match replica::load_header_by_id(self.connection, header.id)? {
             Some(now) if self.member_id().is_some() || now.kind == RecordKind::Gone => {
                 let restore_count = now.restore_count().max(header.restore_count()) + 1;
                 let restored =
@@ -108,7 +109,7 @@ impl WriteTransaction<'_> {
         let header = row.record.header;
         let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
         self.mark_modified(header.kind, id)?;
-        self.insert(&bumped.record.header, &bumped.record.body)
+        self.insert_record_row(&bumped.record.header, &bumped.record.body)
     }
 
     /// Returns the record with a new version and restore count, decryptable by the same users as before.
@@ -126,7 +127,7 @@ impl WriteTransaction<'_> {
         let epoch = self.keys.epoch_for_write(&old_header);
         let header = RecordHeader { version, epoch, author: self.author(), flags, ..old_header };
         let plain = if private {
-            let inside = inner(self.keys, &row.record)?;
+            let inside = inner_record(self.keys, &row.record)?;
             let Record { header, body } = inside.as_ref().unwrap_or(&row.record);
             [&header.to_bytes()[..], body].concat().into()
         } else {
@@ -170,12 +171,12 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::merge::{MergeOutcome, resolve};
+    use crate::store::merge::{MergeOutcome, resolve_conflict};
     use strongroom_model::config::SlotConfig;
 
     /// Creates a cluster member's store with one private object. Returns the directory, the store, the object's data
     /// key and its row.
-    fn store_with_private_object() -> (tempfile::TempDir, Store, Secret, RecordRow) {
+    fn create_store_with_private_object() -> (tempfile::TempDir, Store, Secret, RecordRow) {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::create(&SlotConfig::for_test(directory.path()), |_| Ok(())).unwrap();
         let (id, owner, key) = (Id([5; 16]), Id([6; 16]), Secret::random(32).unwrap());
@@ -195,16 +196,20 @@ mod tests {
 
     #[test]
     fn restored_record_wins_over_tombstone_and_decrypts() {
-        let (_directory, store, key, row) = store_with_private_object();
+        let (_directory, store, key, row) = create_store_with_private_object();
         let id = row.record.header.id;
         for restore_count in 1..=3 {
             store.write(|change| change.remove(RecordKind::Object, id)).unwrap();
             let gone = store.full_record(id).unwrap().unwrap();
             assert!(gone.record.header.is_tombstone_of(RecordKind::Object));
-            assert_eq!(resolve(Some(&gone), &row), MergeOutcome::KeepLocal, "by itself it stays destroyed");
+            assert_eq!(
+                resolve_conflict(Some(&gone), &row),
+                MergeOutcome::KeepLocal,
+                "by itself it stays destroyed"
+            );
             store.write(|change| change.restore_record(&row)).unwrap();
             let back = store.full_record(id).unwrap().unwrap();
-            assert_eq!(resolve(Some(&gone), &back), MergeOutcome::TakeRemote);
+            assert_eq!(resolve_conflict(Some(&gone), &back), MergeOutcome::TakeRemote);
             assert_eq!(
                 (back.record.header.restore_count(), back.record.header.strictness()),
                 (restore_count, 3)
@@ -217,7 +222,7 @@ mod tests {
             let next = RecordHeader { version: back.record.header.version + 1, ..back.record.header };
             store.write(|change| change.put(next, BodyKey::Data(&key), b"new", &[])).unwrap();
             let changed = store.full_record(id).unwrap().unwrap();
-            assert_eq!(resolve(Some(&back), &changed), MergeOutcome::TakeRemote);
+            assert_eq!(resolve_conflict(Some(&back), &changed), MergeOutcome::TakeRemote);
             assert_eq!(&store.decrypt_body(&changed.record, BodyKey::Data(&key)).unwrap()[..], b"new");
         }
         assert!(store.verify().unwrap().faults.is_empty());
@@ -225,14 +230,14 @@ mod tests {
 
     #[test]
     fn outer_encryption_authenticates_header_and_does_not_nest() {
-        let (_directory, store, key, row) = store_with_private_object();
+        let (_directory, store, key, row) = create_store_with_private_object();
         let id = row.record.header.id;
         store.write(|change| change.restore_record(&row)).unwrap();
         let once = store.full_record(id).unwrap().unwrap();
         store.write(|change| change.restore_record(&once)).unwrap();
         let again = store.full_record(id).unwrap().unwrap();
         assert_eq!(again.record.body.len(), once.record.body.len());
-        assert_eq!(resolve(Some(&once), &again), MergeOutcome::TakeRemote);
+        assert_eq!(resolve_conflict(Some(&once), &again), MergeOutcome::TakeRemote);
         assert_eq!(&store.decrypt_body(&again.record, BodyKey::Data(&key)).unwrap()[..], b"body");
         for alter in [
             |header: &mut RecordHeader| header.version += 1,
@@ -251,18 +256,18 @@ mod tests {
 
     #[test]
     fn added_grantee_replicates_after_version_bump() {
-        let (_directory, store, key, row) = store_with_private_object();
+        let (_directory, store, key, row) = create_store_with_private_object();
         let id = row.record.header.id;
         let more = |change: &mut WriteTransaction<'_>| change.put_key(id, Id([8; 16]), &[8; 80]);
         store.write(more).unwrap();
         assert_eq!(
-            resolve(Some(&row), &store.full_record(id).unwrap().unwrap()),
+            resolve_conflict(Some(&row), &store.full_record(id).unwrap().unwrap()),
             MergeOutcome::KeepLocal,
             "alone it does not"
         );
         store.write(|change| change.bump_version(id)).unwrap();
         let now = store.full_record(id).unwrap().unwrap();
-        assert_eq!(resolve(Some(&row), &now), MergeOutcome::TakeRemote);
+        assert_eq!(resolve_conflict(Some(&row), &now), MergeOutcome::TakeRemote);
         assert_eq!(now.keys.len(), 2);
         assert_eq!(&store.decrypt_body(&now.record, BodyKey::Data(&key)).unwrap()[..], b"body");
     }

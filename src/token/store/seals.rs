@@ -52,7 +52,7 @@ pub struct SealRotation {
     staged_key: Option<StagedSealKey>,
 }
 
-fn concurrent_change_error() -> Error {
+fn build_concurrent_change_error() -> Error {
     Error::FunctionFailed.because("another process changed the token's seals in the meantime")
 }
 
@@ -61,7 +61,7 @@ fn concurrent_change_error() -> Error {
 /// Each seal records the number of the seal that it replaces, and a number is not reused while a later seal exists. Two
 /// seals therefore belong to the same group if one replaces the other, or if both replace the same seal, even a deleted
 /// one.
-fn rotation_group(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BTreeSet<u32> {
+fn find_seals_in_same_rotation(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BTreeSet<u32> {
     let replaces =
         |row: &KeySlotRow| row.fields().map(|fields| fields.replaces).filter(|number| *number != 0);
     let intact = rows.iter().filter(|row| *row == old || row.is_authentic(keys));
@@ -79,15 +79,16 @@ fn rotation_group(old: &KeySlotRow, rows: &[KeySlotRow], keys: &StoreKeys) -> BT
 
 impl Store {
     /// Returns the seal that the configured key or passphrase opens, if any. Holds no lock while trying them.
-    pub fn opened_by(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
-        key_slot::find(|| self.read(key_slot::rows), self.keys.token, config)
+    pub fn unlock_key_slot(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
+        key_slot::unlock_with_configured_key(|| self.read(key_slot::key_slot_rows), self.keys.token, config)
     }
 
     /// Lists all seals. `in_use` is the one that the configured key or passphrase opens.
-    pub fn seals(&self, in_use: Option<&UnlockedKeySlot>) -> Result<Vec<SealInfo>> {
-        let rows = self.read(key_slot::rows)?;
-        let rotation_group =
-            in_use.map(|opened| rotation_group(&opened.row, &rows, &self.keys)).unwrap_or_default();
+    pub fn list_seals(&self, in_use: Option<&UnlockedKeySlot>) -> Result<Vec<SealInfo>> {
+        let rows = self.read(key_slot::key_slot_rows)?;
+        let rotation_group = in_use
+            .map(|opened| find_seals_in_same_rotation(&opened.row, &rows, &self.keys))
+            .unwrap_or_default();
         let state = |row: &KeySlotRow| {
             if in_use.is_some_and(|opened| opened.row == *row) {
                 return SealState::InUse;
@@ -117,7 +118,7 @@ impl WriteTransaction<'_> {
     /// limit is reached.
     fn insert_seal(&mut self, wrapping: &KeySlotKey, replaces: u32) -> Result<KeySlotRow> {
         StateRow::load(self.connection, self.keys)?;
-        let rows = key_slot::rows(self.connection)?;
+        let rows = key_slot::key_slot_rows(self.connection)?;
         if rows.len() >= MAX_SEALS && replaces == 0 {
             return Err(Error::ActionProhibited.because(format_args!(
                 "a token can have at most {MAX_SEALS} seals: remove an unused seal first"
@@ -146,20 +147,21 @@ impl WriteTransaction<'_> {
         force: bool,
     ) -> Result<()> {
         StateRow::load(self.connection, self.keys)?;
-        let rows = key_slot::rows(self.connection)?;
+        let rows = key_slot::key_slot_rows(self.connection)?;
         let (removed, rest): (Vec<KeySlotRow>, Vec<KeySlotRow>) =
             rows.iter().cloned().partition(|row| row.number == number);
         if removed.is_empty() {
             return Err(Error::ArgumentsBad.because(format_args!("there is no seal {number}")));
         }
         if in_use.is_some_and(|opened| !opened.is_still_current(&rows, config)) {
-            return Err(concurrent_change_error());
+            return Err(build_concurrent_change_error());
         }
         let is_used = |row: &KeySlotRow| in_use.is_some_and(|opened| opened.row == *row);
         // An interrupted rotation leaves two seals. If one of them is in use, only that seal can open the token. If
         // neither is in use, the older seal counts as valid, because the newer seal's key file was never installed.
-        let rotation_group =
-            in_use.map(|opened| rotation_group(&opened.row, &rows, self.keys)).unwrap_or_default();
+        let rotation_group = in_use
+            .map(|opened| find_seals_in_same_rotation(&opened.row, &rows, self.keys))
+            .unwrap_or_default();
         let left_over =
             |row: &KeySlotRow| row.is_pending_replacement(&rows) || rotation_group.contains(&row.number);
         let opens = |row: &KeySlotRow| is_used(row) || (row.is_authentic(self.keys) && !left_over(row));
@@ -195,13 +197,13 @@ impl SealRotation {
         if new_passphrase.as_ref() == Some(&old.material) {
             return Err(Error::ActionProhibited.because("the new passphrase is the same as the old one"));
         }
-        let staged_key = StagedSealKey::write(config, new_passphrase)?;
+        let staged_key = StagedSealKey::stage(config, new_passphrase)?;
         let new = KeySlotKey::from_material(provider, &staged_key.material)?;
         Ok(SealRotation { old, new, staged_key: Some(staged_key) })
     }
 
     /// The number of the seal that is replaced.
-    pub fn replaces(&self) -> u32 {
+    pub fn replaced_seal_number(&self) -> u32 {
         self.old.row.number
     }
 
@@ -219,11 +221,11 @@ impl SealRotation {
     ///
     /// Fails if the old slot no longer exists. Without the old slot, a crash before the key file is installed would
     /// leave a new slot that looks valid but that no key opens.
-    pub fn add(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
-        if !key_slot::rows(change.connection)?.contains(&self.old.row) {
-            return Err(concurrent_change_error());
+    pub fn add_new_key_slot(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
+        if !key_slot::key_slot_rows(change.connection)?.contains(&self.old.row) {
+            return Err(build_concurrent_change_error());
         }
-        change.insert_seal(&self.new, self.replaces()).map(|row| row.number)
+        change.insert_seal(&self.new, self.replaced_seal_number()).map(|row| row.number)
     }
 
     /// Completes the rotation: installs the new key file and deletes the old key slot. `number` is the result of
@@ -235,24 +237,24 @@ impl SealRotation {
         number: Option<u32>,
     ) -> Result<(u32, Vec<u32>)> {
         StateRow::load(change.connection, change.keys)?;
-        let rows = key_slot::rows(change.connection)?;
+        let rows = key_slot::key_slot_rows(change.connection)?;
         if !self.old.is_still_current(&rows, config) {
-            return Err(concurrent_change_error());
+            return Err(build_concurrent_change_error());
         }
         let number = match (&self.staged_key, number) {
             (Some(staged_key), Some(number)) => {
                 let ours = |row: &&KeySlotRow| row.number == number && row.is_authentic(change.keys);
                 let fields = rows.iter().find(ours).and_then(KeySlotRow::fields);
-                if fields.is_none_or(|fields| fields.replaces != self.replaces()) {
-                    return Err(concurrent_change_error());
+                if fields.is_none_or(|fields| fields.replaces != self.replaced_seal_number()) {
+                    return Err(build_concurrent_change_error());
                 }
                 staged_key.install()?;
                 number
             }
-            _ => change.insert_seal(&self.new, self.replaces())?.number,
+            _ => change.insert_seal(&self.new, self.replaced_seal_number())?.number,
         };
         change.removed = true;
-        let rotation_group = rotation_group(&self.old.row, &rows, change.keys);
+        let rotation_group = find_seals_in_same_rotation(&self.old.row, &rows, change.keys);
         let mut removed = Vec::new();
         for row in rows.iter().filter(|row| row.number != number) {
             let swept = row.is_authentic(change.keys) && rotation_group.contains(&row.number);
@@ -269,6 +271,6 @@ impl SealRotation {
     /// reading.
     pub fn may_be_installed(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
-        provider::material(config).map_or(true, |now| now == staged_key.material)
+        provider::load_key_material(config).map_or(true, |now| now == staged_key.material)
     }
 }

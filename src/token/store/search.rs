@@ -5,7 +5,7 @@
 
 use super::connection::sql_error;
 use super::encryption::StoreKeys;
-use super::record::{HEADER_COLUMNS, header};
+use super::record::{HEADER_COLUMNS, read_header_from_row};
 use super::{Id, IndexTerm, Record, RecordHeader, RecordKind, WriteTransaction, change};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::collections::HashSet;
@@ -18,7 +18,7 @@ pub struct RowId(i64);
 
 impl WriteTransaction<'_> {
     /// Finds a record id with this prefix. The result is not authenticated until the record is loaded.
-    pub fn id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
+    pub fn find_id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
         let padded_prefix =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
         let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";
@@ -31,11 +31,15 @@ impl WriteTransaction<'_> {
 }
 
 /// Loads a record together with its stored digest element.
-pub(super) fn select(connection: &Connection, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
-    Ok(select_with_row(connection, kind, id)?.map(|(record, element, _)| (record, element)))
+pub(super) fn select_record(
+    connection: &Connection,
+    kind: RecordKind,
+    id: Id,
+) -> Result<Option<(Record, Vec<u8>)>> {
+    Ok(select_record_with_row_id(connection, kind, id)?.map(|(record, element, _)| (record, element)))
 }
 
-pub(super) fn select_with_row(
+pub(super) fn select_record_with_row_id(
     connection: &Connection,
     kind: RecordKind,
     id: Id,
@@ -43,19 +47,21 @@ pub(super) fn select_with_row(
     let query =
         format!("SELECT {HEADER_COLUMNS}, body, element, rowid FROM records WHERE kind = ? AND id = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
-    let read = |row: &rusqlite::Row<'_>| Ok((header(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)));
+    let read = |row: &rusqlite::Row<'_>| {
+        Ok((read_header_from_row(row), row.get(7)?, row.get(8)?, RowId(row.get(9)?)))
+    };
     let found = statement.query_row(params![kind as u8, id.0], read).optional().map_err(sql_error)?;
     found.map(|(header, body, element, row)| Ok((Record { header: header?, body }, element, row))).transpose()
 }
 
 /// The headers of all records of a kind.
-pub(super) fn list(connection: &Connection, kind: RecordKind) -> Result<Vec<RecordHeader>> {
+pub(super) fn list_headers(connection: &Connection, kind: RecordKind) -> Result<Vec<RecordHeader>> {
     let query = format!("SELECT {HEADER_COLUMNS} FROM records WHERE kind = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let mut rows = statement.query([kind as u8]).map_err(sql_error)?;
     let mut headers = Vec::new();
     while let Some(row) = rows.next().map_err(sql_error)? {
-        headers.push(header(row)?);
+        headers.push(read_header_from_row(row)?);
     }
     Ok(headers)
 }
@@ -77,7 +83,7 @@ pub(super) trait SearchResult: Sized {
 impl SearchResult for RecordHeader {
     const COLUMNS: &str = HEADER_COLUMNS;
     fn read(row: &Row<'_>) -> Result<RecordHeader> {
-        header(row)
+        read_header_from_row(row)
     }
 }
 
@@ -102,8 +108,8 @@ pub(super) fn find<T: SearchResult>(
 ) -> Result<Vec<T>> {
     let mut found = Vec::new();
     for scope in scopes {
-        let hashes: Vec<_> = terms.iter().map(|term| keys.term(*scope, term)).collect();
-        search(connection, kind, *scope, &hashes, &mut found)?;
+        let hashes: Vec<_> = terms.iter().map(|term| keys.index_entry(*scope, term)).collect();
+        append_matching_records(connection, kind, *scope, &hashes, &mut found)?;
     }
     Ok(found)
 }
@@ -113,7 +119,7 @@ pub(super) fn find<T: SearchResult>(
 ///
 /// If `hashes` is empty, appends all records of `owner` in [`RowId`] order. Otherwise `owner` is ignored, because each
 /// hash already includes its scope.
-pub(super) fn search<T: SearchResult>(
+pub(super) fn append_matching_records<T: SearchResult>(
     connection: &Connection,
     kind: RecordKind,
     owner: Id,
@@ -147,7 +153,7 @@ pub(super) fn search<T: SearchResult>(
 
 /// The SQL queries that list a user's objects. The `keys` table has no index by grantee, so the faster of two
 /// equivalent plans is chosen: `OWNER_INDEX_QUERY_PLAN` or `TABLE_SCAN_QUERY_PLAN`.
-struct ListingPlan {
+struct ObjectListingQueries {
     /// Selects the ids of the user's objects in rowid order. They are returned as one comma-separated value, because
     /// one row per id would be 25% slower. Users own no records other than objects.
     owned: &'static str,
@@ -157,7 +163,7 @@ struct ListingPlan {
 }
 
 /// Uses the owner index, and so skips other users' records and data keys.
-const INDEX_PLAN: ListingPlan = ListingPlan {
+const OWNER_INDEX_QUERY_PLAN: ObjectListingQueries = ObjectListingQueries {
     owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
     other_key_length: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
         WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
@@ -165,7 +171,7 @@ const INDEX_PLAN: ListingPlan = ListingPlan {
 
 /// The plan that scans both tables once. For a user who owns every object, it takes less than half the time of
 /// `OWNER_INDEX_QUERY_PLAN`.
-const SCAN_PLAN: ListingPlan = ListingPlan {
+const TABLE_SCAN_QUERY_PLAN: ObjectListingQueries = ObjectListingQueries {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
     other_key_length: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",
 };
@@ -187,7 +193,7 @@ fn owns_most_records(connection: &Connection, user: Id) -> Result<bool> {
 }
 
 /// Runs the query [`ObjectListingQueries::owned`], and splits its comma-separated result into ids.
-fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
+fn query_concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Vec<Id>> {
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = statement.query([user.0]).map_err(sql_error)?;
     let Some(row) = rows.next().map_err(sql_error)? else { return Ok(Vec::new()) };
@@ -204,15 +210,16 @@ fn concatenated_ids(connection: &Connection, query: &str, user: Id) -> Result<Ve
 }
 
 /// Implements [`super::Store::list_private_objects`].
-pub(super) fn objects_of(
+pub(super) fn list_private_objects(
     connection: &Connection,
     keys: &StoreKeys,
     user: Id,
     own_length: usize,
     shared: &IndexTerm,
 ) -> Result<(Vec<Id>, Vec<Id>)> {
-    let plan = if owns_most_records(connection, user)? { SCAN_PLAN } else { INDEX_PLAN };
-    let mut owned = concatenated_ids(connection, plan.owned, user)?;
+    let plan =
+        if owns_most_records(connection, user)? { TABLE_SCAN_QUERY_PLAN } else { OWNER_INDEX_QUERY_PLAN };
+    let mut owned = query_concatenated_ids(connection, plan.owned, user)?;
     let other_key_length =
         change::query_ids(connection, plan.other_key_length, params![user.0, own_length as i64])?;
     let mut others = find(connection, keys, RecordKind::Object, &[user], std::slice::from_ref(shared))?;

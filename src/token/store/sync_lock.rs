@@ -170,12 +170,12 @@ impl AgentLock {
 
 /// Returns the PID of the process that is, or is becoming, this host's agent.
 pub fn agent_pid(token: &Path) -> Option<u32> {
-    ProcessLock::holder(&token.with_extension("sync-agent"))
+    ProcessLock::holder_pid(&token.with_extension("sync-agent"))
 }
 
 /// Returns the PID of the process that replicates this token.
 pub fn holder_pid(token: &Path) -> Option<u32> {
-    ProcessLock::holder(&lock_path(token))
+    ProcessLock::holder_pid(&lock_path(token))
 }
 
 /// Returns the status of the replicating process, or `None` if there is no such process. A process that has not

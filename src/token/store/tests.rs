@@ -4,7 +4,7 @@ use super::*;
 use rusqlite::params;
 use strongroom_model::config::{SealConfig, SlotConfig};
 
-fn record(id: u8, version: u64, owner: Id) -> RecordHeader {
+fn build_object_header(id: u8, version: u64, owner: Id) -> RecordHeader {
     RecordHeader {
         kind: RecordKind::Object,
         id: Id([id; 16]),
@@ -16,20 +16,25 @@ fn record(id: u8, version: u64, owner: Id) -> RecordHeader {
     }
 }
 
-fn new_store() -> (tempfile::TempDir, SlotConfig, Store) {
+fn create_test_store() -> (tempfile::TempDir, SlotConfig, Store) {
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
     let store = Store::create(&config, |_| Ok(())).unwrap();
     (directory, config, store)
 }
 
-fn put(store: &Store, id: u8, version: u64, text: &str) -> Result<()> {
-    store.write(|change| put_in(change, id, version, text))
+fn put_text_record(store: &Store, id: u8, version: u64, text: &str) -> Result<()> {
+    store.write(|change| put_text_record_in_transaction(change, id, version, text))
 }
 
-fn put_in(change: &mut WriteTransaction<'_>, id: u8, version: u64, text: &str) -> Result<()> {
+fn put_text_record_in_transaction(
+    change: &mut WriteTransaction<'_>,
+    id: u8,
+    version: u64,
+    text: &str,
+) -> Result<()> {
     let term = (3, text.as_bytes().to_vec());
-    change.put(record(id, version, Id::NONE), BodyKey::Seal, text.as_bytes(), &[term])?;
+    change.put(build_object_header(id, version, Id::NONE), BodyKey::Seal, text.as_bytes(), &[term])?;
     change.put_key(Id([id; 16]), Id([9; 16]), b"wrapped key")
 }
 
@@ -42,29 +47,29 @@ fn read_text(store: &Store, id: u8) -> Result<Option<String>> {
     Ok(Some(String::from_utf8(store.decrypt_body(&record, BodyKey::Seal)?.to_vec()).unwrap()))
 }
 
-fn raw_connection(config: &SlotConfig) -> rusqlite::Connection {
+fn open_raw_connection(config: &SlotConfig) -> rusqlite::Connection {
     rusqlite::Connection::open(&config.path).unwrap()
 }
 
 #[test]
 fn data_version_changes_across_close_for_fork() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let other = Store::open(&config).unwrap();
     for version in 1..4 {
         let before = other.data_version().unwrap();
         other.close_for_fork();
-        put(&store, 1, version, "changed").unwrap();
+        put_text_record(&store, 1, version, "changed").unwrap();
         assert_ne!(other.data_version().unwrap(), before);
     }
 }
 
 #[test]
 fn search_order_is_stable_after_local_and_remote_updates() {
-    let (_directory, _config, store) = new_store();
+    let (_directory, _config, store) = create_test_store();
     for id in [3, 1, 2] {
-        put(&store, id, 1, "first").unwrap();
+        put_text_record(&store, id, 1, "first").unwrap();
     }
-    put(&store, 3, 2, "second").unwrap();
+    put_text_record(&store, 3, 2, "second").unwrap();
     let received = store.full_record(Id([1; 16])).unwrap().unwrap();
     store.write(|change| change.apply_remote(&received)).unwrap();
     assert_eq!(
@@ -75,17 +80,17 @@ fn search_order_is_stable_after_local_and_remote_updates() {
 
 #[test]
 fn writes_are_visible_to_other_stores() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let other = Store::open(&config).unwrap();
     let before = other.data_version().unwrap();
-    let start = other.changes(u64::MAX).unwrap().upto;
-    put(&store, 1, 1, "first").unwrap();
-    put(&store, 2, 1, "second").unwrap();
+    let start = other.changes_since(u64::MAX).unwrap().upto;
+    put_text_record(&store, 1, 1, "first").unwrap();
+    put_text_record(&store, 2, 1, "second").unwrap();
     assert_ne!(other.data_version().unwrap(), before);
-    assert_eq!(other.changes(start).unwrap().records.len(), 2);
+    assert_eq!(other.changes_since(start).unwrap().records.len(), 2);
     assert_eq!(read_text(&other, 1).unwrap().as_deref(), Some("first"));
-    put(&other, 1, 2, "changed").unwrap();
-    assert_eq!(put(&store, 1, 2, "late"), Err(Error::FunctionFailed));
+    put_text_record(&other, 1, 2, "changed").unwrap();
+    assert_eq!(put_text_record(&store, 1, 2, "late"), Err(Error::FunctionFailed));
     assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("changed"));
     assert_eq!(store.find(RecordKind::Object, &[Id::NONE], &[(3, b"changed".to_vec())]).unwrap().len(), 1);
     assert!(store.find(RecordKind::Object, &[Id::NONE], &[(3, b"first".to_vec())]).unwrap().is_empty());
@@ -99,11 +104,11 @@ fn writes_are_visible_to_other_stores() {
 
 #[test]
 fn create_rejects_leftover_wal() {
-    let (_directory, config, store) = new_store();
-    put(&store, 1, 1, "former").unwrap();
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "former").unwrap();
     let sidecar_path = |suffix: &str| std::path::PathBuf::from(format!("{}{suffix}", config.path.display()));
     // Capture a WAL like one left by a killed process.
-    let former = raw_connection(&config);
+    let former = open_raw_connection(&config);
     former.execute_batch("UPDATE records SET version = 7").unwrap();
     let log = std::fs::read(sidecar_path("-wal")).unwrap();
     assert!(!log.is_empty());
@@ -127,10 +132,10 @@ fn create_rejects_leftover_wal() {
 
 #[test]
 fn a_failed_write_changes_nothing() {
-    let (_directory, _config, store) = new_store();
-    put(&store, 1, 1, "kept").unwrap();
+    let (_directory, _config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "kept").unwrap();
     let failed: Result<()> = store.write(|change| {
-        change.put(record(1, 2, Id::NONE), BodyKey::Seal, b"gone", &[])?;
+        change.put(build_object_header(1, 2, Id::NONE), BodyKey::Seal, b"gone", &[])?;
         change.remove(RecordKind::Object, Id([1; 16]))?;
         Err(Error::FunctionCanceled)
     });
@@ -157,14 +162,14 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
         "UPDATE digest SET sum = zeroblob(32) WHERE bucket = (SELECT bucket FROM records WHERE id = ?1)",
     ];
     for attack in attacks {
-        let (_directory, config, store) = new_store();
-        put(&store, 1, 1, "victim").unwrap();
-        put(&store, 2, 1, "bystander").unwrap();
-        let changed = raw_connection(&config).execute(attack, [[1u8; 16]]).unwrap();
+        let (_directory, config, store) = create_test_store();
+        put_text_record(&store, 1, 1, "victim").unwrap();
+        put_text_record(&store, 2, 1, "bystander").unwrap();
+        let changed = open_raw_connection(&config).execute(attack, [[1u8; 16]]).unwrap();
         assert!(changed > 0, "{attack}");
         let reopened = Store::open(&config).unwrap();
         assert_eq!(read_text(&reopened, 1), Err(Error::DeviceError), "{attack}");
-        assert!(put(&reopened, 1, 2, "over it").is_err(), "{attack}");
+        assert!(put_text_record(&reopened, 1, 2, "over it").is_err(), "{attack}");
         assert!(!reopened.verify().unwrap().faults.is_empty(), "{attack}");
         // A bulk read gives the same result for each record as a single read.
         let mut results = Vec::new();
@@ -184,14 +189,14 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
 
 #[test]
 fn rollback_of_row_and_bucket_is_detected() {
-    let (_directory, config, store) = new_store();
-    put(&store, 1, 1, "old").unwrap();
-    let connection = raw_connection(&config);
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "old").unwrap();
+    let connection = open_raw_connection(&config);
     connection
         .execute_batch("CREATE TABLE r AS SELECT * FROM records; CREATE TABLE d AS SELECT * FROM digest;")
         .unwrap();
     connection.execute_batch("CREATE TABLE t AS SELECT * FROM terms;").unwrap();
-    put(&store, 1, 2, "new").unwrap();
+    put_text_record(&store, 1, 2, "new").unwrap();
     connection
         .execute_batch(
             "DELETE FROM records; INSERT INTO records SELECT * FROM r; DELETE FROM digest; INSERT INTO digest \
@@ -206,12 +211,12 @@ fn rollback_of_row_and_bucket_is_detected() {
 
 #[test]
 fn flipped_byte_never_yields_a_corrupted_record() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     for id in 1..20 {
-        put(&store, id, 1, &format!("text of record {id}")).unwrap();
+        put_text_record(&store, id, 1, &format!("text of record {id}")).unwrap();
     }
     store.close_for_fork();
-    raw_connection(&config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+    open_raw_connection(&config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     let clean = std::fs::read(&config.path).unwrap();
     let mut detected = 0;
     for offset in (0..clean.len()).step_by(211) {
@@ -237,9 +242,9 @@ fn flipped_byte_never_yields_a_corrupted_record() {
 }
 
 #[test]
-fn the_file_holds_nothing_in_the_clear() {
-    let (directory, _config, store) = new_store();
-    put(&store, 1, 1, "a very visible text").unwrap();
+fn token_files_contain_no_plaintext() {
+    let (directory, _config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "a very visible text").unwrap();
     for entry in std::fs::read_dir(directory.path()).unwrap() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
         assert!(!bytes.windows(12).any(|window| window == b"very visible"));
@@ -248,8 +253,8 @@ fn the_file_holds_nothing_in_the_clear() {
 
 #[test]
 fn deleted_record_is_erased_from_disk() {
-    let (directory, config, store) = new_store();
-    put(&store, 1, 1, "to be removed").unwrap();
+    let (directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "to be removed").unwrap();
     let body = store.load(RecordKind::Object, Id([1; 16])).unwrap().unwrap().body;
     let traces = || {
         let files = std::fs::read_dir(directory.path())
@@ -264,7 +269,7 @@ fn deleted_record_is_erased_from_disk() {
 
 #[test]
 fn missing_or_wrong_seal_key_is_rejected() {
-    let (directory, config, _store) = new_store();
+    let (directory, config, _store) = create_test_store();
     let key = directory.path().join("token.seal");
     let good = std::fs::read(&key).unwrap();
     let opens = || Store::open(&config).map(drop);
@@ -293,7 +298,7 @@ fn token_can_be_sealed_with_passphrase() {
     config.seal = SealConfig::Passphrase(strongroom_model::config::PassphraseSource::File(file.clone()));
     std::fs::write(&file, "correct horse\n").unwrap();
     let store = Store::create(&config, |_| Ok(())).unwrap();
-    put(&store, 1, 1, "sealed").unwrap();
+    put_text_record(&store, 1, 1, "sealed").unwrap();
     assert_eq!(read_text(&Store::open(&config).unwrap(), 1).unwrap().as_deref(), Some("sealed"));
     std::fs::write(&file, "wrong horse\n").unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
@@ -301,11 +306,12 @@ fn token_can_be_sealed_with_passphrase() {
 
 #[test]
 fn reinitialisation_deletes_all_records() {
-    let (_directory, config, store) = new_store();
-    put(&store, 1, 1, "old").unwrap();
-    let reopened =
-        Store::create(&config, |change| change.put(record(2, 1, Id::NONE), BodyKey::Seal, b"new", &[]))
-            .unwrap();
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "old").unwrap();
+    let reopened = Store::create(&config, |change| {
+        change.put(build_object_header(2, 1, Id::NONE), BodyKey::Seal, b"new", &[])
+    })
+    .unwrap();
     assert_ne!(reopened.token_id(), store.token_id());
     assert_eq!(read_text(&reopened, 1).unwrap(), None);
     assert_eq!(read_text(&reopened, 2).unwrap().as_deref(), Some("new"));
@@ -322,14 +328,14 @@ fn non_token_files_are_rejected() {
         .unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
     std::fs::remove_file(&config.path).unwrap();
-    raw_connection(&config).execute_batch("CREATE TABLE x (y)").unwrap();
+    open_raw_connection(&config).execute_batch("CREATE TABLE x (y)").unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::TokenNotRecognized));
 }
 
 #[test]
 fn a_full_disk_loses_nothing() {
-    let (_directory, _config, store) = new_store();
-    put(&store, 1, 1, "kept").unwrap();
+    let (_directory, _config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "kept").unwrap();
     store.write(|_| Ok(())).unwrap();
     {
         let writer = store.writer.lock();
@@ -338,7 +344,7 @@ fn a_full_disk_loses_nothing() {
         connection.query_row(&format!("PRAGMA max_page_count = {pages}"), [], |_| Ok(())).unwrap();
     }
     let long = "x".repeat(100_000);
-    assert_eq!(put(&store, 2, 1, &long), Err(Error::DeviceMemory));
+    assert_eq!(put_text_record(&store, 2, 1, &long), Err(Error::DeviceMemory));
     assert_eq!(read_text(&store, 1).unwrap().as_deref(), Some("kept"));
     assert_eq!(read_text(&store, 2).unwrap(), None);
     assert!(store.verify().unwrap().faults.is_empty());
@@ -348,14 +354,14 @@ fn a_full_disk_loses_nothing() {
 /// transaction could later overwrite other writers' data.
 #[test]
 fn large_rolled_back_transaction_leaves_wal_unchanged() {
-    let (_directory, config, store) = new_store();
-    put(&store, 1, 1, "kept").unwrap();
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "kept").unwrap();
     let log = || std::fs::read(config.path.with_file_name("token.db-wal")).unwrap();
     let before = log();
     let long = "x".repeat(100_000);
     let undone = store.write(|change| {
         for id in 2..102 {
-            change.put(record(id, 1, Id::NONE), BodyKey::Seal, long.as_bytes(), &[])?;
+            change.put(build_object_header(id, 1, Id::NONE), BodyKey::Seal, long.as_bytes(), &[])?;
         }
         Err::<(), _>(Error::FunctionFailed)
     });
@@ -363,15 +369,15 @@ fn large_rolled_back_transaction_leaves_wal_unchanged() {
 }
 
 #[test]
-fn many_writers_share_the_file() {
-    let (_directory, config, store) = new_store();
+fn concurrent_writers_lose_no_records() {
+    let (_directory, config, store) = create_test_store();
     std::thread::scope(|scope| {
         for thread in 0..4u8 {
             let config = &config;
             scope.spawn(move || {
                 let store = Store::open(config).unwrap();
                 for round in 0..20u8 {
-                    put(&store, 1 + thread * 20 + round, 1, "text").unwrap();
+                    put_text_record(&store, 1 + thread * 20 + round, 1, "text").unwrap();
                 }
             });
         }

@@ -4,7 +4,7 @@
 //! the last of them is killed, the unlinked WAL is lost. Each write is therefore checkpointed into the token file
 //! before it is acknowledged. Earlier writes are checkpointed as soon as a process notices the loss.
 
-use super::connection::{FORK_GATE, truncate_wal};
+use super::connection::{FORK_LOCK, truncate_wal};
 use super::{Store, vfs};
 use rusqlite::Connection;
 use std::fs;
@@ -14,14 +14,14 @@ use std::time::Duration;
 
 /// How long the checkpoint after a write waits for readers of the WAL. Periodic checks use
 /// `PERIODIC_CHECKPOINT_READER_TIMEOUT` instead.
-const READER_TIMEOUT: Duration = Duration::from_secs(2);
-const SHORT_READER_TIMEOUT: Duration = Duration::from_millis(20);
+const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(2);
+const PERIODIC_CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Returns whether this process is the only user of some token's unlinked WAL or WAL index, so that
 /// [`Store::release_unlinked_wal`] should be called. Usually costs two directory lookups per token.
 pub fn is_sole_user_of_unlinked_wal() -> bool {
-    let _gate = FORK_GATE.read();
-    vfs::holds_unlinked_wal_alone(|_| true)
+    let _gate = FORK_LOCK.read();
+    vfs::is_only_user_of_unlinked_wal(|_| true)
 }
 
 impl Store {
@@ -33,11 +33,11 @@ impl Store {
         if self.read_only() || self.data_version().is_err() {
             return;
         }
-        let _gate = FORK_GATE.write();
+        let _gate = FORK_LOCK.write();
         if !self.connector.is_sole_user_of_unlinked_wal() {
             return;
         }
-        self.checkpoint_unlinked_wal(READER_TIMEOUT);
+        self.checkpoint_unlinked_wal(CHECKPOINT_READER_TIMEOUT);
         let is_saved = |(name, log): (PathBuf, PathBuf)| {
             !name.exists() && fs::metadata(log).is_ok_and(|log| log.len() == 0)
         };
@@ -49,8 +49,8 @@ impl Store {
     /// Checkpoints the WAL if it has been unlinked. The check costs one directory lookup.
     pub(super) fn checkpoint_if_wal_unlinked(&self) {
         if self.has_unlinked_wal() {
-            let _gate = FORK_GATE.read();
-            self.checkpoint_unlinked_wal(SHORT_READER_TIMEOUT);
+            let _gate = FORK_LOCK.read();
+            self.checkpoint_unlinked_wal(PERIODIC_CHECKPOINT_READER_TIMEOUT);
         }
     }
 
@@ -59,7 +59,7 @@ impl Store {
         !self.read_only() && self.connector.unlinked_wal().is_some_and(|(_, log)| is_nonempty(&log))
     }
 
-    /// Checkpoints the unlinked WAL using whichever connection is open. The caller holds [`FORK_GATE`].
+    /// Checkpoints the unlinked WAL using whichever connection is open. The caller holds [`FORK_LOCK`].
     fn checkpoint_unlinked_wal(&self, wait: Duration) {
         // A thread that is currently writing checkpoints the WAL itself when it commits.
         let Some(mut writer) = self.writer.try_lock() else { return };
@@ -77,25 +77,25 @@ impl Store {
         }
     }
 
-    /// Checkpoints an unlinked WAL, which would vanish when the last connection closes. The caller holds [`FORK_GATE`], or
+    /// Checkpoints an unlinked WAL, which would vanish when the last connection closes. The caller holds [`FORK_LOCK`], or
     /// has exclusive use of the store.
     pub(super) fn checkpoint_unlinked_wal_before_close(&self) {
         if self.has_unlinked_wal() {
-            self.checkpoint_unlinked_wal(READER_TIMEOUT);
+            self.checkpoint_unlinked_wal(CHECKPOINT_READER_TIMEOUT);
         }
     }
 
     /// Checkpoints an unlinked WAL after a write, before the write is acknowledged.
     pub(super) fn checkpoint_unlinked_wal_after_write(&self, connection: &mut Connection) {
-        self.checkpoint_unlinked_wal_with(connection, READER_TIMEOUT);
+        self.checkpoint_unlinked_wal_with(connection, CHECKPOINT_READER_TIMEOUT);
     }
 
     /// Checkpoints an unlinked WAL into the token file. The WAL is first copied to its normal path, and the copy is
     /// removed afterwards. If a power failure interrupts the checkpoint, the next process redoes it from that copy.
     fn checkpoint_unlinked_wal_with(&self, connection: &mut Connection, wait: Duration) {
         let Some((name, log)) = self.connector.unlinked_wal() else { return };
-        static WARNED: AtomicBool = AtomicBool::new(false);
-        if !WARNED.swap(true, Ordering::Relaxed) {
+        static WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
+        if !WARNING_LOGGED.swap(true, Ordering::Relaxed) {
             log::warn!(
                 "{} was removed or replaced while in use: nothing is lost, and each change is written directly to \
                  the token's file until all programs that use it have exited",

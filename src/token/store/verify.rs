@@ -3,7 +3,7 @@
 use super::connection::sql_error;
 use super::digest::{self, DigestSum, StateRow};
 use super::encryption::StoreKeys;
-use super::{IntegrityReport, RecordKind, key_slot, search, select};
+use super::{IntegrityReport, RecordKind, key_slot, search, select_record};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
@@ -24,19 +24,20 @@ pub fn verify(
             .push(format!("SQLite's integrity check found damaged pages in the token file: {pages}"));
     }
     let mut sums: BTreeMap<u16, DigestSum> = BTreeMap::new();
-    let lists = RecordKind::ALL.map(|kind| search::list(connection, kind).map(|headers| (kind, headers)));
+    let lists =
+        RecordKind::ALL.map(|kind| search::list_headers(connection, kind).map(|headers| (kind, headers)));
     let lists = lists.into_iter().collect::<Result<Vec<_>>>()?;
     let total = lists.iter().map(|(_, headers)| headers.len() as u64).sum();
     for (kind, headers) in lists {
         for header in headers {
             report.records += 1;
             progress(report.records, total);
-            let Some((record, stored)) = select(connection, kind, header.id)? else { continue };
-            let computed = digest::element(connection, keys, &record)?;
+            let Some((record, stored)) = select_record(connection, kind, header.id)? else { continue };
+            let computed = digest::compute_element(connection, keys, &record)?;
             if DigestSum::from_bytes(&stored).ok() != Some(computed) {
                 report.faults.push(format!("{kind:?} {} was altered", header.id));
             }
-            let sum = sums.entry(digest::bucket(header.id)).or_default();
+            let sum = sums.entry(digest::bucket_number_of(header.id)).or_default();
             *sum = sum.plus(computed);
         }
     }
@@ -53,11 +54,11 @@ pub fn verify(
     for bucket in sums.keys() {
         report.faults.push(format!("digest bucket {bucket} has records but no stored digest"));
     }
-    report.faults.extend(key_slot::tampered_slots(connection, keys)?);
+    report.faults.extend(key_slot::describe_tampered_slots(connection, keys)?);
     match StateRow::load(connection, keys) {
         Err(_) => report.faults.push("the token file's state row was altered".into()),
         Ok(state) => {
-            if digest::sum_of_buckets(connection, keys)? != state.root {
+            if digest::compute_root_from_table(connection, keys)? != state.root {
                 report
                     .faults
                     .push("the root of the state digest does not match the stored bucket digests".into());

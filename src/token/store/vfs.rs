@@ -23,8 +23,8 @@ pub mod work_counter;
 
 pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
 pub use marker_locks::is_used_by_others;
-pub use shared_wal::{find_unlinked_wal, holds_unlinked_wal_alone};
-pub use wal_hooks::conflict;
+pub use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
+pub use wal_hooks::last_wal_conflict;
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};
@@ -38,21 +38,21 @@ const VFS_NAME: &CStr = c"strongroom";
 /// The maximum number of pages in a token file. The limit makes B-tree pages recognisable by their first byte, which is
 /// a page type of 2 or more. Other pages start with a big-endian page number, whose first byte is 0 or 1 within this
 /// limit.
-pub const MAX_PAGES: u32 = 0x01ff_ffff;
+pub const MAX_DATABASE_PAGES: u32 = 0x01ff_ffff;
 
 /// SQLite's original I/O methods for a database file, and our overridden copy.
 static IO_METHODS: OnceLock<(&'static ffi::sqlite3_io_methods, ffi::sqlite3_io_methods)> = OnceLock::new();
 
 /// Registers this VFS with SQLite if necessary, and returns its name.
-pub fn name() -> Result<&'static CStr> {
+pub fn register_and_get_name() -> Result<&'static CStr> {
     static REGISTERED: OnceLock<bool> = OnceLock::new();
-    if *REGISTERED.get_or_init(register) {
+    if *REGISTERED.get_or_init(register_vfs) {
         return Ok(VFS_NAME);
     }
     Err(Error::GeneralError.because("cannot install the hooks that monitor SQLite's writes"))
 }
 
-fn register() -> bool {
+fn register_vfs() -> bool {
     // SAFETY: this option takes one integer. It disables memory statistics, which take a lock on each allocation. If
     // SQLite is already initialised, the call fails harmlessly.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) };
@@ -64,7 +64,7 @@ fn register() -> bool {
     // file is opened.
     let hooked = unsafe {
         let unix = ffi::sqlite3_vfs_find(UNIX_VFS_NAME.as_ptr());
-        descriptors::install(unix) && wal_hooks::install_open_hook(unix)
+        descriptors::install_system_call_overrides(unix) && wal_hooks::install_open_hook(unix)
     };
     if !hooked {
         return false;
@@ -106,8 +106,11 @@ unsafe extern "C" fn open(
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
             let original = &*(*file).pMethods;
             let overridden = || {
-                let overridden =
-                    ffi::sqlite3_io_methods { xWrite: Some(write), xSync: Some(sync), ..*original };
+                let overridden = ffi::sqlite3_io_methods {
+                    xWrite: Some(write),
+                    xSync: Some(sync_database_file),
+                    ..*original
+                };
                 (original, wal_hooks::with_wal_hooks(overridden))
             };
             (*file).pMethods = &raw const IO_METHODS.get_or_init(overridden).1;
@@ -130,7 +133,7 @@ unsafe extern "C" fn write(
     let (Some(write), Ok(size)) = (original, usize::try_from(length)) else { return ffi::SQLITE_IOERR_WRITE };
     // SAFETY: SQLite passes `length` readable bytes, and the original `xWrite` reads that many from either buffer.
     unsafe {
-        match with_gap_zeroed(std::slice::from_raw_parts(bytes.cast(), size), at == 0) {
+        match copy_with_gap_zeroed(std::slice::from_raw_parts(bytes.cast(), size), at == 0) {
             Some(page) => write(file, page.as_ptr().cast(), length, at),
             None => write(file, bytes, length, at),
         }
@@ -138,7 +141,7 @@ unsafe extern "C" fn write(
 }
 
 /// Implements `xSync` for the database file, using `fdatasync`.
-unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
+unsafe extern "C" fn sync_database_file(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     // SAFETY: SQLite passes an open file.
     unsafe { sync_data(file) }
 }
@@ -150,16 +153,20 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, _: c_int) -> c_int {
 /// `file` must have been opened by SQLite's "unix" VFS.
 unsafe fn sync_data(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the caller guarantees that `file` was opened by the "unix" VFS.
-    let fd = unsafe { wal_hooks::descriptor(file) };
+    let fd = unsafe { wal_hooks::raw_descriptor_of(file) };
     // The descriptor is validated after the sync rather than before it, so that no lock is held during disk I/O. If the
     // application has reused the descriptor number, syncing its file by mistake is harmless.
     // SAFETY: `fdatasync` takes no pointers.
     let synced = unsafe { libc::fdatasync(fd) } == 0;
-    if synced && descriptors::is_intact(fd) { ffi::SQLITE_OK } else { ffi::SQLITE_IOERR_FSYNC }
+    if synced && descriptors::are_token_descriptors_valid(fd) {
+        ffi::SQLITE_OK
+    } else {
+        ffi::SQLITE_IOERR_FSYNC
+    }
 }
 
 /// Returns a copy of a B-tree page with its unused gap zeroed, or `None` for any other page.
-fn with_gap_zeroed(page: &[u8], first: bool) -> Option<Vec<u8>> {
+fn copy_with_gap_zeroed(page: &[u8], first: bool) -> Option<Vec<u8>> {
     let unused_gap = unused_gap(page, first)?;
     let mut page = page.to_vec();
     page.get_mut(unused_gap)?.fill(0);
@@ -186,12 +193,12 @@ mod tests {
     use super::*;
 
     /// Builds a 512-byte page filled with 7s, with the given page type, cell count and content offset.
-    fn page(head: usize, kind: u8, cells: u16, content: u16) -> Vec<u8> {
-        let mut page = vec![7; 512];
-        page[head] = kind;
-        page[head + 3..head + 5].copy_from_slice(&cells.to_be_bytes());
-        page[head + 5..head + 7].copy_from_slice(&content.to_be_bytes());
-        page
+    fn test_btree_page(head: usize, kind: u8, cells: u16, content: u16) -> Vec<u8> {
+        let mut test_btree_page = vec![7; 512];
+        test_btree_page[head] = kind;
+        test_btree_page[head + 3..head + 5].copy_from_slice(&cells.to_be_bytes());
+        test_btree_page[head + 5..head + 7].copy_from_slice(&content.to_be_bytes());
+        test_btree_page
     }
 
     #[test]
@@ -203,8 +210,8 @@ mod tests {
             (false, 2, 18..300),
             (true, 13, 114..300),
         ] {
-            let before = page(if first { 100 } else { 0 }, kind, 3, 300);
-            let after = with_gap_zeroed(&before, first).unwrap();
+            let before = test_btree_page(if first { 100 } else { 0 }, kind, 3, 300);
+            let after = copy_with_gap_zeroed(&before, first).unwrap();
             assert!(after[unused_gap.clone()].iter().all(|byte| *byte == 0));
             assert_eq!(
                 (&after[..unused_gap.start], &after[unused_gap.end..]),
@@ -218,16 +225,16 @@ mod tests {
         // Two kinds of page must stay unchanged: pages that do not start with a B-tree page type, and B-tree pages
         // whose gap has a negative length or extends past the page.
         for kind in [0, 1, 3, 14] {
-            assert_eq!(with_gap_zeroed(&page(0, kind, 3, 300), false), None);
+            assert_eq!(copy_with_gap_zeroed(&test_btree_page(0, kind, 3, 300), false), None);
         }
-        assert!(MAX_PAGES.to_be_bytes()[0] < 2 && (MAX_PAGES + 1).to_be_bytes()[0] == 2);
+        assert!(MAX_DATABASE_PAGES.to_be_bytes()[0] < 2 && (MAX_DATABASE_PAGES + 1).to_be_bytes()[0] == 2);
         for (cells, content) in [(200, 300), (3, 513), (u16::MAX, u16::MAX), (3, 0)] {
-            assert_eq!(with_gap_zeroed(&page(0, 13, cells, content), false), None);
+            assert_eq!(copy_with_gap_zeroed(&test_btree_page(0, 13, cells, content), false), None);
         }
         for length in 0..110 {
-            let part = &page(100, 13, 3, 300)[..length];
+            let part = &test_btree_page(100, 13, 3, 300)[..length];
             assert_eq!(
-                (with_gap_zeroed(part, true), with_gap_zeroed(&part[..length.min(7)], false)),
+                (copy_with_gap_zeroed(part, true), copy_with_gap_zeroed(&part[..length.min(7)], false)),
                 (None, None)
             );
         }

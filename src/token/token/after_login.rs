@@ -7,7 +7,7 @@ use std::sync::Arc;
 use strongroom_base::error::Result;
 
 impl Token {
-    pub(in crate::token) fn after_login(&self, login: &Arc<Login>) -> Result<()> {
+    pub(in crate::token) fn run_post_login_tasks(&self, login: &Arc<Login>) -> Result<()> {
         let store = self.store()?;
         self.audit_rule_changes(&store, login)?;
         if login.role == Role::Officer {

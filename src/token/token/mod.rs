@@ -9,9 +9,9 @@ mod after_login;
 mod audit;
 pub mod backup;
 pub mod cluster;
-mod foreign_records;
 mod objects;
 pub mod policy;
+mod record_import;
 pub mod records;
 mod resets;
 mod seal;
@@ -23,11 +23,11 @@ pub mod write_tokens;
 pub use accounts::resumable_logins::boot_id;
 pub use audit::{AuditFilter, AuditPruneResult, AuditUserFilter, AuditVerification};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
-pub use foreign_records::ImportOutcome;
 pub use objects::idempotency;
 pub use objects::key_use::{KeyUse, UsableKey};
 pub use objects::profile;
 pub use objects::sealed::SealedObject;
+pub use record_import::ImportOutcome;
 pub use records::client::Client;
 pub use records::host::HostIdentity;
 pub use records::login::Login;
@@ -85,7 +85,7 @@ pub struct UserInfo {
 const MAX_WRITE_ATTEMPTS: usize = 5;
 
 /// How long [`Token::close`] waits for readers, if removed data is still in SQLite's write-ahead log.
-const CLOSE_READER_TIMEOUT: Duration = Duration::from_secs(1);
+const READER_WAIT_TIMEOUT_ON_CLOSE: Duration = Duration::from_secs(1);
 
 /// The maximum password length in bytes.
 pub const MAX_PIN_LENGTH: usize = 255;
@@ -104,7 +104,7 @@ pub struct Token {
     allowed_users: RwLock<Vec<String>>,
     /// Whether this application is a service client that may not initialise the token.
     unprivileged_client: AtomicBool,
-    info: Arc<RwLock<Option<CachedInfo>>>,
+    info: Arc<RwLock<Option<CachedTokenInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
     last_poll_ms: AtomicU64,
     /// The instance id of the token file whose audit log is known to record this process's current rules. See
@@ -115,7 +115,7 @@ pub struct Token {
 }
 
 /// The cached result of [`Token::info`], shared by all applications in the process.
-struct CachedInfo {
+struct CachedTokenInfo {
     /// The file's data version when this was read.
     version: i64,
     /// The token information, without the officer's PIN status flags, which depend on the caller.
@@ -130,12 +130,12 @@ pub struct ForkGuards<'a> {
     _verifiers: ForkGuard<'a, PasswordCache>,
     _index: ForkGuard<'a, HandleTable>,
     _pending_login_counts: ForkGuard<'a, PendingLoginCounts>,
-    _info: ForkGuard<'a, Option<CachedInfo>>,
+    _info: ForkGuard<'a, Option<CachedTokenInfo>>,
 }
 
 impl ForkGuards<'_> {
-    /// Closes the database connections before a fork. The caller must hold `store::FORK_GATE` for writing.
-    pub fn suspend(&self) {
+    /// Closes the database connections before a fork. The caller must hold `store::FORK_LOCK` for writing.
+    pub fn close_database_connections(&self) {
         if let Some(store) = &*self.store {
             store.close_for_fork();
         }
@@ -203,7 +203,7 @@ impl Token {
         self.set_allowed_users(&[]);
         self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.lock_handles_for_change();
-        *index = HandleTable::with_stable_handles(index.last());
+        *index = HandleTable::with_stable_handles(index.last_sequential_handle());
     }
 
     /// Sets the writer that replicates changes to the other cluster members when no agent is running on this host.
@@ -243,14 +243,14 @@ impl Token {
     }
 
     /// Returns the open token file, after invalidating cached data that other processes changed.
-    fn refreshed_store(&self) -> Result<Arc<Store>> {
+    fn refresh_and_get_store(&self) -> Result<Arc<Store>> {
         let (store, version) = self.store_with_version()?;
-        self.refresh_cache_at(&store, version)?;
+        self.refresh_cache_at_version(&store, version)?;
         Ok(store)
     }
 
     /// Returns a counter that changes whenever previously looked-up keys may have become invalid.
-    pub fn generation(&self) -> u64 {
+    pub fn key_cache_generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
@@ -276,7 +276,7 @@ impl Token {
         if !self.is_cache_fresh() || self.store.read().is_none() {
             let (store, version) = self.store_with_version()?;
             // Ignore errors here. Corruption in the file is reported later, when the affected data is used.
-            let _ = self.refresh_cache_at(&store, version);
+            let _ = self.refresh_cache_at_version(&store, version);
         }
         Ok(())
     }
@@ -295,15 +295,16 @@ impl Token {
         let store = self.store()?;
         let version = store.data_version()?;
         let protected = if store.read_only() { CKF_WRITE_PROTECTED } else { 0 };
-        let for_caller = |CachedInfo { info, officer_failures: (failures, local), .. }: &CachedInfo| {
-            let source = self.officer_failure_source(&self.config.default_officer);
-            let own = source.map_or(0, |source| local.count(source, self.config.max_failures));
-            let officer = [CKF_SO_PIN_COUNT_LOW, CKF_SO_PIN_FINAL_TRY, CKF_SO_PIN_LOCKED];
-            TokenDetails {
-                flags: info.flags | protected | self.pin_flags(own.max(*failures), officer),
-                ..info.clone()
-            }
-        };
+        let for_caller =
+            |CachedTokenInfo { info, officer_failures: (failures, local), .. }: &CachedTokenInfo| {
+                let source = self.officer_failure_source(&self.config.default_officer);
+                let own = source.map_or(0, |source| local.count(source, self.config.max_failures));
+                let officer = [CKF_SO_PIN_COUNT_LOW, CKF_SO_PIN_FINAL_TRY, CKF_SO_PIN_LOCKED];
+                TokenDetails {
+                    flags: info.flags | protected | self.pin_status_flags(own.max(*failures), officer),
+                    ..info.clone()
+                }
+            };
         if let Some(cached) = self.info.read().as_ref().filter(|cached| cached.version == version) {
             return Ok(for_caller(cached));
         }
@@ -315,20 +316,20 @@ impl Token {
             store.user_named(&self.config.default_user)?.filter(|user| user.role == Role::User)
         {
             let flags = [CKF_USER_PIN_COUNT_LOW, CKF_USER_PIN_FINAL_TRY, CKF_USER_PIN_LOCKED];
-            info.flags |= CKF_USER_PIN_INITIALIZED | self.pin_flags(user.failures, flags);
+            info.flags |= CKF_USER_PIN_INITIALIZED | self.pin_status_flags(user.failures, flags);
         }
         let officer_failures = match store.user_named(&self.config.default_officer)? {
             Some(officer) => (officer.failures, LocalFailures::load(&*store, &officer)?),
             None => Default::default(),
         };
-        let cached = CachedInfo { version, info, officer_failures };
+        let cached = CachedTokenInfo { version, info, officer_failures };
         let info = for_caller(&cached);
         *self.info.write() = Some(cached);
         Ok(info)
     }
 
     /// Returns which of a PIN's three flags apply after `failures` wrong passwords.
-    fn pin_flags(&self, failures: u32, [low, last, locked]: [u64; 3]) -> u64 {
+    fn pin_status_flags(&self, failures: u32, [low, last, locked]: [u64; 3]) -> u64 {
         let low = if failures > 0 { low } else { 0 };
         match self.config.max_failures.saturating_sub(failures) {
             0 => low | locked,
@@ -341,14 +342,14 @@ impl Token {
     pub fn close(&self) {
         self.flush_login_counts();
         let store = self.store.read().clone();
-        store.inspect(|store| store.purge_deleted_data(CLOSE_READER_TIMEOUT));
+        store.inspect(|store| store.purge_deleted_data(READER_WAIT_TIMEOUT_ON_CLOSE));
         self.replace_store(None);
         self.lock_handles_for_change().drop_session_objects_if(|_| true);
     }
 
     /// Closes the token permanently. Also empties the handle table, because threads that are still inside a call keep
     /// this `Token` from being dropped.
-    pub fn retire(&self) {
+    pub fn close_permanently(&self) {
         self.close();
         *self.lock_handles_for_change() = HandleTable::empty();
     }
@@ -361,10 +362,10 @@ impl Token {
         let access = Access { login: Some(&host), write: false, session: 0 };
         policy::may_manage(access, policy::Operation::CheckState)?;
         let mut report = store.verify_with_progress(progress)?;
-        if host::load(&store).is_err() {
+        if host::load_host_identity(&store).is_err() {
             report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
         }
-        let log = self.audit_verify(None)?.chain_report;
+        let log = self.verify_audit_log(None)?.chain_report;
         report.audit_entries = log.entries;
         report.faults.extend(log.faults.into_iter().map(|fault| format!("audit log: {fault}")));
         Ok(report)
@@ -381,7 +382,7 @@ impl Token {
     }
 
     /// The security rules that this host's configuration relaxes.
-    pub fn allowed(&self) -> AllowedSwitches {
+    pub fn relaxed_rules(&self) -> AllowedSwitches {
         self.config.allow
     }
 
@@ -391,7 +392,7 @@ impl Token {
     }
 
     /// Takes all of this token's locks, to be held across a fork.
-    pub fn fork_guards(&self) -> ForkGuards<'_> {
+    pub fn lock_for_fork(&self) -> ForkGuards<'_> {
         ForkGuards {
             store: self.store.write_for_fork(),
             _verifiers: self.verifiers.write_for_fork(),

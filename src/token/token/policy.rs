@@ -2,7 +2,7 @@
 //!
 //! Each row gives the verdict for each kind of caller, for a set of operations and targets. Restrictions in the
 //! objects' own attributes (CKA_DESTROYABLE, CKA_SIGN and so on) apply in addition. To add an operation, add a variant
-//! to [`Operation`], its rows, and a call to [`may`] where it is performed.
+//! to [`Operation`], its rows, and a call to [`check_object_permission`] where it is performed.
 
 pub mod attacks;
 pub mod defaults;
@@ -82,7 +82,7 @@ pub enum Operation {
 
 /// The kind of object that an operation acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum PolicyTarget {
     SessionPublic,
     SessionPrivate,
     TokenPublic,
@@ -92,13 +92,13 @@ pub enum Target {
 }
 
 use Operation::*;
-use Target::*;
+use PolicyTarget::*;
 
 type Verdict = std::result::Result<(), Error>;
 
 struct PolicyRow {
     operations: &'static [Operation],
-    targets: &'static [Target],
+    targets: &'static [PolicyTarget],
     /// One verdict per kind of caller, in the order of [`Principal`]. The table's heading calls `Anonymous` "nobody",
     /// `Grantee` "sharer" and `OtherUser` "stranger".
     verdicts: [Verdict; 6],
@@ -106,7 +106,7 @@ struct PolicyRow {
 
 const fn row(
     operations: &'static [Operation],
-    targets: &'static [Target],
+    targets: &'static [PolicyTarget],
     verdicts: [Verdict; 6],
 ) -> PolicyRow {
     PolicyRow { operations, targets, verdicts }
@@ -114,16 +114,16 @@ const fn row(
 
 const YES: Verdict = Ok(());
 /// The object is invisible to this caller.
-const GONE: Verdict = Err(Error::ObjectHandleInvalid);
+const HIDDEN: Verdict = Err(Error::ObjectHandleInvalid);
 const LOGIN: Verdict = Err(Error::UserNotLoggedIn);
 const FORBIDDEN: Verdict = Err(Error::ActionProhibited);
 const NO_USE: Verdict = Err(Error::KeyFunctionNotPermitted);
-const SECRET: Verdict = Err(Error::AttributeSensitive);
+const NO_READ: Verdict = Err(Error::AttributeSensitive);
 /// CKR_KEY_NOT_WRAPPABLE: the key is extractable, but not for this caller.
-const KEPT: Verdict = Err(Error::KeyNotWrappable);
+const NO_WRAP: Verdict = Err(Error::KeyNotWrappable);
 
-const PUBLIC: &[Target] = &[SessionPublic, TokenPublic];
-const PRIVATE: &[Target] = &[SessionPrivate, TokenPrivate];
+const PUBLIC: &[PolicyTarget] = &[SessionPublic, TokenPublic];
+const PRIVATE: &[PolicyTarget] = &[SessionPrivate, TokenPrivate];
 
 /// The policy. Ownership and sharing follow AWS CloudHSM: officers manage accounts and cannot use keys. In addition,
 /// grantees may derive from a shared key, but a derivation that copies its base key counts as `Copy`
@@ -134,34 +134,34 @@ const POLICY_TABLE: &[PolicyRow] = &[
     row(&[See],                            PUBLIC,     [YES,    YES,  YES,       YES,       YES,     YES]),
     row(&[UsePublic],                      PUBLIC,     [YES,    YES,  YES,       YES,       YES,     NO_USE]),
     row(&[UseSecret],                      PUBLIC,     [YES,    YES,  YES,       YES,       NO_USE,  NO_USE]),
-    row(&[Reveal],                         PUBLIC,     [YES,    YES,  SECRET,    YES,       SECRET,  SECRET]),
-    row(&[Export],                         PUBLIC,     [YES,    YES,  KEPT,      YES,       KEPT,    KEPT]),
+    row(&[Reveal],                         PUBLIC,     [YES,    YES,  NO_READ,    YES,       NO_READ,  NO_READ]),
+    row(&[Export],                         PUBLIC,     [YES,    YES,  NO_WRAP,      YES,       NO_WRAP,    NO_WRAP]),
     row(&[Copy],                           PUBLIC,     [YES,    YES,  FORBIDDEN, YES,       YES,     FORBIDDEN]),
     row(&[Make, Change, Destroy, Suspend], &[SessionPublic],
                                                        [YES,    YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
     row(&[Make, Change, Destroy],  &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
-    row(&[See, UsePublic, UseSecret],      PRIVATE,    [GONE,   YES,  YES,       GONE,      GONE,    GONE]),
-    row(&[Reveal],                         PRIVATE,    [GONE,   YES,  SECRET,    GONE,      GONE,    GONE]),
-    row(&[Export],                         PRIVATE,    [GONE,   YES,  KEPT,      GONE,      GONE,    GONE]),
-    row(&[Copy, Change, Destroy, Suspend], PRIVATE,    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[See, UsePublic, UseSecret],      PRIVATE,    [HIDDEN,   YES,  YES,       HIDDEN,      HIDDEN,    HIDDEN]),
+    row(&[Reveal],                         PRIVATE,    [HIDDEN,   YES,  NO_READ,    HIDDEN,      HIDDEN,    HIDDEN]),
+    row(&[Export],                         PRIVATE,    [HIDDEN,   YES,  NO_WRAP,      HIDDEN,      HIDDEN,    HIDDEN]),
+    row(&[Copy, Change, Destroy, Suspend], PRIVATE,    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
     row(&[Make],                           PRIVATE,    [LOGIN,  YES,  YES,       YES,       LOGIN,   FORBIDDEN]),
     row(&[Suspend],                &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Rotate],                 &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Rotate],                 &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
     row(&[Rotate],                 &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     // Session keys end with their session, so they are regenerated rather than rotated.
     row(&[Rotate],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Share],                  &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Share],                  &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
     // Public objects are visible to everyone, and session objects end with their session, so neither can be shared.
     row(&[Share],  &[SessionPublic, SessionPrivate, TokenPublic],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Transfer],               &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      GONE,    GONE]),
+    row(&[Transfer],               &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
     row(&[Transfer],               &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     row(&[Transfer],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     // Objects stay encrypted during replication. An officer may therefore replicate a private object by its id,
     // although the officer cannot see it.
-    row(&[Replicate],              &[TokenPrivate],    [GONE,   YES,  FORBIDDEN, GONE,      YES,     GONE]),
+    row(&[Replicate],              &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      YES,     HIDDEN]),
     row(&[Replicate],              &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
     row(&[Replicate],  &[SessionPublic, SessionPrivate],
                                             [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
@@ -197,8 +197,8 @@ impl Operation {
     }
 }
 
-impl Target {
-    pub fn of(token: bool, private: bool) -> Target {
+impl PolicyTarget {
+    pub fn of(token: bool, private: bool) -> PolicyTarget {
         match (token, private) {
             (false, false) => SessionPublic,
             (false, true) => SessionPrivate,
@@ -228,12 +228,12 @@ static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] =
     verdicts
 };
 
-fn verdict(who: Principal, operation: Operation, target: Target) -> Verdict {
+fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> Verdict {
     VERDICTS[operation as usize][target as usize][who as usize]
 }
 
 /// Returns the caller's role, regardless of any object.
-fn who(login: Option<&Arc<Login>>) -> Principal {
+fn principal_for_login(login: Option<&Arc<Login>>) -> Principal {
     match login.filter(|login| !login.has_ended()).map(|login| login.role) {
         None => Principal::Anonymous,
         Some(Role::User) => Principal::User,
@@ -244,7 +244,9 @@ fn who(login: Option<&Arc<Login>>) -> Principal {
 
 /// Returns the caller's relationship to a token object.
 fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Principal {
-    let Some(login) = login.filter(|_| who(login) == Principal::User) else { return who(login) };
+    let Some(login) = login.filter(|_| principal_for_login(login) == Principal::User) else {
+        return principal_for_login(login);
+    };
     if found.header.owner != Id::NONE {
         return if found.header.owner == login.user { Principal::User } else { Principal::Grantee };
     }
@@ -253,14 +255,14 @@ fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Princ
 }
 
 pub fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
-    match who(login) {
+    match principal_for_login(login) {
         Principal::Anonymous | Principal::Appliance => CallerRole::Public,
         Principal::Officer => CallerRole::Officer,
         _ => CallerRole::User,
     }
 }
 
-fn check_session_writable(access: Access<'_>, operation: Operation, target: Target) -> Result<()> {
+fn check_session_writable(access: Access<'_>, operation: Operation, target: PolicyTarget) -> Result<()> {
     let read_only =
         operation.is_write() && !matches!(target, SessionPublic | SessionPrivate) && !access.write;
     if read_only { Err(Error::SessionReadOnly) } else { Ok(()) }
@@ -268,50 +270,51 @@ fn check_session_writable(access: Access<'_>, operation: Operation, target: Targ
 
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
 pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
-    let target = Target::of(object.is_token(), object.is_private());
-    verdict(who(access.login), Make, target)?;
+    let target = PolicyTarget::of(object.is_token(), object.is_private());
+    look_up_verdict(principal_for_login(access.login), Make, target)?;
     check_session_writable(access, Make, target)
 }
 
 /// Checks that the caller may perform `operation` on an object. Fails with the table's error, or `SessionReadOnly`.
 /// `found` is `None` for an in-memory object.
-pub fn may(
+pub fn check_object_permission(
     access: Access<'_>,
     operation: Operation,
     key: &Key,
     found: Option<&DecryptedObject>,
 ) -> Result<()> {
-    let who = found.map_or_else(|| who(access.login), |found| role_for_object(access.login, found));
-    let target = Target::of(key.is_token(), key.is_private());
-    verdict(who, operation, target)?;
+    let who =
+        found.map_or_else(|| principal_for_login(access.login), |found| role_for_object(access.login, found));
+    let target = PolicyTarget::of(key.is_token(), key.is_private());
+    look_up_verdict(who, operation, target)?;
     check_session_writable(access, operation, target)
 }
 
 /// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is the owner of a
 /// private object, or the creator of a public object.
 pub fn may_access_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
-    let who = match (who(access.login), access.login) {
+    let who = match (principal_for_login(access.login), access.login) {
         (Principal::User, Some(login)) if login.user != owner => Principal::OtherUser,
         (who, _) => who,
     };
-    let target = Target::of(true, private);
-    verdict(who, operation, target)?;
+    let target = PolicyTarget::of(true, private);
+    look_up_verdict(who, operation, target)?;
     check_session_writable(access, operation, target)
 }
 
 /// Checks that the caller may perform a management operation on the token or its users.
 pub fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
-    verdict(who(access.login), operation, Token)?;
+    look_up_verdict(principal_for_login(access.login), operation, Token)?;
     check_session_writable(access, operation, Token)
 }
 
 /// Returns whether the caller may see objects of this kind at all. Ownership and sharing are checked separately.
 pub fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
-    verdict(who(login), See, Target::of(token, private)).is_ok()
+    look_up_verdict(principal_for_login(login), See, PolicyTarget::of(token, private)).is_ok()
 }
 
 /// Returns the operation that a cryptographic use of this key counts as.
-pub fn use_operation(key: &Key) -> Operation {
+pub fn operation_for_key_use(key: &Key) -> Operation {
     if matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) { UseSecret } else { UsePublic }
 }
 
@@ -347,12 +350,12 @@ mod tests {
                 for who in
                     [Principal::Anonymous, Principal::OtherUser, Principal::Officer, Principal::Appliance]
                 {
-                    assert!(verdict(who, operation, target).is_err(), "{who:?} {operation:?}");
+                    assert!(look_up_verdict(who, operation, target).is_err(), "{who:?} {operation:?}");
                 }
             }
         }
         for operation in [UseSecret, Reveal, Export, Suspend, Rotate] {
-            assert!(verdict(Principal::Officer, operation, TokenPublic).is_err(), "{operation:?}");
+            assert!(look_up_verdict(Principal::Officer, operation, TokenPublic).is_err(), "{operation:?}");
         }
         // The appliance user only reads basic information and checks digests. It cannot use keys or manage users.
         for target in [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate] {
@@ -362,22 +365,22 @@ mod tests {
             ];
             for operation in all {
                 assert!(
-                    verdict(Principal::Appliance, operation, target).is_err(),
+                    look_up_verdict(Principal::Appliance, operation, target).is_err(),
                     "{operation:?} {target:?}"
                 );
             }
         }
-        assert_eq!(verdict(Principal::Appliance, ManageUsers, Token), FORBIDDEN);
-        assert_eq!(verdict(Principal::Appliance, ReadLog, Token), FORBIDDEN);
-        assert_eq!(verdict(Principal::Appliance, CheckState, Token), YES);
+        assert_eq!(look_up_verdict(Principal::Appliance, ManageUsers, Token), FORBIDDEN);
+        assert_eq!(look_up_verdict(Principal::Appliance, ReadLog, Token), FORBIDDEN);
+        assert_eq!(look_up_verdict(Principal::Appliance, CheckState, Token), YES);
         for operation in [Reveal, Export, Change, Copy, Destroy, Suspend, Rotate, Share, Transfer, Replicate]
         {
-            assert!(verdict(Principal::Grantee, operation, TokenPrivate).is_err(), "{operation:?}");
+            assert!(look_up_verdict(Principal::Grantee, operation, TokenPrivate).is_err(), "{operation:?}");
         }
         for who in [Principal::Anonymous, Principal::User, Principal::Grantee, Principal::OtherUser] {
-            assert_eq!(verdict(who, ManageUsers, Token), LOGIN);
-            assert_eq!(verdict(who, Backup, Token), LOGIN);
-            assert_eq!(verdict(who, ManageSeal, Token), LOGIN);
+            assert_eq!(look_up_verdict(who, ManageUsers, Token), LOGIN);
+            assert_eq!(look_up_verdict(who, Backup, Token), LOGIN);
+            assert_eq!(look_up_verdict(who, ManageSeal, Token), LOGIN);
         }
     }
 }

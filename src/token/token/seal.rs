@@ -24,7 +24,7 @@ pub struct SealRotationResult {
     pub new_key: bool,
 }
 
-fn seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
+fn build_seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
     PendingAuditEntry::of(event).detail("seal", number).detail("provider", provider.name())
 }
 
@@ -36,8 +36,8 @@ impl Token {
     /// Lists all seals. No login is needed, because anyone who can open the file can read this information.
     pub fn seals(&self) -> Result<Vec<SealInfo>> {
         let store = self.store()?;
-        let in_use = store.opened_by(&self.config.seal).unwrap_or_default();
-        store.seals(in_use.as_ref())
+        let in_use = store.unlock_key_slot(&self.config.seal).unwrap_or_default();
+        store.list_seals(in_use.as_ref())
     }
 
     /// Checks that the caller may manage seals and that the token file is writable. Call this before creating any key
@@ -58,14 +58,17 @@ impl Token {
     pub fn add_seal(&self, access: Access<'_>, seal: &SealConfig) -> Result<u32> {
         let (officer, store) = self.authorize_seal_change(access)?;
         let wrapping = KeySlotKey::from_config(seal)?;
-        if let Some(opened) = store.opened_by(seal)? {
+        if let Some(opened) = store.unlock_key_slot(seal)? {
             return Err(Error::ArgumentsBad
                 .because(format_args!("this secret already opens seal {}", opened.number())));
         }
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let number = change.add_seal(&wrapping)?;
-            change.audit(Some(officer), seal_audit_entry(Event::SealAdded, number, wrapping.provider()))?;
+            change.audit(
+                Some(officer),
+                build_seal_audit_entry(Event::SealAdded, number, wrapping.provider()),
+            )?;
             Ok(number)
         })
     }
@@ -75,11 +78,11 @@ impl Token {
     pub fn remove_seal(&self, access: Access<'_>, number: u32, force: bool) -> Result<()> {
         let (officer, store) = self.authorize_seal_change(access)?;
         // With `force`, ignore an unreadable configured key: it may be the one that was lost.
-        let in_use = match store.opened_by(&self.config.seal) {
+        let in_use = match store.unlock_key_slot(&self.config.seal) {
             Err(_) if force => None,
             known => known?,
         };
-        let before = store.seals(in_use.as_ref())?;
+        let before = store.list_seals(in_use.as_ref())?;
         let provider = before.iter().find(|seal| seal.number == number).and_then(|seal| seal.provider);
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
@@ -104,31 +107,31 @@ impl Token {
         let (officer, store) = self.authorize_seal_change(access)?;
         let new = new_passphrase.map(|secret| passphrase(secret.to_vec())).transpose()?;
         let rotation = SealRotation::begin(self.seal_in_use(&store)?, &self.config.seal, new)?;
-        let number = self.add_successor(officer, &store, &rotation)?;
+        let number = self.add_replacement_seal(officer, &store, &rotation)?;
         let finished = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let (number, removed) = rotation.finish(change, &self.config.seal, number)?;
-            let note = seal_audit_entry(Event::SealRotated, number, rotation.provider())
+            let note = build_seal_audit_entry(Event::SealRotated, number, rotation.provider())
                 .detail("removed", format_seal_numbers(&removed));
             change.audit(Some(officer), note)?;
             Ok((number, removed))
         });
         if let (Err(_), Some(number)) = (&finished, number) {
-            self.roll_back_successor(officer, &store, &rotation, number);
+            self.roll_back_replacement_seal(officer, &store, &rotation, number);
         }
         let (provider, new_key) = (rotation.provider(), rotation.changes_key());
         finished.map(|(number, removed)| SealRotationResult { number, provider, removed, new_key })
     }
 
     fn seal_in_use(&self, store: &Store) -> Result<UnlockedKeySlot> {
-        store.opened_by(&self.config.seal)?.ok_or_else(|| {
+        store.unlock_key_slot(&self.config.seal)?.ok_or_else(|| {
             Error::TokenNotRecognized
                 .because("the configured seal key no longer opens the token: it was replaced or removed")
         })
     }
 
     /// Adds a seal under the new key and returns its number, or `None` if the key does not change.
-    pub(in crate::token) fn add_successor(
+    pub(in crate::token) fn add_replacement_seal(
         &self,
         officer: &Arc<Login>,
         store: &Store,
@@ -139,17 +142,17 @@ impl Token {
         }
         self.write(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
-            let number = rotation.add(change)?;
-            let note = seal_audit_entry(Event::SealAdded, number, rotation.provider())
-                .detail("replaces", rotation.replaces());
+            let number = rotation.add_new_key_slot(change)?;
+            let note = build_seal_audit_entry(Event::SealAdded, number, rotation.provider())
+                .detail("replaces", rotation.replaced_seal_number());
             change.audit(Some(officer), note)?;
             Ok(Some(number))
         })
     }
 
-    /// Removes the seal that `add_successor` created, after a failed rotation: its new key was never installed, so the
+    /// Removes the seal that `add_replacement_seal` created, after a failed rotation: its new key was never installed, so the
     /// seal is useless. If the removal fails too, or the key may have been installed, the next rotation cleans up.
-    pub(in crate::token) fn roll_back_successor(
+    pub(in crate::token) fn roll_back_replacement_seal(
         &self,
         officer: &Arc<Login>,
         store: &Store,
@@ -161,7 +164,8 @@ impl Token {
         }
         let _ = self.write(store, WriteDurability::OnDisk, |change| {
             change.remove_seal(number, None, &self.config.seal, true)?;
-            change.audit(Some(officer), seal_audit_entry(Event::SealRemoved, number, rotation.provider()))
+            change
+                .audit(Some(officer), build_seal_audit_entry(Event::SealRemoved, number, rotation.provider()))
         });
     }
 }

@@ -54,22 +54,29 @@ impl TokenFixture {
         let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         for (earlier, name) in officers.iter().enumerate() {
             token
-                .create_user(access(&officer), name, Role::Officer, format!("pw-{name}").as_bytes())
+                .create_user(
+                    read_write_access(&officer),
+                    name,
+                    Role::Officer,
+                    format!("pw-{name}").as_bytes(),
+                )
                 .unwrap();
-            shareholders::choose_password(&token, name);
+            shareholders::replace_temporary_officer_password(&token, name);
             if shareholders::shareholder_status(&token, name) == Some(ShareholderStatus::AwaitingApproval) {
-                token.request_reset(access(&officer), name).unwrap();
+                token.request_reset(read_write_access(&officer), name).unwrap();
                 let mut others = officers[..earlier].iter();
                 while shareholders::shareholder_status(&token, name)
                     == Some(ShareholderStatus::AwaitingApproval)
                 {
-                    let other = shareholders::officer(&token, others.next().unwrap());
-                    token.approve_reset(access(&other), name).unwrap();
+                    let other = shareholders::log_in_named_officer(&token, others.next().unwrap());
+                    token.approve_reset(read_write_access(&other), name).unwrap();
                 }
             }
         }
         for name in ["user", "alice", "bob"] {
-            token.create_user(access(&officer), name, Role::User, format!("pw-{name}").as_bytes()).unwrap();
+            token
+                .create_user(read_write_access(&officer), name, Role::User, format!("pw-{name}").as_bytes())
+                .unwrap();
         }
         fixture
     }
@@ -80,11 +87,11 @@ impl TokenFixture {
     }
 }
 
-pub fn access(login: &Arc<Login>) -> Access<'_> {
+pub fn read_write_access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
 }
 
-pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
+pub fn insert_object(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
     token
         .insert_all(access, vec![object], &|| PendingAuditEntry::of(Event::Generate))
         .map(|handles| handles[0])
@@ -92,14 +99,14 @@ pub fn insert(token: &Token, access: Access<'_>, object: Object) -> Result<Handl
 
 /// Returns the headers of all objects. Client records and logout counters are excluded, although they are also stored
 /// as `RecordKind::Object`.
-fn objects(store: &Store) -> Vec<crate::store::RecordHeader> {
+fn list_object_headers(store: &Store) -> Vec<crate::store::RecordHeader> {
     let all = store.list(crate::store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()
 }
 
-const ANONYMOUS: Access<'static> = Access { login: None, write: true, session: 1 };
+const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
 
-pub fn key(label: &str, private: bool) -> Object {
+pub fn make_aes_key(label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_PRIVATE, Value::Bool(private)),
@@ -112,8 +119,8 @@ pub fn key(label: &str, private: bool) -> Object {
 }
 
 /// Returns a wrapping key that is eligible to be marked as trusted.
-pub fn wrapping_key(label: &str) -> Object {
-    let mut key = key(label, true);
+pub fn make_wrapping_key(label: &str) -> Object {
+    let mut key = make_aes_key(label, true);
     for kind in [CKA_WRAP, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
         key.set(kind, Value::Bool(true));
     }
@@ -131,22 +138,28 @@ fn private_keys_are_visible_only_to_their_owner() {
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
     let bob = token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
-    let open = insert(&token, access(&alice), key("open", false)).unwrap();
-    assert_eq!(token.find(access(&alice), &label_template("hers")).unwrap(), [hers]);
+    let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let open = insert_object(&token, read_write_access(&alice), make_aes_key("open", false)).unwrap();
+    assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap(), [hers]);
     for other in [Some(&bob), Some(&officer), None] {
-        let caller = Access { login: other, ..ANONYMOUS };
+        let caller = Access { login: other, ..ANONYMOUS_ACCESS };
         assert!(token.find(caller, &label_template("hers")).unwrap().is_empty());
         assert_eq!(token.object(caller, hers).err(), Some(Error::ObjectHandleInvalid));
         assert_eq!(token.key(caller, hers).err(), Some(Error::KeyHandleInvalid));
         assert!(token.destroy(caller, hers).is_err());
         assert_eq!(token.find(caller, &label_template("open")).unwrap(), [open]);
     }
-    assert_eq!(token.key(access(&officer), open).err(), Some(Error::KeyFunctionNotPermitted));
-    assert_eq!(insert(&token, ANONYMOUS, key("open", false)).err(), Some(Error::UserNotLoggedIn));
-    assert_eq!(insert(&token, access(&officer), key("x", true)).err(), Some(Error::UserNotLoggedIn));
-    let reader = Access { write: false, ..access(&alice) };
-    assert_eq!(insert(&token, reader, key("x", true)).err(), Some(Error::SessionReadOnly));
+    assert_eq!(token.key(read_write_access(&officer), open).err(), Some(Error::KeyFunctionNotPermitted));
+    assert_eq!(
+        insert_object(&token, ANONYMOUS_ACCESS, make_aes_key("open", false)).err(),
+        Some(Error::UserNotLoggedIn)
+    );
+    assert_eq!(
+        insert_object(&token, read_write_access(&officer), make_aes_key("x", true)).err(),
+        Some(Error::UserNotLoggedIn)
+    );
+    let reader = Access { write: false, ..read_write_access(&alice) };
+    assert_eq!(insert_object(&token, reader, make_aes_key("x", true)).err(), Some(Error::SessionReadOnly));
 }
 
 #[test]
@@ -154,23 +167,23 @@ fn password_reset_keeps_objects_and_invalidates_old_password() {
     let fixture = TokenFixture::new();
     let (here, there) = (fixture.open_token(), fixture.open_token());
     let alice = here.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    insert(&here, access(&alice), key("kept", true)).unwrap();
+    insert_object(&here, read_write_access(&alice), make_aes_key("kept", true)).unwrap();
     there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let officer = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    there.init_pin(access(&officer), b"alice:new-password").unwrap();
+    there.init_pin(read_write_access(&officer), b"alice:new-password").unwrap();
     assert_eq!(here.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     let alice = here.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert_eq!(here.find(access(&alice), &label_template("kept")).unwrap().len(), 1);
+    assert_eq!(here.find(read_write_access(&alice), &label_template("kept")).unwrap().len(), 1);
     assert_eq!(
-        here.create_user(access(&alice), "eve", Role::User, b"password").err(),
+        here.create_user(read_write_access(&alice), "eve", Role::User, b"password").err(),
         Some(Error::UserNotLoggedIn)
     );
     assert_eq!(
-        there.create_user(access(&officer), "e e", Role::User, b"password").err(),
+        there.create_user(read_write_access(&officer), "e e", Role::User, b"password").err(),
         Some(Error::ArgumentsBad)
     );
     assert_eq!(
-        there.create_user(access(&officer), "bob", Role::User, b"password").err(),
+        there.create_user(read_write_access(&officer), "bob", Role::User, b"password").err(),
         Some(Error::ArgumentsBad)
     );
 }
@@ -181,17 +194,21 @@ fn changes_by_other_processes_are_visible() {
     let (here, there) = (fixture.open_token(), fixture.open_token());
     let mine = here.log_in(Role::User, None, b"pw-user").unwrap();
     let other_login = there.log_in(Role::User, None, b"pw-user").unwrap();
-    let handle = insert(&here, access(&mine), key("shared", true)).unwrap();
-    let other_handle = there.find(access(&other_login), &label_template("shared")).unwrap()[0];
-    there.modify(access(&other_login), other_handle, label_template("renamed")).unwrap();
-    assert_eq!(here.object(access(&mine), handle).unwrap().object().bytes(CKA_LABEL), b"renamed");
-    assert_eq!(here.find(access(&mine), &label_template("renamed")).unwrap(), [handle], "the handle stays");
-    there.destroy(access(&other_login), other_handle).unwrap();
-    assert_eq!(here.object(access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
-    assert!(here.find(access(&mine), &label_template("renamed")).unwrap().is_empty());
+    let handle = insert_object(&here, read_write_access(&mine), make_aes_key("shared", true)).unwrap();
+    let other_handle = there.find(read_write_access(&other_login), &label_template("shared")).unwrap()[0];
+    there.modify(read_write_access(&other_login), other_handle, label_template("renamed")).unwrap();
+    assert_eq!(here.object(read_write_access(&mine), handle).unwrap().object().bytes(CKA_LABEL), b"renamed");
+    assert_eq!(
+        here.find(read_write_access(&mine), &label_template("renamed")).unwrap(),
+        [handle],
+        "the handle stays"
+    );
+    there.destroy(read_write_access(&other_login), other_handle).unwrap();
+    assert_eq!(here.object(read_write_access(&mine), handle).err(), Some(Error::ObjectHandleInvalid));
+    assert!(here.find(read_write_access(&mine), &label_template("renamed")).unwrap().is_empty());
     // Another process reinitialises the token, which invalidates the old login.
     there.initialize(OFFICER_PIN, "anew").unwrap();
-    assert!(insert(&here, access(&mine), key("late", true)).is_err());
+    assert!(insert_object(&here, read_write_access(&mine), make_aes_key("late", true)).is_err());
     assert!(here.log_in(Role::User, None, b"pw-user").is_err());
     assert_eq!(here.info().unwrap().label, "anew");
 }
@@ -213,19 +230,19 @@ fn closing_an_empty_session_does_not_invalidate_cached_keys() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let user = token.log_in(Role::User, None, b"pw-user").unwrap();
-    let mine = Access { session: 7, ..access(&user) };
+    let mine = Access { session: 7, ..read_write_access(&user) };
     let template = vec![(CKA_TOKEN, Value::Bool(false))];
     let caller = strongroom_model::object::template::CallerRole::User;
     let draft =
         ObjectBuilder::new(Origin::Generated, Some(CKO_SECRET_KEY), Some(CKK_AES), template, caller).unwrap();
     let object = draft.complete(vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))]).unwrap();
-    let handle = insert(&token, mine, object).unwrap();
-    let before = token.generation();
+    let handle = insert_object(&token, mine, object).unwrap();
+    let before = token.key_cache_generation();
     token.close_session(8);
-    assert_eq!(token.generation(), before, "others' keys stay looked up");
+    assert_eq!(token.key_cache_generation(), before, "others' keys stay looked up");
     assert!(token.object(mine, handle).is_ok());
     token.close_session(7);
-    assert!(token.generation() > before);
+    assert!(token.key_cache_generation() > before);
     assert_eq!(token.object(mine, handle).err(), Some(Error::ObjectHandleInvalid));
     assert!(token.find(mine, &Vec::new()).unwrap().iter().all(|found| *found != handle));
 }

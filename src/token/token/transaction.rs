@@ -38,14 +38,14 @@ impl Token {
     ) -> Result<T> {
         let commit =
             if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
-        match self.quorum_cluster(store, durable) {
+        match self.cluster_requiring_quorum(store, durable) {
             Some(cluster) => self.write_to_majority(store, cluster, f),
             None => self.commit(store, commit, f).map(|(result, _)| result),
         }
     }
 
     /// Returns the cluster whose majority must confirm the change, or `None` if local durability is enough.
-    fn quorum_cluster(&self, store: &Store, durable: WriteDurability) -> Option<&ClusterConfig> {
+    fn cluster_requiring_quorum(&self, store: &Store, durable: WriteDurability) -> Option<&ClusterConfig> {
         let cluster = self.config.cluster.as_ref()?;
         let needs_quorum = match durable {
             WriteDurability::AsConfigured => true,
@@ -107,7 +107,7 @@ impl Token {
             repeats.audit_entries().into_iter().try_for_each(|note| change.append_audit_entry(note))?;
             let result = f(change)?;
             if self.config.audit_syslog.is_some() {
-                lines = change.lines().to_vec();
+                lines = change.audit_lines().to_vec();
             }
             Ok(result)
         });
@@ -119,7 +119,7 @@ impl Token {
         }
         match (&result, &self.config.audit_syslog) {
             (Err(_), _) => self.pending_login_counts.write().add(repeats),
-            (Ok(_), Some(socket)) if !lines.is_empty() => syslog::send(socket, &lines),
+            (Ok(_), Some(socket)) if !lines.is_empty() => syslog::send_audit_lines(socket, &lines),
             _ => {}
         }
         result.map(|(result, done)| (result, done.pending))

@@ -25,7 +25,7 @@ thread_local! {
 }
 
 /// Returns the write token of a record version. A later version of the same record never has a smaller token.
-pub fn write_token(header: &RecordHeader) -> Vec<u8> {
+pub fn encode_write_token(header: &RecordHeader) -> Vec<u8> {
     let is_gone = header.kind == RecordKind::Gone;
     let (restore_count, strictness) =
         (header.restore_count().to_be_bytes(), header.strictness().to_be_bytes());
@@ -48,7 +48,7 @@ pub fn collect_write_tokens<T>(f: impl FnOnce() -> T) -> (T, Vec<u8>) {
 pub(super) fn record_change(result: &WriteEffects) {
     COLLECTED_TOKENS.with_borrow_mut(|write_tokens| match &mut **write_tokens {
         Some(write_tokens) if result.changed_standalone => write_tokens.extend(STANDALONE_WRITE_TOKEN),
-        Some(write_tokens) => write_tokens.extend(result.pending.iter().flat_map(write_token)),
+        Some(write_tokens) => write_tokens.extend(result.pending.iter().flat_map(encode_write_token)),
         None => {}
     });
 }
@@ -56,18 +56,22 @@ pub(super) fn record_change(result: &WriteEffects) {
 impl Token {
     /// Waits until this host has the changes that these write tokens identify, and makes them visible to this
     /// application. Fails with `Pending` on timeout.
-    pub fn catch_up(&self, write_tokens: &[u8]) -> Result<()> {
+    pub fn wait_for_write_tokens(&self, write_tokens: &[u8]) -> Result<()> {
         let has = |store: &Store, wanted: &[u8; WRITE_TOKEN_LENGTH]| {
             let id = Id(wanted.first_chunk().copied().unwrap_or_default());
-            let is_new_enough = |row: RecordRow| write_token(&row.record.header)[..] >= wanted[..];
+            let is_new_enough = |row: RecordRow| encode_write_token(&row.record.header)[..] >= wanted[..];
             Ok(*wanted == STANDALONE_WRITE_TOKEN || store.full_record(id)?.is_some_and(is_new_enough))
         };
-        self.wait_for(write_tokens.as_chunks().0, has)
+        self.wait_until_replicated(write_tokens.as_chunks().0, has)
     }
 
     /// Waits until `has` returns true for every item, then refreshes the caches. Fails with `Pending` on timeout, like
-    /// [`Token::catch_up`].
-    pub(super) fn wait_for<T>(&self, all: &[T], has: impl Fn(&Store, &T) -> Result<bool>) -> Result<()> {
+    /// [`Token::wait_for_write_tokens`].
+    pub(super) fn wait_until_replicated<T>(
+        &self,
+        all: &[T],
+        has: impl Fn(&Store, &T) -> Result<bool>,
+    ) -> Result<()> {
         let (store, started) = (self.store()?, Instant::now());
         // A standalone host receives no changes, so there is nothing to wait for.
         for one in if store.member_id()?.is_some() { all } else { &[] } {

@@ -97,7 +97,7 @@ impl Action {
         use self::Restore::{Key, KeyForced, NewestForced, Token, User};
         use Action::*;
         let kind = rng.choose(&[Token, Token, User, Key, KeyForced, NewestForced]);
-        if rng.below(12) == 0 {
+        if rng.next_below(12) == 0 {
             let end =
                 rng.choose(&[FinishRotation, FinishRotation, ImportCertificate, AbortRotation, RetireNow]);
             return vec![BeginRotation, BackUp, end, Restore(kind, Backup::Latest)];

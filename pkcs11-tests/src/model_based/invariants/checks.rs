@@ -33,15 +33,15 @@ pub struct Violation {
     pub detail: String,
 }
 
-pub type Checked<T = ()> = Result<T, Violation>;
+pub type CheckResult<T = ()> = Result<T, Violation>;
 
 impl Invariant {
-    pub(super) fn violated(self, detail: String) -> Violation {
+    pub(super) fn build_violation(self, detail: String) -> Violation {
         Violation { invariant: self, detail }
     }
 
-    pub(super) fn require(self, holds: bool, detail: impl FnOnce() -> String) -> Checked {
-        if holds { Ok(()) } else { Err(self.violated(detail())) }
+    pub(super) fn require(self, holds: bool, detail: impl FnOnce() -> String) -> CheckResult {
+        if holds { Ok(()) } else { Err(self.build_violation(detail())) }
     }
 }
 
@@ -64,7 +64,7 @@ pub struct History {
 
 impl History {
     /// Checks the state after a step, and records it.
-    pub fn check(&mut self, state: &KeyState) -> Checked {
+    pub fn check(&mut self, state: &KeyState) -> CheckResult {
         let output = std::mem::take(&mut self.output);
         let lost = self.live.iter().find(|id| state.version(id).is_none());
         Invariant::NoVersionIsLost.require(lost.is_none(), || format!("{lost:?} is not among {state}"))?;
@@ -93,13 +93,14 @@ impl History {
         check_public_objects(state)?;
         let revived = state.versions.iter().find(|one| one.works && self.compromised.contains(&one.id));
         revived.map_or(Ok(()), |version| {
-            Err(Invariant::RetiredStaysRetired.violated(format!("{} works again: {state}", version.label)))
+            Err(Invariant::RetiredStaysRetired
+                .build_violation(format!("{} works again: {state}", version.label)))
         })
     }
 }
 
 /// Checks a clone after `key replicate`.
-pub fn check_clone(clone: &KeyState, source: &KeyState) -> Checked {
+pub fn check_clone(clone: &KeyState, source: &KeyState) -> CheckResult {
     let in_clone = |violation: Violation| Violation {
         detail: format!("in the clone, {}", violation.detail),
         ..violation
@@ -118,14 +119,14 @@ pub fn check_clone(clone: &KeyState, source: &KeyState) -> Checked {
         .map_err(in_clone)
 }
 
-fn check_active(state: &KeyState) -> Checked {
+fn check_active(state: &KeyState) -> CheckResult {
     let labelled = state.versions.iter().filter(|version| version.label == state.label).count();
     Invariant::OneActiveVersion.require(labelled <= 1, || format!("several versions are active: {state}"))?;
     let is_usable = state.active().is_none_or(|active| !active.retired && (active.works || active.suspended));
     Invariant::OneActiveVersion.require(is_usable, || format!("the active version does not work: {state}"))
 }
 
-fn check_public_objects(state: &KeyState) -> Checked {
+fn check_public_objects(state: &KeyState) -> CheckResult {
     let Some(active) = state.active() else { return Ok(()) };
     // Programs pair a key with its certificate by label or by CKA_ID.
     let mut paired =
@@ -134,5 +135,5 @@ fn check_public_objects(state: &KeyState) -> Checked {
     let kind = if wrong.is_certificate { "certificate" } else { "public key" };
     let detail =
         format!("the {kind} {} has the active version's label or CKA_ID, and another key", wrong.label);
-    Err(Invariant::CertificateMatches.violated(format!("{detail}: {state}")))
+    Err(Invariant::CertificateMatches.build_violation(format!("{detail}: {state}")))
 }

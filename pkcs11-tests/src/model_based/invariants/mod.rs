@@ -26,16 +26,18 @@ const SEQUENCE_LENGTH: usize = 10;
 /// Runs a random sequence. On a violation, shrinks it and prints the shortest sequence that violates the same
 /// invariant.
 fn seed_passes(runner: &mut Runner<'_>, seed: u64) -> bool {
-    let mut chance = SeededRng(seed);
+    let mut rng = SeededRng(seed);
     let key = TestKey::ALL[seed as usize % TestKey::ALL.len()];
-    let random = std::iter::repeat_with(|| Action::random(&mut chance)).flatten();
-    let Err(mut shortest) = runner.play(key, random, SEQUENCE_LENGTH) else { return true };
-    shrink(shortest.actions.clone(), |fewer| match runner.play(key, fewer.iter().copied(), fewer.len()) {
-        Err(failure) if failure.violation.invariant == shortest.violation.invariant => {
-            shortest = failure;
-            true
+    let random = std::iter::repeat_with(|| Action::random(&mut rng)).flatten();
+    let Err(mut shortest) = runner.run_actions(key, random, SEQUENCE_LENGTH) else { return true };
+    shrink(shortest.actions.clone(), |fewer| {
+        match runner.run_actions(key, fewer.iter().copied(), fewer.len()) {
+            Err(failure) if failure.violation.invariant == shortest.violation.invariant => {
+                shortest = failure;
+                true
+            }
+            _ => false,
         }
-        _ => false,
     });
     println!("\nSeed {seed}: {shortest}");
     false

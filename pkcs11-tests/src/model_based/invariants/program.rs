@@ -2,9 +2,9 @@
 
 use super::state::KeyState;
 use crate::keys::{number, sign, yes};
-use crate::model_based::environment::SECRETS;
+use crate::model_based::environment::PASSWORD_VARIABLES;
 use crate::model_based::model::{KeyUse, Slot};
-use crate::model_based::user::{cipher, hex, open, text};
+use crate::model_based::user::{crypt_block, hex, open, text};
 use crate::role::{self, Role};
 use crate::{Module, call};
 use cryptoki_sys::*;
@@ -62,7 +62,11 @@ impl Client {
         call!(self.module, C_Finalize, null_mut());
         self.module.initialize(Path::new(config))?;
         self.session = open(&self.module, slot);
-        self.module.login(self.session, CKU_USER, format!("{user}:{}", SECRETS[1].1).as_bytes())?;
+        self.module.login(
+            self.session,
+            CKU_USER,
+            format!("{user}:{}", PASSWORD_VARIABLES[1].1).as_bytes(),
+        )?;
         self.keys = self.find([CKO_PRIVATE_KEY, CKO_SECRET_KEY]);
         let private = [number(CKA_VALUE_LEN, 32), yes(CKA_PRIVATE), yes(CKA_ENCRYPT)];
         self.session_key = self.module.generate(self.session, CKM_AES_KEY_GEN, &private)?;
@@ -90,7 +94,7 @@ impl Client {
     fn works(&self, (class, key): (CK_OBJECT_CLASS, CK_OBJECT_HANDLE)) -> bool {
         match class {
             CKO_PRIVATE_KEY => sign(&self.module, self.session, key) == CKR_OK,
-            _ => cipher(&self.module, self.session, key, KeyUse::EncryptOrSign, &[0; 16]).is_some(),
+            _ => crypt_block(&self.module, self.session, key, KeyUse::EncryptOrSign, &[0; 16]).is_some(),
         }
     }
 

@@ -1,27 +1,28 @@
 //! Tests the expiry warnings of the commands `expiring`, `certificate list` and `doctor`.
 
 use super::CliFixture;
-use pkcs11_tests::clock::SHIFTED;
+use pkcs11_tests::clock::SHIFTED_CLOCK_SHELL_FUNCTION;
 use pkcs11_tests::service::Service;
 use serde_json::Value as Json;
 
 /// Runs an `expiring` command, and returns its exit code and its rows, each formatted as `kind name state`.
-fn expiring(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
-    let output = vault.run_shell(&format!("{SHIFTED}\n{command} --json && echo 0 || echo $?"));
-    let (answer, code) = output.trim_end().rsplit_once('\n').expect("two lines");
-    let answer: Json = serde_json::from_str(answer).expect("JSON");
-    let items = answer.get("shown").unwrap_or(&answer["data"])["items"].as_array().expect(&output);
+fn run_expiring_command(vault: &CliFixture, command: &str) -> (i32, Vec<String>) {
+    let output =
+        vault.run_shell(&format!("{SHIFTED_CLOCK_SHELL_FUNCTION}\n{command} --json && echo 0 || echo $?"));
+    let (response, code) = output.trim_end().rsplit_once('\n').expect("two lines");
+    let response: Json = serde_json::from_str(response).expect("JSON");
+    let items = response.get("shown").unwrap_or(&response["data"])["items"].as_array().expect(&output);
     let row =
         |item: &Json| ["kind", "name", "state"].map(|field| item[field].as_str().expect("text")).join(" ");
     (code.parse().expect("an exit code"), items.iter().map(row).collect())
 }
 
-fn rows(code: i32, rows: &[&str]) -> (i32, Vec<String>) {
-    (code, rows.iter().map(ToString::to_string).collect())
+fn expected_rows(code: i32, expected_rows: &[&str]) -> (i32, Vec<String>) {
+    (code, expected_rows.iter().map(ToString::to_string).collect())
 }
 
 /// Returns the `doctor` line for a check, and asserts that it is a warning.
-fn warning(vault: &CliFixture, options: &str, check: &str) -> String {
+fn find_doctor_warning(vault: &CliFixture, options: &str, check: &str) -> String {
     let output = vault.run_shell(&format!("strongroom {options} doctor || true"));
     let line = output.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&output);
     assert!(line.contains(" look "), "{line}");
@@ -31,7 +32,7 @@ fn warning(vault: &CliFixture, options: &str, check: &str) -> String {
 #[test]
 fn certificates_and_keys_are_listed_before_they_expire() {
     let vault = CliFixture::new();
-    assert_eq!(expiring(&vault, "strongroom expiring"), rows(0, &[]));
+    assert_eq!(run_expiring_command(&vault, "strongroom expiring"), expected_rows(0, &[]));
     vault.run_shell(
         "strongroom key create web; strongroom certificate self-sign web --days 3 --out soon.pem
          strongroom certificate import soon.pem
@@ -40,36 +41,40 @@ fn certificates_and_keys_are_listed_before_they_expire() {
     );
     assert!(vault.checked_output(&["certificate", "list"]).contains("valid, expires in 3 days"));
     assert_eq!(vault.json(&["certificate", "list"])["certificates"][0]["state"], "valid");
-    assert!(warning(&vault, "", "certificates").contains("in 3 days"));
+    assert!(find_doctor_warning(&vault, "", "certificates").contains("in 3 days"));
 
-    assert_eq!(expiring(&vault, "strongroom expiring --within 2d"), rows(0, &[]));
+    assert_eq!(run_expiring_command(&vault, "strongroom expiring --within 2d"), expected_rows(0, &[]));
     assert_eq!(
-        expiring(&vault, "strongroom expiring"),
-        rows(3, &["certificate web expiring", "key pair expiring"])
+        run_expiring_command(&vault, "strongroom expiring"),
+        expected_rows(3, &["certificate web expiring", "key pair expiring"])
     );
     let later = ["certificate web expired", "key pair expired", "key data expiring"];
-    assert_eq!(expiring(&vault, "shifted +40d strongroom expiring"), rows(3, &later));
+    assert_eq!(run_expiring_command(&vault, "shifted +40d strongroom expiring"), expected_rows(3, &later));
     let anonymous =
         "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom expiring --within 5d";
-    assert_eq!(expiring(&vault, anonymous), rows(3, &["certificate web expiring"]));
+    assert_eq!(run_expiring_command(&vault, anonymous), expected_rows(3, &["certificate web expiring"]));
     vault.expect_failure(2, &["expiring", "--within", "soon"]);
 
     // A certificate that has a replacement does not cause a failing exit code, so a scheduled check still passes.
     vault.run_shell(
         "strongroom certificate self-sign web --out new.pem; strongroom certificate import new.pem --beside",
     );
-    assert_eq!(expiring(&vault, "strongroom expiring --within 5d"), rows(0, &["certificate web replaced"]));
+    assert_eq!(
+        run_expiring_command(&vault, "strongroom expiring --within 5d"),
+        expected_rows(0, &["certificate web replaced"])
+    );
     vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
-    let (_, listed) = expiring(&vault, "strongroom expiring --within 400d");
+    let (_, listed) = run_expiring_command(&vault, "strongroom expiring --within 400d");
     assert_eq!(listed.iter().filter(|row| *row == "certificate web.v1 replaced").count(), 2, "{listed:?}");
 }
 
 #[test]
-fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
+fn expiring_enrolment_is_listed_on_host_and_client() {
     let vault = CliFixture::new();
     let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
     let address = free.expect("a free port").to_string();
-    let service = Service::listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
+    let service =
+        Service::start_listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &[]);
     let invite = format!("strongroom serve enroll --users user --hosts {address}");
     vault.run_shell(&format!(
         "{invite} short --for 2d | strongroom --config short/short.toml enroll -
@@ -80,28 +85,28 @@ fn an_enrolment_is_listed_on_the_host_and_on_the_client() {
     ));
     let certificate = "certificate web expiring";
     let on_host = ["invitation invited expiring", "client short expiring", certificate];
-    assert_eq!(expiring(&vault, "strongroom expiring"), rows(3, &on_host));
-    let line = warning(&vault, "", "client expiry");
+    assert_eq!(run_expiring_command(&vault, "strongroom expiring"), expected_rows(3, &on_host));
+    let line = find_doctor_warning(&vault, "", "client expiry");
     assert!(line.contains("short (") && !line.contains("lasting") && !line.contains("invited"), "{line}");
 
     let short = "--config short/short.toml";
     assert_eq!(
-        expiring(&vault, &format!("strongroom {short} expiring")),
-        rows(3, &["enrolment short expiring", certificate])
+        run_expiring_command(&vault, &format!("strongroom {short} expiring")),
+        expected_rows(3, &["enrolment short expiring", certificate])
     );
-    assert!(warning(&vault, short, "enrolment").contains("in 2 days"));
-    assert!(warning(&vault, short, "certificates").contains("in 3 days"));
+    assert!(find_doctor_warning(&vault, short, "enrolment").contains("in 2 days"));
+    assert!(find_doctor_warning(&vault, short, "certificates").contains("in 3 days"));
     let lasting = "strongroom --config lasting/lasting.toml expiring --within 9000y";
-    assert_eq!(expiring(&vault, lasting), rows(3, &[certificate]));
+    assert_eq!(run_expiring_command(&vault, lasting), expected_rows(3, &[certificate]));
 
     // Every slot is checked, and one that cannot be checked is an error.
     vault.run_shell(&format!("{invite} second --for 1d | strongroom {short} --slot 5 enroll -"));
     let both = format!("strongroom {short} expiring --within 50h");
     let enrolments = ["enrolment second expiring", "enrolment short expiring"];
-    assert_eq!(expiring(&vault, &both), rows(3, &enrolments));
-    assert_eq!(expiring(&vault, &format!("{both} --slot 5")), rows(3, &enrolments[..1]));
+    assert_eq!(run_expiring_command(&vault, &both), expected_rows(3, &enrolments));
+    assert_eq!(run_expiring_command(&vault, &format!("{both} --slot 5")), expected_rows(3, &enrolments[..1]));
     drop(service);
-    assert_eq!(expiring(&vault, &both), rows(1, &enrolments));
+    assert_eq!(run_expiring_command(&vault, &both), expected_rows(1, &enrolments));
     let expired = ["enrolment second expired", "enrolment short expired"];
-    assert_eq!(expiring(&vault, &format!("shifted +3d {both}")), rows(3, &expired));
+    assert_eq!(run_expiring_command(&vault, &format!("shifted +3d {both}")), expected_rows(3, &expired));
 }

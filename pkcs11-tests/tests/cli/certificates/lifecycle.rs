@@ -1,10 +1,10 @@
 //! Tests of certificate management after the first issuance: labels, CA renewal, chains, and invalid `--out` and
 //! `--subject` arguments.
 
-use super::{CliFixture, text};
+use super::{CliFixture, decode_utf8};
 
 /// Creates a token with the keys `root`, `issuing` and `web`, and a self-signed root certificate.
-fn with_root() -> CliFixture {
+fn create_token_with_root_ca() -> CliFixture {
     let vault = CliFixture::new();
     vault.run_shell(
         "for key in root issuing web; do strongroom key create $key; done
@@ -16,8 +16,8 @@ fn with_root() -> CliFixture {
 
 /// Creates a token with a root CA, and two certificates for the issuing CA: one signed by the root and valid for 20
 /// days, and a self-signed one that expires later.
-fn with_two_certificates_of_the_issuing_ca() -> CliFixture {
-    let vault = with_root();
+fn create_token_with_two_issuing_ca_certificates() -> CliFixture {
+    let vault = create_token_with_root_ca();
     vault.run_shell(
         "strongroom certificate request issuing --subject CN=Issuing --out issuing.csr
          strongroom certificate sign root issuing.csr --ca --days 20 --out issuing.pem
@@ -27,7 +27,7 @@ fn with_two_certificates_of_the_issuing_ca() -> CliFixture {
     vault
 }
 
-fn labels(vault: &CliFixture) -> Vec<String> {
+fn list_certificate_labels(vault: &CliFixture) -> Vec<String> {
     let listed = vault.json(&["certificate", "list"]);
     let rows = listed["certificates"].as_array().expect("certificates");
     rows.iter().map(|row| row["label"].as_str().expect("a label").to_owned()).collect()
@@ -62,14 +62,14 @@ fn out_option_does_not_overwrite_token_or_config_files() {
 
 #[test]
 fn a_certificate_with_the_default_subject_has_the_label_of_its_key() {
-    let vault = with_root();
+    let vault = create_token_with_root_ca();
     let issue = |options: &str| {
         vault.run_shell(&format!(
             "strongroom certificate request web {options} --out request --force
              strongroom certificate sign root request --out leaf.pem --force
              openssl verify -x509_strict -CAfile root.pem leaf.pem; strongroom certificate import leaf.pem"
         ));
-        labels(&vault)
+        list_certificate_labels(&vault)
     };
     assert_eq!(issue("--host a.example"), ["Root", "web"]);
     vault.checked_output(&["certificate", "delete", "web"]);
@@ -84,7 +84,7 @@ fn a_certificate_with_the_default_subject_has_the_label_of_its_key() {
 
     assert!(vault.expect_failure(1, &["certificate", "delete", "web"]).contains("several certificates"));
     vault.run_shell("strongroom certificate delete b.example; strongroom certificate delete web");
-    assert_eq!(labels(&vault), ["Root"]);
+    assert_eq!(list_certificate_labels(&vault), ["Root"]);
 }
 
 #[test]
@@ -112,10 +112,10 @@ fn subjects_in_the_slash_form_are_read_as_openssl_reads_them() {
 
 #[test]
 fn ca_certificate_is_not_replaced_by_non_ca_certificate() {
-    let vault = with_root();
+    let vault = create_token_with_root_ca();
     vault.checked_output(&["certificate", "self-sign", "root", "--days", "4000", "--out", "plain.pem"]);
     assert!(vault.run_shell("strongroom certificate import plain.pem 2>&1").contains("both are kept"));
-    assert_eq!(labels(&vault), ["Root", "Root"]);
+    assert_eq!(list_certificate_labels(&vault), ["Root", "Root"]);
     vault.run_shell(
         "strongroom certificate request web --host a.example --out web.csr
          strongroom certificate sign root web.csr --out web.pem; strongroom certificate import web.pem
@@ -125,7 +125,7 @@ fn ca_certificate_is_not_replaced_by_non_ca_certificate() {
 
 #[test]
 fn ca_expiry_is_reported_despite_certificate_from_another_issuer() {
-    let vault = with_two_certificates_of_the_issuing_ca();
+    let vault = create_token_with_two_issuing_ca_certificates();
     vault.expect_failure(3, &["expiring", "--within", "25d"]);
     vault.run_shell(
         "strongroom certificate sign root issuing.csr --ca --days 100 --out renewed.pem
@@ -136,7 +136,7 @@ fn ca_expiry_is_reported_despite_certificate_from_another_issuer() {
 
 #[test]
 fn chain_prefers_path_to_root_over_self_signed_certificate() {
-    let vault = with_two_certificates_of_the_issuing_ca();
+    let vault = create_token_with_two_issuing_ca_certificates();
     // The issuing CA also cross-signs the root, which must not cause a loop in the chain.
     vault.run_shell(
         "strongroom certificate request web --host a.example --out web.csr
@@ -146,12 +146,15 @@ fn chain_prefers_path_to_root_over_self_signed_certificate() {
          strongroom certificate import web.pem cross.pem",
     );
     let expected = ["web.pem", "issuing.pem", "root.pem"].map(|file| vault.read(file)).concat();
-    assert_eq!(text(vault.run(&["certificate", "export", "web", "--chain"]).stdout), text(expected));
+    assert_eq!(
+        decode_utf8(vault.run(&["certificate", "export", "web", "--chain"]).stdout),
+        decode_utf8(expected)
+    );
 }
 
 #[test]
 fn a_request_without_any_name_is_not_signed() {
-    let vault = with_root();
+    let vault = create_token_with_root_ca();
     vault.openssl("req -new -newkey ed25519 -nodes -keyout key.pem -subj / -out empty.csr");
     let sign = |options: &[&'static str]| [&["certificate", "sign", "root", "empty.csr"], options].concat();
     let output = vault.expect_failure(1, &sign(&[]));

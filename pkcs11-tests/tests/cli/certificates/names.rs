@@ -1,17 +1,19 @@
 //! Tests how distinguished names are printed and parsed, and the default subject and host names of new requests and
 //! certificates.
 
-use super::{CliFixture, text};
+use super::{CliFixture, decode_utf8};
 
 /// Returns the subject of a certificate or request as OpenSSL prints it, with each value as hex-encoded DER.
-fn exact_subject(vault: &CliFixture, kind: &str, file: &str) -> String {
-    text(vault.openssl(&format!("{kind} -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der,oid")))
+fn read_der_subject(vault: &CliFixture, kind: &str, file: &str) -> String {
+    decode_utf8(
+        vault.openssl(&format!("{kind} -in {file} -noout -subject -nameopt RFC2253,dump_all,dump_der,oid")),
+    )
 }
 
-fn shown(vault: &CliFixture, file: &str) -> (String, Vec<String>) {
-    let shown = vault.json(&["certificate", "show", file]);
-    let names = serde_json::from_value(shown["names"].clone()).expect("names");
-    (shown["subject"].as_str().expect("a subject").to_owned(), names)
+fn certificate_details(vault: &CliFixture, file: &str) -> (String, Vec<String>) {
+    let certificate_details = vault.json(&["certificate", "show", file]);
+    let names = serde_json::from_value(certificate_details["names"].clone()).expect("names");
+    (certificate_details["subject"].as_str().expect("a subject").to_owned(), names)
 }
 
 #[test]
@@ -70,10 +72,13 @@ fn renewed_ca_keeps_subject_encoding_and_key_identifier() {
     for options in [&[][..], &["--subject", subject]] {
         let renew = ["certificate", "self-sign", "ca", "--ca", "--out", "renewed.pem", "--force"];
         vault.checked_output(&[&renew[..], options].concat());
-        assert_eq!(exact_subject(&vault, "x509", "renewed.pem"), exact_subject(&vault, "x509", "ca.pem"));
+        assert_eq!(
+            read_der_subject(&vault, "x509", "renewed.pem"),
+            read_der_subject(&vault, "x509", "ca.pem")
+        );
         vault.openssl("verify -CAfile renewed.pem web.pem");
     }
-    assert!(text(vault.run(&["certificate", "self-sign", "ca"]).stderr).contains("add --ca"));
+    assert!(decode_utf8(vault.run(&["certificate", "self-sign", "ca"]).stderr).contains("add --ca"));
 }
 
 #[test]
@@ -82,7 +87,7 @@ fn request_subject_defaults_to_first_host_or_current_certificate() {
     vault.checked_output(&["key", "create", "web"]);
     let request = |words: &str| {
         vault.run_shell(&format!("strongroom certificate request --out r.csr --force {words}"));
-        let (subject, names) = shown(&vault, "r.csr");
+        let (subject, names) = certificate_details(&vault, "r.csr");
         format!("{subject} | {}", names.join(" "))
     };
     assert_eq!(request("web"), "CN=web | ");
@@ -102,7 +107,7 @@ fn request_subject_defaults_to_first_host_or_current_certificate() {
     assert_eq!(request("web --host b.example"), "CN=b.example,OU=web | b.example");
     vault.checked_output(&["key", "rotate", "web"]);
     assert_eq!(request("web.next"), current);
-    assert_eq!(exact_subject(&vault, "req", "r.csr"), exact_subject(&vault, "x509", "web.pem"));
+    assert_eq!(read_der_subject(&vault, "req", "r.csr"), read_der_subject(&vault, "x509", "web.pem"));
     vault.checked_output(&["key", "rotate", "web", "--retire-now"]);
     assert_eq!(request("web"), current);
 }

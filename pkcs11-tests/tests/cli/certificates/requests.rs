@@ -1,10 +1,10 @@
 //! Tests which requests `certificate sign` accepts, and the input and output files of the certificate commands.
 
-use super::{CliFixture, text};
+use super::{CliFixture, decode_utf8};
 use std::os::unix::fs::PermissionsExt;
 
 /// Creates a token with the CA key `ca`, whose certificate is labelled `Root`.
-fn with_ca() -> CliFixture {
+fn create_token_with_ca() -> CliFixture {
     let vault = CliFixture::new();
     vault.run_shell(
         "strongroom key create ca; strongroom certificate self-sign ca --ca --subject CN=Root --out ca.pem
@@ -13,10 +13,10 @@ fn with_ca() -> CliFixture {
     vault
 }
 
-const SIGN: [&str; 4] = ["certificate", "sign", "ca", "request"];
+const SIGN_COMMAND: [&str; 4] = ["certificate", "sign", "ca", "request"];
 
 /// Encodes a DER element from a tag and the concatenation of `parts`.
-fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+fn encode_der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let header = match u16::try_from(contents.len()).expect("a short element").to_be_bytes() {
         [0, length @ ..128] => vec![tag, length],
@@ -28,7 +28,7 @@ fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 
 #[test]
 fn every_secure_signature_algorithm_is_accepted() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     vault.openssl("genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa");
     vault.openssl("genpkey -algorithm RSA-PSS -pkeyopt rsa_keygen_bits:2048 -out pss");
     vault.openssl("genpkey -algorithm ed448 -out ed448");
@@ -49,31 +49,34 @@ fn every_secure_signature_algorithm_is_accepted() {
         "brainpoolP256r1",
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        vault.write("leaf.pem", vault.checked_output(&SIGN));
+        vault.write("leaf.pem", vault.checked_output(&SIGN_COMMAND));
         vault.openssl("verify -CAfile ca.pem leaf.pem");
         let der = vault.openssl("req -in request -outform der");
         let name = der.windows(4).position(|part| part == b"leaf").expect("the subject name in the request");
         vault.write("request", [&der[..name], b"LEAF", &der[name + 4..]].concat());
-        assert!(vault.expect_failure(1, &SIGN).contains("signature is invalid"), "{options}");
+        assert!(vault.expect_failure(1, &SIGN_COMMAND).contains("signature is invalid"), "{options}");
     }
     vault.run_shell("strongroom key create pq --type ML-DSA-44; strongroom certificate request pq >request");
-    vault.checked_output(&SIGN);
+    vault.checked_output(&SIGN_COMMAND);
 
     // Build a request with three quirks that must be tolerated: the version number that old certbot wrote, no
     // attributes field, and sha256WithRSAEncryption without its NULL parameter.
     let key = vault.openssl("pkey -in rsa -pubout -outform der");
-    let name = element(0x30, &[&element(0x31, &[&element(0x30, &[b"\x06\x03\x55\x04\x03\x0c\x01a"])])]);
-    let info = element(0x30, &[&[2, 1, 2], &name, &key]);
+    let name = encode_der_element(
+        0x30,
+        &[&encode_der_element(0x31, &[&encode_der_element(0x30, &[b"\x06\x03\x55\x04\x03\x0c\x01a"])])],
+    );
+    let info = encode_der_element(0x30, &[&[2, 1, 2], &name, &key]);
     vault.write("info", &info);
-    let signature = element(3, &[&[0], &vault.openssl("dgst -sha256 -sign rsa info")]);
+    let signature = encode_der_element(3, &[&[0], &vault.openssl("dgst -sha256 -sign rsa info")]);
     let algorithm = b"\x30\x0b\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b";
-    vault.write("request", element(0x30, &[&info, algorithm, &signature]));
-    assert_eq!(vault.json(&SIGN)["subject"], "CN=a");
+    vault.write("request", encode_der_element(0x30, &[&info, algorithm, &signature]));
+    assert_eq!(vault.json(&SIGN_COMMAND)["subject"], "CN=a");
 }
 
 #[test]
 fn error_names_the_rejected_algorithm() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     vault.run_shell(
         "openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out rsa
          openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:512 -out short
@@ -91,7 +94,7 @@ fn error_names_the_rejected_algorithm() {
         ("binary", "curve"),
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        let output = vault.expect_failure(1, &SIGN);
+        let output = vault.expect_failure(1, &SIGN_COMMAND);
         assert!(output.contains(reason), "{options}: {output}");
         assert_eq!(vault.json(&["certificate", "show", "request"])["subject"], "CN=leaf");
     }
@@ -99,14 +102,15 @@ fn error_names_the_rejected_algorithm() {
 
 #[test]
 fn valid_encodings_are_read_and_defects_are_reported() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     vault.run_shell(
         "strongroom key create web; strongroom certificate request web --host a.example --out web.csr",
     );
     let show = ["certificate", "show", "request"];
     let with_file = ["certificate", "sign", "ca", "web.csr", "--ca-certificate", "request"];
-    for (file, kind, sign) in [("web.csr", "req", &SIGN[..]), ("ca.pem", "x509", &with_file)] {
-        let (pem, der) = (text(vault.read(file)), vault.openssl(&format!("{kind} -in {file} -outform der")));
+    for (file, kind, sign) in [("web.csr", "req", &SIGN_COMMAND[..]), ("ca.pem", "x509", &with_file)] {
+        let (pem, der) =
+            (decode_utf8(vault.read(file)), vault.openssl(&format!("{kind} -in {file} -outform der")));
         let lines: Vec<_> = pem.lines().collect();
         let bare = lines[1..lines.len() - 1].join("\r\n");
         for whole in [pem.replace('\n', "\r\n").as_bytes(), bare.as_bytes(), &der] {
@@ -125,23 +129,25 @@ fn valid_encodings_are_read_and_defects_are_reported() {
         }
     }
     vault.write("request", "");
-    assert!(vault.expect_failure(1, &SIGN).contains("is empty"));
+    assert!(vault.expect_failure(1, &SIGN_COMMAND).contains("is empty"));
     vault.write("request", vault.read("ca.pem"));
-    assert!(vault.expect_failure(1, &SIGN).contains("contains a certificate, not a certificate request"));
+    assert!(
+        vault.expect_failure(1, &SIGN_COMMAND).contains("contains a certificate, not a certificate request")
+    );
 }
 
 #[test]
 fn sign_prints_summary_and_overwrites_only_with_force() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     vault.run_shell(
         "strongroom key create web; strongroom certificate request web --host a.example ::1 --out request",
     );
-    let piped = vault.run(&SIGN);
-    let (pem, summary) = (text(piped.stdout), text(piped.stderr));
+    let piped = vault.run(&SIGN_COMMAND);
+    let (pem, summary) = (decode_utf8(piped.stdout), decode_utf8(piped.stderr));
     assert!(pem.starts_with("-----BEGIN") && pem.ends_with("-----END CERTIFICATE-----\n"), "{pem}");
     assert!(summary.contains("a.example, ::1"), "{summary}");
 
-    let to_file = [&SIGN[..], &["--out", "web.pem"]].concat();
+    let to_file = [&SIGN_COMMAND[..], &["--out", "web.pem"]].concat();
     let output = vault.run_shell(&format!("umask 027; strongroom {}", to_file.join(" ")));
     let mode = || std::fs::metadata(vault.path("web.pem")).expect("the file").permissions().mode() & 0o777;
     assert_eq!(mode(), 0o640);
@@ -162,7 +168,7 @@ fn sign_prints_summary_and_overwrites_only_with_force() {
 
 #[test]
 fn a_chain_is_exported_by_the_label_of_its_key() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     // The decoy certificate has the issuing CA's subject and expires later, but its key did not sign `web.pem`.
     vault.run_shell(
         "for key in issuing decoy web; do strongroom key create $key; done
@@ -177,7 +183,7 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
     let export = ["certificate", "export", "web", "--chain"];
     let partial = vault.run(&export);
     assert_eq!(partial.stdout, files(&["web.pem"]));
-    assert!(text(partial.stderr).contains("no certificate for the issuer CN=Issuing"));
+    assert!(decode_utf8(partial.stderr).contains("no certificate for the issuer CN=Issuing"));
     assert!(
         vault
             .expect_failure(1, &["certificate", "export", "issuing"])
@@ -193,18 +199,18 @@ fn a_chain_is_exported_by_the_label_of_its_key() {
         .output();
     let whole = whole.expect("strongroom");
     assert_eq!(
-        (whole.stdout, text(whole.stderr)),
+        (whole.stdout, decode_utf8(whole.stderr)),
         (files(&["web.pem", "issuing.pem", "ca.pem"]), String::new())
     );
 }
 
 #[test]
 fn import_distinguishes_new_certificates_from_existing_ones() {
-    let vault = with_ca();
+    let vault = create_token_with_ca();
     vault.run_shell("strongroom key create b; strongroom certificate self-sign b --days 9 --out b.pem; cat ca.pem b.pem >both.pem");
     let ran = vault.run(&["certificate", "import", "both.pem", "--json"]);
-    let answer: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
-    let (row, new) = (&answer["data"]["files"][0], vault.json(&["certificate", "show", "b.pem"]));
+    let response: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
+    let (row, new) = (&response["data"]["files"][0], vault.json(&["certificate", "show", "b.pem"]));
     assert_eq!((&row["label"], &row["valid_until"]), (&"b".into(), &new["valid_until"]));
-    assert!(text(ran.stderr).contains("Root"));
+    assert!(decode_utf8(ran.stderr).contains("Root"));
 }

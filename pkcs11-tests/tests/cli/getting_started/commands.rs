@@ -20,7 +20,7 @@ fn expect_failure(home: &Path, code: i32, line: &str) -> String {
 }
 
 /// Creates a home directory with no token, configured with a cheap KDF.
-fn empty_home() -> tempfile::TempDir {
+fn create_empty_home() -> tempfile::TempDir {
     let home = tempfile::tempdir().expect("a temporary directory");
     let directory = home.path().join(".config/strongroom");
     std::fs::create_dir_all(&directory).expect("create the directory");
@@ -30,8 +30,8 @@ fn empty_home() -> tempfile::TempDir {
 }
 
 /// Creates a home directory with a token that holds the keys `signing` and `data`.
-fn home_with_keys() -> tempfile::TempDir {
-    let home = empty_home();
+fn create_home_with_keys() -> tempfile::TempDir {
+    let home = create_empty_home();
     expect_success(
         home.path(),
         "strongroom init && strongroom key create signing && strongroom key create data --type AES-256",
@@ -41,7 +41,7 @@ fn home_with_keys() -> tempfile::TempDir {
 
 #[test]
 fn public_files_follow_the_umask_and_secret_files_do_not() {
-    let home = home_with_keys();
+    let home = create_home_with_keys();
     let outputs = [
         ("key export signing", true),
         ("certificate self-sign signing", true),
@@ -67,7 +67,7 @@ fn public_files_follow_the_umask_and_secret_files_do_not() {
 
 #[test]
 fn an_existing_output_file_is_kept_or_reported_as_overwritten() {
-    let home = home_with_keys();
+    let home = create_home_with_keys();
     let (home, file) = (home.path(), home.path().join("file"));
     expect_success(home, "echo old >file; chmod 640 file");
     for command in ["key export signing", "audit export", "backup recovery-key generate"] {
@@ -95,14 +95,14 @@ fn run_in_terminal(home: &Path, typed: &str, line: &str) -> String {
     combined_output(&ran)
 }
 
-fn json_output(home: &Path, line: &str) -> serde_json::Value {
-    let answer: serde_json::Value = serde_json::from_slice(&run_shell(home, line).stdout).expect("JSON");
-    answer["data"].clone()
+fn run_json(home: &Path, line: &str) -> serde_json::Value {
+    let response: serde_json::Value = serde_json::from_slice(&run_shell(home, line).stdout).expect("JSON");
+    response["data"].clone()
 }
 
 #[test]
 fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
-    let home = empty_home();
+    let home = create_empty_home();
     let home = home.path();
     let typed = r"x\nofficer1\nofficer2\nofficer1\nofficer1\ny\nuser1234\nuser1234\n\n";
     let shown = run_in_terminal(
@@ -131,13 +131,13 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
     );
     let again = expect_failure(home, 1, "strongroom init");
     assert!(again.contains("--skip-existing") && !again.contains("C_InitToken"), "{again}");
-    assert_eq!(json_output(home, "strongroom init --skip-existing --json")["skipped"], true);
+    assert_eq!(run_json(home, "strongroom init --skip-existing --json")["skipped"], true);
     expect_success(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
 }
 
 #[test]
 fn verify_recognises_der_and_needs_no_password() {
-    let home = home_with_keys();
+    let home = create_home_with_keys();
     let home = home.path();
     // The officer's password is still set in the environment. This must not make `verify` prompt for the user's
     // password.
@@ -158,7 +158,7 @@ fn verify_recognises_der_and_needs_no_password() {
 
 #[test]
 fn restore_over_new_token_suggests_a_fix_without_a_failed_login() {
-    let (old, new) = (home_with_keys(), empty_home());
+    let (old, new) = (create_home_with_keys(), create_empty_home());
     let backup = format!("{0}/backup --passphrase-file {0}/words", old.path().display());
     let created = expect_success(
         old.path(),
@@ -169,7 +169,7 @@ fn restore_over_new_token_suggests_a_fix_without_a_failed_login() {
     let restore = format!("strongroom backup restore {backup}");
     let output = expect_failure(new.path(), 1, &restore);
     assert!(output.contains("strongroom/token-0.db") && !output.contains("backup list"), "{output}");
-    let users = json_output(new.path(), "strongroom user list --json");
+    let users = run_json(new.path(), "strongroom user list --json");
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
     let step = output.split('`').find(|part| part.starts_with("mkdir")).expect("a command");
     expect_success(new.path(), &format!("{step} && {restore} && strongroom key info signing"));
@@ -177,7 +177,7 @@ fn restore_over_new_token_suggests_a_fix_without_a_failed_login() {
 
 #[test]
 fn key_list_output_is_valid_input() {
-    let home = home_with_keys();
+    let home = create_home_with_keys();
     let home = home.path();
     let algorithms =
         "P-384 brainpoolP256r1 RSA-2048 Ed448 X448 ML-DSA-44 ML-KEM-512 SLH-DSA-SHA2-128f AES-128 HMAC";
@@ -186,19 +186,19 @@ fn key_list_output_is_valid_input() {
         home,
         &format!("(echo login user; {lines}; echo key create short --id 01) | strongroom interactive"),
     );
-    let found = json_output(home, "strongroom key list some --json");
+    let found = run_json(home, "strongroom key list some --json");
     let found = found["keys"].as_array().expect("keys");
     assert_eq!(found.len(), 18, "expected eight key pairs and two secret keys");
     for key in found {
         assert_eq!(key["label"], format!("Some-{}", key["algorithm"].as_str().expect("algorithm")));
     }
-    let signing = &json_output(home, "strongroom key list sign --json")["keys"][0];
+    let signing = &run_json(home, "strongroom key list sign --json")["keys"][0];
     assert_eq!((&signing["type"], &signing["algorithm"]), (&"ec".into(), &"P-256".into()));
     let ids = expect_success(home, "strongroom key list sign --json | grep -oE '[0-9a-f-]{36}'");
     assert_eq!(ids.lines().count(), 2, "released scripts find one id for each key");
-    let info = json_output(home, "strongroom key info signing --json");
+    let info = run_json(home, "strongroom key info signing --json");
     let key_id = info["key_id"].as_str().expect("CKA_ID");
-    assert_eq!(json_output(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
+    assert_eq!(run_json(home, &format!("strongroom key info {key_id} --json"))["id"], signing["id"]);
     let short = run_in_terminal(home, "", "strongroom key list short");
     assert_eq!(short.matches(" 0x01").count(), 1, "{short}");
     expect_success(
@@ -216,12 +216,11 @@ fn key_list_output_is_valid_input() {
 
 #[test]
 fn duplicate_label_can_be_skipped_or_resolved() {
-    let home = home_with_keys();
+    let home = create_home_with_keys();
     let home = home.path();
-    let id =
-        json_output(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"]
-            .clone();
-    assert_eq!(json_output(home, "strongroom key info signing --json")["id"], id);
+    let id = run_json(home, "strongroom key create signing --type prime256v1 --skip-existing --json")["id"]
+        .clone();
+    assert_eq!(run_json(home, "strongroom key info signing --json")["id"], id);
     assert!(
         expect_failure(home, 1, "strongroom key create signing --type P-384 --skip-existing")
             .contains("P-256")
@@ -242,7 +241,7 @@ fn duplicate_label_can_be_skipped_or_resolved() {
 
 #[test]
 fn piped_lines_that_fail_make_the_interactive_mode_fail() {
-    let home = empty_home();
+    let home = create_empty_home();
     for line in ["key info nosuch", "nosuch", "explain \"open"] {
         let ran = run_shell(
             home.path(),
@@ -261,7 +260,7 @@ fn piped_lines_that_fail_make_the_interactive_mode_fail() {
 
 #[test]
 fn audit_since_accepts_day_names_and_log_timestamps() {
-    let home = empty_home();
+    let home = create_empty_home();
     let home = home.path();
     expect_success(home, "strongroom init");
     let since = |time: &str| expect_success(home, &format!("strongroom audit list --since '{time}'"));
@@ -278,7 +277,7 @@ fn audit_since_accepts_day_names_and_log_timestamps() {
 
 #[test]
 fn doctor_has_colours_only_at_a_terminal() {
-    let home = empty_home();
+    let home = create_empty_home();
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = "strongroom --config c.toml doctor --quick";
     let coloured = run_in_terminal(home.path(), "", doctor);
@@ -289,26 +288,26 @@ fn doctor_has_colours_only_at_a_terminal() {
 
 #[test]
 fn change_password_on_a_client_refers_to_the_host() {
-    let home = empty_home();
+    let home = create_empty_home();
     std::fs::write(home.path().join("c.toml"), "[[slot]]\nservice = \"unix:/nosuch/socket\"\n")
         .expect("file");
     let output = expect_failure(home.path(), 1, "strongroom --config c.toml user change-password");
     assert!(output.contains("on a host that has the token"), "{output}");
 }
 
-fn utf16(text: &str) -> Vec<u8> {
+fn encode_utf16le(text: &str) -> Vec<u8> {
     text.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
 #[test]
 fn all_password_files_are_decoded_alike() {
-    let home = empty_home();
+    let home = create_empty_home();
     let home = home.path();
     let files: [(&str, &[u8]); 5] = [
         ("c.toml", b"[[slot]]\npath = \"token.db\"\nseal.passphrase_file = \"seal\"\nkdf = { memory_kib = 8192, passes = 1 }\n"),
         ("seal", b"the first passphrase"),
         ("bom", "\u{feff}a long password\r\n".as_bytes()),
-        ("wide", &utf16("\u{feff}a long password\r\n")),
+        ("wide", &encode_utf16le("\u{feff}a long password\r\n")),
         ("empty", b"\r\n"),
     ];
     for (name, bytes) in files {
@@ -336,7 +335,7 @@ fn all_password_files_are_decoded_alike() {
     }
     let rotate = line(&format!("seal rotate --new-passphrase-file blank {officer}"));
     assert!(expect_success(home, &format!("echo 'a passphrase ' >blank; {rotate}")).contains("white space"));
-    let users = json_output(home, &line("user list --json"));
+    let users = run_json(home, &line("user list --json"));
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
 }
 
@@ -345,8 +344,8 @@ fn all_password_files_are_decoded_alike() {
 /// remain.
 #[test]
 fn a_token_sealed_with_an_undecoded_passphrase_file_opens() {
-    for undecoded in ["\u{feff}a passphrase".as_bytes().to_vec(), utf16("a passphrase")] {
-        let home = empty_home();
+    for undecoded in ["\u{feff}a passphrase".as_bytes().to_vec(), encode_utf16le("a passphrase")] {
+        let home = create_empty_home();
         let write = |name: &str, bytes: &[u8]| std::fs::write(home.path().join(name), bytes).expect("file");
         write("c.toml", b"[[slot]]\npath = \"token.db\"\nseal.passphrase_file = \"seal\"\nkdf = { memory_kib = 8192, passes = 1 }\n");
         write("seal", &["\u{feff}".as_bytes(), &undecoded].concat());

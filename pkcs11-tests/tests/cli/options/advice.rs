@@ -39,7 +39,7 @@ fn split_words(line: &str) -> Vec<&str> {
 }
 
 /// Whether the words only name a command and perhaps its flags. Then its required arguments may be missing.
-fn is_mention(mut words: &[&str]) -> bool {
+fn is_bare_command_reference(mut words: &[&str]) -> bool {
     while let ["--config" | "--slot", _, rest @ ..] = words {
         words = rest;
     }
@@ -49,7 +49,7 @@ fn is_mention(mut words: &[&str]) -> bool {
     is_alias || rest.first().is_none_or(|word| word.starts_with("--"))
 }
 
-pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
+pub fn collect_parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
     // Skip help, which prints no JSON, and the Windows-only commands.
     let is_checked = |words: &Vec<&str>| {
         !words.iter().any(|word| ["--help", "help", "--version", "windows"].contains(word))
@@ -62,27 +62,31 @@ pub fn parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
     let input = shell_quote(&lines.iter().map(with_config).collect::<String>());
     let run =
         Sandbox::empty().run(&format!("printf %s {input} | strongroom --json interactive --no-history"));
-    let answers: Vec<_> = run.stdout.lines().filter(|line| line.starts_with('{')).collect();
-    assert_eq!(answers.len(), lines.len(), "{}", run.text());
-    let mut faults = Vec::new();
-    for (words, answer) in lines.iter().zip(answers) {
+    let responses: Vec<_> = run.stdout.lines().filter(|line| line.starts_with('{')).collect();
+    assert_eq!(responses.len(), lines.len(), "{}", run.text());
+    let mut failures = Vec::new();
+    for (words, response) in lines.iter().zip(responses) {
         let is_incomplete = ["required arguments", "requires a subcommand", "a value is required"];
-        let is_incomplete = is_incomplete.iter().any(|error| answer.contains(error));
+        let is_incomplete = is_incomplete.iter().any(|error| response.contains(error));
         let names_group = tree().help.contains_key(&words.join(" "));
-        if !(answer.contains(PARSED_MARKER) || names_group || is_incomplete && is_mention(words)) {
-            faults.push(format!("`strongroom {}` does not parse: {answer}", words.join(" ")));
+        if !(response.contains(PARSED_MARKER)
+            || names_group
+            || is_incomplete && is_bare_command_reference(words))
+        {
+            failures.push(format!("`strongroom {}` does not parse: {response}", words.join(" ")));
         }
         let mut seen = BTreeSet::new();
         if let Some(option) = words.iter().find(|word| word.starts_with("--") && !seen.insert(**word)) {
-            faults.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
+            failures.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
         }
     }
-    faults
+    failures
 }
 
 /// Appends the Rust source files under `directory` to `text`, without their unit tests.
 fn append_sources(directory: &Path, text: &mut String) {
-    for path in std::fs::read_dir(directory).expect("read the directory").flatten().map(|entry| entry.path()) {
+    for path in std::fs::read_dir(directory).expect("read the directory").flatten().map(|entry| entry.path())
+    {
         if path.is_dir() {
             append_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
@@ -116,14 +120,14 @@ fn command_lines_in_the_source_and_the_help_parse() {
         }
     }
     assert!(lines.len() > 80, "too few lines were found: {lines:?}");
-    super::assert_no_failures(&parse_failures(&lines));
+    super::assert_no_failures(&collect_parse_failures(&lines));
 }
 
 #[test]
-fn wrong_command_lines_are_found() {
+fn invalid_command_lines_are_detected() {
     let wrong =
         ["key lst", "key list --all", "key resume my key", "key set-validity a", "--slot 1 status --slot 1"];
     let right = ["key list", "key resume 'my key'", "key set-validity"];
-    assert_eq!(parse_failures(&wrong.map(String::from).into()).len(), wrong.len());
-    assert_eq!(parse_failures(&right.map(String::from).into()), Vec::<String>::new());
+    assert_eq!(collect_parse_failures(&wrong.map(String::from).into()).len(), wrong.len());
+    assert_eq!(collect_parse_failures(&right.map(String::from).into()), Vec::<String>::new());
 }

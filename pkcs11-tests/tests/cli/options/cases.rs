@@ -70,7 +70,7 @@ impl Case {
         tree().command_of(&self.line)
     }
 
-    fn read(&mut self, row: &str) {
+    fn parse_row(&mut self, row: &str) {
         let (row, reason) = row.split_once("  # ").unwrap_or((row, ""));
         let (keyword, rest) = row.trim().split_once(' ').unwrap_or((row.trim(), ""));
         let mut add =
@@ -99,14 +99,14 @@ impl Case {
     }
 }
 
-pub fn all() -> Vec<Case> {
+pub fn load_cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    let table = super::sandbox::data_file("cases.txt");
+    let table = super::sandbox::read_data_file("cases.txt");
     for block in table.split("\n\n") {
         let rows = block.lines().filter(|row| !row.starts_with('#'));
         let (lines, details): (Vec<_>, Vec<_>) = rows.partition(|row| row.starts_with("$ "));
         let mut shared = Case::default();
-        details.iter().for_each(|row| shared.read(row));
+        details.iter().for_each(|row| shared.parse_row(row));
         cases.extend(lines.iter().map(|line| Case { line: line[2..].into(), ..shared.clone() }));
     }
     cases

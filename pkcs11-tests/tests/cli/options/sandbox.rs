@@ -54,8 +54,9 @@ pub fn fixture() -> &'static Sandbox {
     static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
     FIXTURE.get_or_init(|| {
         // A static is never dropped, so create this directory where `cargo clean` removes it.
-        let sandbox = Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory"));
-        sandbox.output(&data_file("fixture.sh"));
+        let sandbox =
+            Sandbox(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory"));
+        sandbox.output(&read_data_file("fixture.sh"));
         sandbox
     })
 }
@@ -77,7 +78,7 @@ impl Sandbox {
         let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
-            .args(["-c", &format!("{}\n{script}", data_file("functions.sh"))])
+            .args(["-c", &format!("{}\n{script}", read_data_file("functions.sh"))])
             .current_dir(&home)
             .env_clear()
             .env("HOME", &home)
@@ -108,8 +109,8 @@ impl Sandbox {
 
     /// Runs a command with `--json`, and returns the `data` field of its output.
     pub fn json(&self, line: &str) -> serde_json::Value {
-        let answer = self.output(&format!("strongroom --json {line}"));
-        serde_json::from_str::<serde_json::Value>(&answer).expect("JSON")["data"].take()
+        let response = self.output(&format!("strongroom --json {line}"));
+        serde_json::from_str::<serde_json::Value>(&response).expect("JSON")["data"].take()
     }
 }
 
@@ -127,7 +128,7 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 /// Reads a file from `tests/cli/options`. It is read at run time, so that a new case needs no rebuild.
-pub fn data_file(name: &str) -> String {
+pub fn read_data_file(name: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/options").join(name))
         .expect(name)
 }

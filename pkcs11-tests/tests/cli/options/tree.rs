@@ -18,14 +18,14 @@ pub fn tree() -> &'static CommandTree {
     static TREE: OnceLock<CommandTree> = OnceLock::new();
     TREE.get_or_init(|| {
         let mut tree = CommandTree::default();
-        tree.add("", &Regex::new(r"(?m)^  (?:-\w, |    )(--[a-z0-9-]+)").expect("pattern"));
+        tree.add_command("", &Regex::new(r"(?m)^  (?:-\w, |    )(--[a-z0-9-]+)").expect("pattern"));
         assert!(tree.runnable.len() > 100, "the help's layout has changed");
         tree
     })
 }
 
 impl CommandTree {
-    fn add(&mut self, command: &str, option: &Regex) {
+    fn add_command(&mut self, command: &str, option: &Regex) {
         let output = cli::program().args(command.split_whitespace()).arg("--help").output();
         let help =
             String::from_utf8(output.expect("the strongroom command: build it first").stdout).expect("text");
@@ -35,7 +35,7 @@ impl CommandTree {
         };
         let list = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
         let rows = list.lines().take_while(|row| !row.is_empty()).filter(|row| !row.starts_with("   "));
-        let below: Vec<_> =
+        let subcommands: Vec<_> =
             rows.filter_map(|row| row.split_whitespace().next()).filter(|name| *name != "help").collect();
         let mut own = options(&help);
         if command.is_empty() {
@@ -43,11 +43,11 @@ impl CommandTree {
         } else {
             // `--role` is not inherited, so a subcommand that lists it defines its own.
             own.retain(|name| name == "--role" || !self.global_options.contains(name));
-            if below.is_empty() || !own.is_empty() {
+            if subcommands.is_empty() || !own.is_empty() {
                 self.runnable.insert(command.to_owned(), own);
             }
         }
-        below.iter().for_each(|name| self.add(format!("{command} {name}").trim(), option));
+        subcommands.iter().for_each(|name| self.add_command(format!("{command} {name}").trim(), option));
         self.help.insert(command.to_owned(), help);
     }
 

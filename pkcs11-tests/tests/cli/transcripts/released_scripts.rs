@@ -23,7 +23,7 @@ static PKCS11_ERROR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\bCKR_[A-Z_
 
 /// Returns the changes in today's output that would break a script. Each difference quotes only the released output, so
 /// that its text does not depend on today's wording.
-pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
+pub fn find_breaking_differences(command: &str, released: &str, today: &str) -> Vec<String> {
     let ((released, old_code), (today, new_code)) = (split_exit_code(released), split_exit_code(today));
     if old_code != new_code {
         return vec![format!("exit code {old_code} is now {new_code}")];
@@ -42,11 +42,11 @@ pub fn differences(command: &str, released: &str, today: &str) -> Vec<String> {
     let mut unmatched: Vec<_> = today.lines().filter(|line| !is_message(line)).collect();
     let mut missing_lines = 0;
     for line in released.lines().filter(|line| !is_message(line)) {
-        match unmatched.iter().position(|candidate| line_is_kept(line, candidate)) {
+        match unmatched.iter().position(|candidate| is_line_compatible(line, candidate)) {
             Some(position) => drop(unmatched.remove(position)),
             None => {
                 missing_lines += 1;
-                found.push(format!("no line: {}", values(line).join(" | ")));
+                found.push(format!("no line: {}", extract_values(line).join(" | ")));
             }
         }
     }
@@ -76,7 +76,7 @@ fn is_message(line: &str) -> bool {
     // A line `  CKR_…: reason` continues an error message. The error's name is compared separately.
     let is_error =
         ["strongroom: ", "error: ", "  CKR_", ADVICE_PREFIX].iter().any(|start| line.starts_with(start));
-    is_error || json(line).is_none() && values(line).is_empty()
+    is_error || parse_json_line(line).is_none() && extract_values(line).is_empty()
 }
 
 fn is_table_header(line: &str) -> bool {
@@ -85,8 +85,8 @@ fn is_table_header(line: &str) -> bool {
 
 /// Returns the cells of a line, except sentences. The sequence number of an audit log entry is dropped, because each
 /// new event shifts it.
-fn values(line: &str) -> Vec<&str> {
-    if json(line).is_some() {
+fn extract_values(line: &str) -> Vec<&str> {
+    if parse_json_line(line).is_some() {
         return vec![line];
     }
     let mut cells: Vec<_> = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect();
@@ -98,27 +98,27 @@ fn values(line: &str) -> Vec<&str> {
 }
 
 /// Parses a line as a JSON object, or as members of one without the braces.
-fn json(line: &str) -> Option<Value> {
+fn parse_json_line(line: &str) -> Option<Value> {
     let whole = serde_json::from_str(line).ok().filter(Value::is_object);
     whole.or_else(|| serde_json::from_str(&format!("{{{line}}}")).ok().filter(|_| line.starts_with('"')))
 }
 
-fn line_is_kept(released: &str, today: &str) -> bool {
-    if let Some(released) = json(released) {
-        return json(today).is_some_and(|today| json_is_kept(&released, &today));
+fn is_line_compatible(released: &str, today: &str) -> bool {
+    if let Some(released) = parse_json_line(released) {
+        return parse_json_line(today).is_some_and(|today| is_json_compatible(&released, &today));
     }
-    let mut today = values(today).into_iter();
-    values(released).iter().all(|value| today.any(|candidate| candidate == *value))
+    let mut today = extract_values(today).into_iter();
+    extract_values(released).iter().all(|value| today.any(|candidate| candidate == *value))
 }
 
-fn json_is_kept(released: &Value, today: &Value) -> bool {
+fn is_json_compatible(released: &Value, today: &Value) -> bool {
     match (released, today) {
-        (Value::Object(released), Value::Object(today)) => {
-            released.iter().all(|(name, value)| today.get(name).is_some_and(|now| json_is_kept(value, now)))
-        }
+        (Value::Object(released), Value::Object(today)) => released
+            .iter()
+            .all(|(name, value)| today.get(name).is_some_and(|now| is_json_compatible(value, now))),
         (Value::Array(released), Value::Array(today)) => {
             released.len() == today.len()
-                && released.iter().zip(today).all(|(old, new)| json_is_kept(old, new))
+                && released.iter().zip(today).all(|(old, new)| is_json_compatible(old, new))
         }
         (Value::String(released), Value::String(_)) if is_sentence(released) => true,
         _ => released == today,
@@ -127,7 +127,7 @@ fn json_is_kept(released: &Value, today: &Value) -> bool {
 
 /// Parses the list of known differences. Each paragraph has a reason, in lines that begin with `#`, followed by its
 /// differences.
-pub fn known_differences(text: &str) -> BTreeSet<String> {
+pub fn parse_known_differences(text: &str) -> BTreeSet<String> {
     let mut listed = BTreeSet::new();
     for paragraph in text.split("\n\n") {
         assert!(paragraph.starts_with("# "), "differences without a reason:\n{paragraph}");
@@ -137,7 +137,7 @@ pub fn known_differences(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn only_what_a_script_relies_on_is_a_difference() {
+fn only_script_breaking_changes_are_reported() {
     let table = "LABEL  STATE\nweb    in use\n";
     let cases = [
         ("web is made.\n", "Created the key web.\nstrongroom: a warning\n", None),
@@ -155,6 +155,10 @@ fn only_what_a_script_relies_on_is_a_difference() {
         ("ba7816bf\n", "ba7816be\n", Some("no line: ba7816bf")),
     ];
     for (released, today, expected) in cases {
-        assert_eq!(differences("strongroom", released, today), Vec::from_iter(expected), "{today}");
+        assert_eq!(
+            find_breaking_differences("strongroom", released, today),
+            Vec::from_iter(expected),
+            "{today}"
+        );
     }
 }

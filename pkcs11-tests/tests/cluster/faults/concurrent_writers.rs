@@ -46,29 +46,29 @@ pub fn with_concurrent_writers(
     on: &[usize],
     meanwhile: impl FnOnce(&mut TestCluster, &AcknowledgedKeys<'_>),
 ) {
-    let (stop, made) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let sessions: Vec<_> = on.iter().map(|host| (*host, hosts.user(*host))).collect();
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for (host, session) in sessions {
-            let (stop, made) = (&stop, &made);
-            scope.spawn(move || write(name, (host, session), stop, made));
+            let (stop, acknowledged) = (&stop, &acknowledged);
+            scope.spawn(move || generate_keys_until_stopped(name, (host, session), stop, acknowledged));
         }
-        meanwhile(hosts, &AcknowledgedKeys(&made));
+        meanwhile(hosts, &AcknowledgedKeys(&acknowledged));
     });
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
     hosts.assert_all_converged();
-    let (there, made) = (hosts.user(C), made.into_inner().expect("list"));
-    println!("  {name}: {} keys were confirmed meanwhile", made.len());
-    let lost: Vec<_> = made.iter().filter(|label| hosts.find(there, label).len() != 1).collect();
+    let (session_c, acknowledged) = (hosts.user(C), acknowledged.into_inner().expect("list"));
+    println!("  {name}: {} keys were confirmed meanwhile", acknowledged.len());
+    let lost: Vec<_> = acknowledged.iter().filter(|label| hosts.find(session_c, label).len() != 1).collect();
     assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
 }
 
-fn write(
+fn generate_keys_until_stopped(
     name: &str,
     (host, session): (usize, CK_SESSION_HANDLE),
     stop: &AtomicBool,
-    made: &Mutex<Vec<String>>,
+    acknowledged: &Mutex<Vec<String>>,
 ) {
     let programs = Pkcs11Client::load();
     for round in 0.. {
@@ -77,7 +77,7 @@ fn write(
         }
         let label = format!("{name}-{host}-{round}");
         match programs.try_generate_pair(session, &label) {
-            Ok(()) => made.lock().expect("list").push(label),
+            Ok(()) => acknowledged.lock().expect("list").push(label),
             Err(code) => assert!(ALLOWED_ERRORS.contains(&code), "{label}: {code:#x}"),
         }
         std::thread::sleep(Duration::from_millis(10));

@@ -7,48 +7,54 @@ use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::keys::{bytes, no, yes};
 use pkcs11_tests::wait::poll_until_some;
 
-const BOB: &[u8] = b"bob:bob-9876";
+const BOB_PIN: &[u8] = b"bob:bob-9876";
 
 /// While C is partitioned: both sides change the same attribute; a key is destroyed on one side and used on the other;
 /// a key is restricted on one side and modified on the other; a user is locked on one side and reset on the other.
-pub fn conflicts_during_partition(hosts: &mut TestCluster) {
+pub fn check_conflicts_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     for label in ["both", "used", "strict"] {
         hosts.generate_pair(user, label);
     }
     hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
     assert_keys_on_all_hosts(hosts, &["both", "used", "strict"]);
-    poll_until_some("bob is on C", || hosts.log_in(C, BOB).ok());
+    poll_until_some("bob is on C", || hosts.log_in(C, BOB_PIN).ok());
     hosts.partition(C);
-    let (here, there) = (hosts.user(A), hosts.user(C));
+    let (session_a, session_c) = (hosts.user(A), hosts.user(C));
     let of = |session, label: &str| hosts.find(session, label)[0];
-    assert_eq!(hosts.set(here, of(here, "both"), &[bytes(CKA_ID, b"by A")]), CKR_OK);
-    assert_eq!(hosts.set(there, of(there, "both"), &[bytes(CKA_ID, b"by C")]), CKR_OK);
-    assert_eq!(hosts.set(here, of(here, "strict"), &[yes(CKA_WRAP_WITH_TRUSTED)]), CKR_OK);
+    assert_eq!(hosts.set_attributes(session_a, of(session_a, "both"), &[bytes(CKA_ID, b"by A")]), CKR_OK);
+    assert_eq!(hosts.set_attributes(session_c, of(session_c, "both"), &[bytes(CKA_ID, b"by C")]), CKR_OK);
+    assert_eq!(
+        hosts.set_attributes(session_a, of(session_a, "strict"), &[yes(CKA_WRAP_WITH_TRUSTED)]),
+        CKR_OK
+    );
     for round in 0..3 {
-        assert_eq!(hosts.set(there, of(there, "strict"), &[bytes(CKA_ID, &[round])]), CKR_OK);
+        assert_eq!(
+            hosts.set_attributes(session_c, of(session_c, "strict"), &[bytes(CKA_ID, &[round])]),
+            CKR_OK
+        );
     }
-    let used = of(there, "used");
-    assert_eq!(hosts.destroy(here, of(here, "used")), CKR_OK);
-    assert_eq!(hosts.sign(there, used), CKR_OK, "C is partitioned, so the key should still work there");
+    let used = of(session_c, "used");
+    assert_eq!(hosts.destroy(session_a, of(session_a, "used")), CKR_OK);
+    assert_eq!(hosts.sign(session_c, used), CKR_OK, "C is partitioned, so the key should still work there");
     for guess in 0..5 {
         assert_eq!(hosts.log_in(C, format!("bob:wrong-{guess}").as_bytes()).err(), Some(CKR_PIN_INCORRECT));
     }
-    assert_eq!(hosts.log_in(C, BOB).err(), Some(CKR_PIN_LOCKED));
+    assert_eq!(hosts.log_in(C, BOB_PIN).err(), Some(CKR_PIN_LOCKED));
     hosts.strongroom(A, &["user", "set-password", "bob"], "bob-reset-1");
     hosts.heal(C);
     hosts.assert_all_converged();
     for host in [A, B, C] {
         hosts.log_in(host, b"bob:bob-reset-1").expect("the password reset should win over the lockout");
-        assert_eq!(hosts.log_in(host, BOB).err(), Some(CKR_PIN_INCORRECT));
+        assert_eq!(hosts.log_in(host, BOB_PIN).err(), Some(CKR_PIN_INCORRECT));
     }
     let ids = [A, B, C].map(|host| {
         let user = hosts.user(host);
         assert!(hosts.find(user, "used").is_empty(), "{host}: the destroyed key should stay destroyed");
         let strict = hosts.find(user, "strict")[0];
-        let loose = hosts.set(user, strict, &[no(CKA_WRAP_WITH_TRUSTED)]);
+        let loose = hosts.set_attributes(user, strict, &[no(CKA_WRAP_WITH_TRUSTED)]);
         assert_ne!(loose, CKR_OK, "{host}: the restriction should survive the conflict");
-        hosts.id_of(user, hosts.find(user, "both")[0])
+        hosts.read_key_id(user, hosts.find(user, "both")[0])
     });
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 }
@@ -56,7 +62,7 @@ pub fn conflicts_during_partition(hosts: &mut TestCluster) {
 /// Tests hosts with skewed clocks. Host B runs an hour ahead, which is harmless because changes are ordered by version
 /// number. Host C runs an hour behind, so etcd's certificate is not yet valid for it; C must report that and keep
 /// working locally.
-pub fn clock_skew(hosts: &mut TestCluster) {
+pub fn check_clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     hosts.environments[B] = shifted_clock_env("+1h");
     hosts.start_agent(B);
@@ -79,8 +85,8 @@ pub fn clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.environments[C] = shifted_clock_env("-1h");
     hosts.spawn_agent(C);
-    let why = hosts.wait_until_disconnected(C);
-    assert!(why.contains("certificate") && why.contains("valid"), "{why}");
+    let reason = hosts.wait_until_disconnected(C);
+    assert!(reason.contains("certificate") && reason.contains("valid"), "{reason}");
     let user = hosts.user(C);
     hosts.generate_pair(user, "made-an-hour-ago");
     for host in [B, C] {

@@ -66,27 +66,27 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
 }
 
 /// The agent is killed while a request is in flight, and again while its response is. For etcd members, see
-/// `members::kill_at_each_message`.
+/// `members::kill_etcd_member_at_each_message`.
 pub fn agent_killed_during_request(hosts: &mut TestCluster) {
     let labels = ["request", "answer"];
-    for (label, way) in labels.into_iter().zip([Direction::Request, Direction::Response]) {
+    for (label, direction) in labels.into_iter().zip([Direction::Request, Direction::Response]) {
         let user = hosts.user(A);
         hosts.assert_all_converged();
-        let records = |hosts: &TestCluster| hosts.etcd.keys(&hosts.prefix()).len();
+        let records = |hosts: &TestCluster| hosts.etcd.keys(&hosts.etcd_prefix()).len();
         let (before, held) = (records(hosts), hosts.contents(A).len());
-        match way {
-            Direction::Request => hosts.proxies[A].hold(way),
+        match direction {
+            Direction::Request => hosts.proxies[A].hold(direction),
             // The latency leaves enough time to hold back the response before it arrives.
             Direction::Response => hosts.proxies[A].add_latency(Duration::from_secs(1)),
         }
         let made = write_in_background(hosts, user, label, |hosts| {
-            match way {
+            match direction {
                 Direction::Request => {
                     poll_until_some("it is made here", || (hosts.contents(A).len() > held).then_some(()))
                 }
                 Direction::Response => {
                     poll_until_some("etcd has it", || (records(hosts) > before).then_some(()));
-                    hosts.proxies[A].hold(way);
+                    hosts.proxies[A].hold(direction);
                 }
             }
             hosts.kill_agent(A);
@@ -129,7 +129,7 @@ pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
         hosts.environments[C] = fault_injection_env(hosts, C, "kill", step);
         hosts.spawn_agent(C);
         let survived = poll_until_some("it dies, or has done it all", || {
-            if hosts.is_dead(C) {
+            if hosts.is_agent_dead(C) {
                 return Some(false);
             }
             let there = hosts.user(B);
@@ -168,9 +168,9 @@ pub fn agent_disk_full(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "no-room-on-c");
     let key = hosts.find(user, "constant")[0];
-    assert_eq!(hosts.set(user, key, &[bytes(CKA_ID, b"no room")]), CKR_OK);
+    assert_eq!(hosts.set_attributes(user, key, &[bytes(CKA_ID, b"no room")]), CKR_OK);
     poll_until_some("C's agent notices", || hosts.log(C).contains("the disk is full").then_some(()));
-    assert!(!hosts.is_dead(C));
+    assert!(!hosts.is_agent_dead(C));
     let there = hosts.user(C);
     assert!(hosts.find(there, "no-room-on-c").is_empty());
     std::fs::remove_file(&full).expect("room");

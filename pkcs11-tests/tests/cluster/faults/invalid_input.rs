@@ -8,14 +8,14 @@ use pkcs11_tests::wait::poll_until_some;
 use std::path::Path;
 use std::process::Command;
 
-pub fn bad_input(hosts: &mut TestCluster) {
-    invalid_etcd_settings(hosts);
-    tampered_epoch_key(hosts);
-    replayed_join_request(hosts);
+pub fn check_invalid_input_is_rejected(hosts: &mut TestCluster) {
+    check_invalid_etcd_settings(hosts);
+    check_tampered_epoch_key(hosts);
+    check_replayed_join_request(hosts);
 }
 
 /// Creates an unrelated CA, and a certificate issued by it.
-fn foreign_certificates(directory: &Path) {
+fn create_untrusted_certificates(directory: &Path) {
     let openssl = |words: &str| {
         let done = Command::new("openssl").current_dir(directory).args(words.split(' ')).output();
         assert!(done.expect("openssl is needed: run `ci/install openssl`").status.success(), "{words}");
@@ -30,8 +30,8 @@ fn foreign_certificates(directory: &Path) {
     );
 }
 
-fn invalid_etcd_settings(hosts: &mut TestCluster) {
-    foreign_certificates(hosts.directory());
+fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
+    create_untrusted_certificates(hosts.directory());
     std::fs::write(hosts.directory().join("wrong.pw"), "wrong").expect("password");
     hosts.stop_agent(C);
     let right = std::fs::read_to_string(&hosts.config).expect("configuration");
@@ -51,13 +51,13 @@ fn invalid_etcd_settings(hosts: &mut TestCluster) {
         (&[("https://127.0.0.1:", "https://127.0.0.1:1")], "127.0.0.1"),
     ];
     let other = hosts.directory().join("wrong.toml");
-    for (changes, why) in wrong {
+    for (changes, expected_error) in wrong {
         let text = changes.iter().fold(right.clone(), |text, (old, new)| text.replace(old, new));
         std::fs::write(&other, text).expect("configuration");
         let own = std::mem::replace(&mut hosts.config, other.clone());
         hosts.spawn_agent(C);
         let output = hosts.wait_until_disconnected(C);
-        assert!(output.contains(why), "{changes:?}: {output}");
+        assert!(output.contains(expected_error), "{changes:?}: {output}");
         let user = hosts.user(C);
         assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK, "{changes:?}");
         hosts.kill_agent(C);
@@ -68,17 +68,17 @@ fn invalid_etcd_settings(hosts: &mut TestCluster) {
 
 /// Starts a new epoch while host C is offline, and then corrupts the epoch key in etcd while no agent is running to
 /// repair it.
-fn tampered_epoch_key(hosts: &mut TestCluster) {
+fn check_tampered_epoch_key(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.strongroom(A, &["cluster", "rotate"], "");
     let user = hosts.user(A);
     hosts.generate_pair(user, "of-the-new-epoch");
-    let there = hosts.user(B);
-    poll_until_some("B has it", || hosts.find(there, "of-the-new-epoch").first().copied());
+    let session_b = hosts.user(B);
+    poll_until_some("B has it", || hosts.find(session_b, "of-the-new-epoch").first().copied());
     for host in [A, B] {
         hosts.stop_agent(host);
     }
-    for epoch in hosts.etcd.keys(&format!("{}e/", hosts.prefix())) {
+    for epoch in hosts.etcd.keys(&format!("{}e/", hosts.etcd_prefix())) {
         hosts.etcd.put(&epoch, b"altered");
     }
     hosts.spawn_agent(C);
@@ -93,7 +93,7 @@ fn tampered_epoch_key(hosts: &mut TestCluster) {
 }
 
 /// A captured join request is replayed into etcd after its host has joined.
-fn replayed_join_request(hosts: &mut TestCluster) {
+fn check_replayed_join_request(hosts: &mut TestCluster) {
     let (fingerprint, request) = hosts.requests[0].clone();
     hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);
     let refused = hosts.try_strongroom(A, &["cluster", "approve", &fingerprint], "");

@@ -5,17 +5,17 @@ use super::concurrent_writers::with_concurrent_writers;
 use super::partitions::assert_keys_on_all_hosts;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
-use pkcs11_tests::links::MEMBERS;
+use pkcs11_tests::links::MEMBER_COUNT;
 use pkcs11_tests::wait::poll_until_some;
 use std::time::Duration;
 
-fn leader(hosts: &TestCluster) -> usize {
+fn wait_for_etcd_leader(hosts: &TestCluster) -> usize {
     poll_until_some("etcd has a leader", || hosts.etcd.leader())
 }
 
 /// Isolates the leader, and then every member, so that etcd loses its quorum.
-pub fn quorum_loss(hosts: &mut TestCluster) {
-    hosts.etcd.links.isolate(leader(hosts));
+pub fn check_etcd_quorum_loss(hosts: &mut TestCluster) {
+    hosts.etcd.links.isolate(wait_for_etcd_leader(hosts));
     let user = hosts.user(A);
     // A pending write has been applied locally, and must not be repeated.
     poll_until_some("a majority is left", || match hosts.try_generate_pair(user, "minority") {
@@ -23,15 +23,15 @@ pub fn quorum_loss(hosts: &mut TestCluster) {
         Err(_) => None,
     });
     assert_keys_on_all_hosts(hosts, &["minority"]);
-    (0..MEMBERS).for_each(|member| hosts.etcd.links.isolate(member));
+    (0..MEMBER_COUNT).for_each(|member| hosts.etcd.links.isolate(member));
     for host in [A, B, C] {
         hosts.wait_until_disconnected(host);
     }
     let user = hosts.user(A);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     assert_eq!(hosts.sign(user, hosts.find(user, "minority")[0]), CKR_OK);
-    let alone = hosts.user(C);
-    hosts.generate_pair(alone, "no-majority");
+    let session_c = hosts.user(C);
+    hosts.generate_pair(session_c, "no-majority");
     hosts.etcd.links.heal();
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
     assert_keys_on_all_hosts(hosts, &["no-majority"]);
@@ -40,18 +40,19 @@ pub fn quorum_loss(hosts: &mut TestCluster) {
 
 /// Repeatedly cuts and restores links between etcd members: a single link, all links of one member, and one direction
 /// only.
-pub fn flapping(hosts: &mut TestCluster) {
+pub fn check_flapping_etcd_links(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "flapping-members", &[A, B], |hosts, confirmed| {
         for round in 0..4 {
             let links = &hosts.etcd.links;
-            let (one, next, last) = (round % MEMBERS, (round + 1) % MEMBERS, (round + 2) % MEMBERS);
+            let (one, next, last) =
+                (round % MEMBER_COUNT, (round + 1) % MEMBER_COUNT, (round + 2) % MEMBER_COUNT);
             match round {
                 0 => links.cut(one, next),
                 1 => links.isolate(one),
                 // Drop all traffic to member `one`, which can still send.
-                2 => [next, last].iter().for_each(|other| links.mute(*other, one)),
+                2 => [next, last].iter().for_each(|other| links.block_direction(*other, one)),
                 // Drop all traffic from member `one`, which can still receive.
-                _ => [next, last].iter().for_each(|other| links.mute(one, *other)),
+                _ => [next, last].iter().for_each(|other| links.block_direction(one, *other)),
             }
             // Wait longer than an etcd leader election takes.
             std::thread::sleep(Duration::from_millis(700));
@@ -62,7 +63,7 @@ pub fn flapping(hosts: &mut TestCluster) {
 }
 
 /// Kills each etcd member in turn just before each message of a write, including the messages among the members.
-pub fn kill_at_each_message(hosts: &mut TestCluster) {
+pub fn kill_etcd_member_at_each_message(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.assert_all_converged();
     hosts.etcd.traffic.arm(0, 0);
@@ -70,7 +71,7 @@ pub fn kill_at_each_message(hosts: &mut TestCluster) {
     let messages = hosts.etcd.traffic.disarm() as usize;
     assert!(messages > 5, "{messages}");
     let faults: Vec<(usize, usize)> =
-        (0..MEMBERS).flat_map(|member| (1..=messages).map(move |message| (member, message))).collect();
+        (0..MEMBER_COUNT).flat_map(|member| (1..=messages).map(move |message| (member, message))).collect();
     let mut confirmed = Vec::new();
     for (member, message) in faults {
         let label = format!("struck-{member}-{message}");
@@ -86,26 +87,26 @@ pub fn kill_at_each_message(hosts: &mut TestCluster) {
             }
         }
         hosts.etcd.start_member(member);
-        hosts.etcd.wait_for(member);
+        hosts.etcd.wait_for_member(member);
     }
     println!("  {messages} words of a write");
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
     hosts.assert_all_converged();
-    let there = hosts.user(B);
+    let session_b = hosts.user(B);
     for label in &confirmed {
-        assert_eq!(hosts.find(there, label).len(), 1, "{label} was acknowledged but is lost");
+        assert_eq!(hosts.find(session_b, label).len(), 1, "{label} was acknowledged but is lost");
     }
 }
 
 /// Fills the disk of one etcd member, which exits while the others continue. Then fills the disks of all members.
-pub fn full_disks(hosts: &mut TestCluster) {
+pub fn check_full_etcd_disks(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {
             members.iter().for_each(|member| hosts.etcd.simulate_full_disk(*member));
             for member in members {
                 poll_until_some("it ends", || hosts.etcd.is_dead(*member).then_some(()));
             }
-            if members.len() < MEMBERS {
+            if members.len() < MEMBER_COUNT {
                 confirmed.wait_for_new_write(&[A, B]);
             } else {
                 hosts.wait_until_disconnected(A);
@@ -113,7 +114,7 @@ pub fn full_disks(hosts: &mut TestCluster) {
                 assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
             }
             members.iter().for_each(|member| hosts.etcd.start_member(*member));
-            members.iter().for_each(|member| hosts.etcd.wait_for(*member));
+            members.iter().for_each(|member| hosts.etcd.wait_for_member(*member));
             confirmed.wait_for_new_write(&[A, B]);
         }
     });

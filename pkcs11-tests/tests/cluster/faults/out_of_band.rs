@@ -18,7 +18,7 @@ fn copy_files(from: &Path, to: &Path) {
 
 /// Rolls C's files back to an old copy. C recovers its later writes from the other hosts, and destroyed keys stay
 /// destroyed.
-pub fn token_file_rollback(hosts: &mut TestCluster) {
+pub fn check_token_file_rollback(hosts: &mut TestCluster) {
     let user = hosts.user(C);
     for label in ["old-kept", "old-destroyed", "old-changed"] {
         hosts.generate_pair(user, label);
@@ -33,7 +33,7 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     hosts.generate_pair(user, "younger-than-the-copy");
     let of = |session, label: &str| hosts.find(session, label)[0];
     assert_eq!(hosts.destroy(user, of(user, "old-destroyed")), CKR_OK);
-    assert_eq!(hosts.set(user, of(user, "old-changed"), &[bytes(CKA_ID, b"changed")]), CKR_OK);
+    assert_eq!(hosts.set_attributes(user, of(user, "old-changed"), &[bytes(CKA_ID, b"changed")]), CKR_OK);
     hosts.assert_all_converged();
     hosts.stop_agent(C);
     hosts.without_module(|| {
@@ -44,7 +44,10 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
     // changed.
     let user = hosts.user(C);
     for label in ["old-destroyed", "old-changed"] {
-        assert_eq!(hosts.set(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]), CKR_OK);
+        assert_eq!(
+            hosts.set_attributes(user, hosts.find(user, label)[0], &[bytes(CKA_ID, b"by the copy")]),
+            CKR_OK
+        );
     }
     // `cluster status` reports that this host was rolled back, and does not report the other hosts as diverged.
     let output = hosts.strongroom(C, &["cluster", "status"], "");
@@ -63,7 +66,7 @@ pub fn token_file_rollback(hosts: &mut TestCluster) {
 }
 
 fn partition_all(hosts: &TestCluster) {
-    hosts.proxies.iter().for_each(|wires| wires.cut());
+    hosts.proxies.iter().for_each(|proxy| proxy.cut());
     [A, B, C].iter().for_each(|host| drop(hosts.wait_until_disconnected(*host)));
 }
 
@@ -74,19 +77,19 @@ fn heal_all(hosts: &TestCluster) {
 /// Returns the etcd key of the record of the private key with this label on A.
 fn etcd_key_of(hosts: &TestCluster, label: &str) -> String {
     let key = hosts.find(hosts.user(A), label)[0];
-    format!("{}r/{}", hosts.prefix(), hosts.unique_id(key))
+    format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(key))
 }
 
-pub fn operator_interventions(hosts: &mut TestCluster) {
-    compaction_during_partition(hosts);
-    replayed_and_reordered_values(hosts);
-    deletion_during_partition(hosts);
+pub fn check_manual_etcd_changes(hosts: &mut TestCluster) {
+    check_compaction_during_partition(hosts);
+    check_replayed_and_reordered_values(hosts);
+    check_deletion_during_partition(hosts);
     whole_token_deleted_from_etcd(hosts);
-    snapshot_restore(hosts);
+    check_etcd_snapshot_restore(hosts);
 }
 
 /// Compacts etcd's history past the last revision that the partitioned host C has read. C must still catch up.
-fn compaction_during_partition(hosts: &mut TestCluster) {
+fn check_compaction_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "compacted-destroyed");
     let there = hosts.user(C);
@@ -100,7 +103,7 @@ fn compaction_during_partition(hosts: &mut TestCluster) {
     assert_keys_on_all_hosts(hosts, &["compacted-made"]);
 }
 
-fn replayed_and_reordered_values(hosts: &mut TestCluster) {
+fn check_replayed_and_reordered_values(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "replayed");
     hosts.generate_pair(user, "dead");
@@ -109,28 +112,28 @@ fn replayed_and_reordered_values(hosts: &mut TestCluster) {
     for round in 0..3 {
         values.push((replayed.clone(), hosts.etcd.get(&replayed)));
         let key = hosts.find(user, "replayed")[0];
-        assert_eq!(hosts.set(user, key, &[bytes(CKA_ID, &[round])]), CKR_OK);
+        assert_eq!(hosts.set_attributes(user, key, &[bytes(CKA_ID, &[round])]), CKR_OK);
     }
     assert_eq!(hosts.destroy(user, hosts.find(user, "dead")[0]), CKR_OK);
-    for (place, value) in values.iter().rev() {
-        hosts.etcd.put(place, value);
-        poll_until_some("the newest is back", || (hosts.etcd.get(place) != *value).then_some(()));
+    for (etcd_key, value) in values.iter().rev() {
+        hosts.etcd.put(etcd_key, value);
+        poll_until_some("the newest is back", || (hosts.etcd.get(etcd_key) != *value).then_some(()));
     }
     hosts.assert_all_converged();
     for host in [A, B, C] {
         let user = hosts.user(host);
         assert!(hosts.find(user, "dead").is_empty(), "{host}");
-        assert_eq!(hosts.id_of(user, hosts.find(user, "replayed")[0]), [2], "{host}");
+        assert_eq!(hosts.read_key_id(user, hosts.find(user, "replayed")[0]), [2], "{host}");
     }
 }
 
 /// Deletes records from etcd while all hosts are partitioned. After reconnecting, the hosts must notice the missing
 /// records and write them again.
-fn deletion_during_partition(hosts: &mut TestCluster) {
+fn check_deletion_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "deleted");
     hosts.generate_pair(user, "the-newest");
-    let (deleted, members) = (etcd_key_of(hosts, "deleted"), format!("{}m/", hosts.prefix()));
+    let (deleted, members) = (etcd_key_of(hosts, "deleted"), format!("{}m/", hosts.etcd_prefix()));
     let member = hosts.etcd.keys(&members)[0].clone();
     hosts.assert_all_converged();
     partition_all(hosts);
@@ -145,10 +148,10 @@ fn deletion_during_partition(hosts: &mut TestCluster) {
 /// empty etcd as its cluster until an operator confirms that with `cluster resync`.
 fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
-    let prefix = hosts.prefix();
+    let prefix = hosts.etcd_prefix();
     partition_all(hosts);
     hosts.etcd.etcdctl(&["del", "--prefix", &prefix]);
-    hosts.proxies.iter().for_each(|wires| wires.heal());
+    hosts.proxies.iter().for_each(|proxy| proxy.heal());
     for host in [A, B, C] {
         poll_until_some("it says so", || {
             hosts.wait_until_disconnected(host).contains("wrong cluster").then_some(())
@@ -164,7 +167,7 @@ fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
 
 /// etcd is restored from a snapshot and then receives new writes, so its revision passes the last one that the hosts
 /// have read.
-fn snapshot_restore(hosts: &mut TestCluster) {
+fn check_etcd_snapshot_restore(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "destroyed-after-the-snapshot");
     hosts.etcd.save_snapshot("snapshot");
@@ -189,8 +192,8 @@ fn snapshot_restore(hosts: &mut TestCluster) {
 }
 
 /// etcd holds tens of thousands of keys that no member wrote, and then runs out of space.
-pub fn junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
-    let prefix = hosts.prefix();
+pub fn check_junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
+    let prefix = hosts.etcd_prefix();
     let junk = format!("{prefix}r/x");
     for thousands in 0..2 {
         let names = (0..10_000).map(|number| format!("{junk}{thousands}-{number}"));
@@ -211,8 +214,8 @@ pub fn junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     let made = hosts.try_generate_pair(user, "no-room-in-etcd");
     assert!(matches!(made, Err(CKR_PENDING | CKR_TOKEN_WRITE_PROTECTED)), "{made:x?}");
-    let why = hosts.wait_until_disconnected(A);
-    assert!(why.contains("space exceeded"), "{why}");
+    let reason = hosts.wait_until_disconnected(A);
+    assert!(reason.contains("space exceeded"), "{reason}");
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     let alone = hosts.user(C);
     hosts.generate_pair(alone, "local-without-room");

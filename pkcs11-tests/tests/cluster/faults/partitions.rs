@@ -8,12 +8,12 @@ use pkcs11_tests::wait::poll_until_some;
 use std::time::Duration;
 
 /// A's responses and B's requests are silently held back, so neither host sees a connection error.
-pub fn one_way_partition(hosts: &mut TestCluster) {
+pub fn check_one_way_partition(hosts: &mut TestCluster) {
     let hosts = &*hosts;
     let (users, there) = ([hosts.user(A), hosts.user(B)], hosts.user(C));
     // Each login updates the user's record, so wait until those updates have reached etcd.
     hosts.assert_all_converged();
-    let before = hosts.etcd.keys(&hosts.prefix()).len();
+    let before = hosts.etcd.keys(&hosts.etcd_prefix()).len();
     // The latency leaves enough time to hold back A's response before it arrives.
     hosts.proxies[A].add_latency(Duration::from_secs(1));
     hosts.proxies[B].hold(Direction::Request);
@@ -21,18 +21,22 @@ pub fn one_way_partition(hosts: &mut TestCluster) {
         let write = |host: usize| hosts.try_generate_pair(users[host], &format!("one-way-{host}"));
         let writers = [A, B].map(|host| scope.spawn(move || write(host)));
         poll_until_some("A's request arrives", || {
-            (hosts.etcd.keys(&hosts.prefix()).len() > before).then_some(())
+            (hosts.etcd.keys(&hosts.etcd_prefix()).len() > before).then_some(())
         });
         hosts.proxies[A].hold(Direction::Response);
         poll_until_some("C hears of it", || hosts.find(there, "one-way-0").first().copied());
         for writer in writers {
-            assert_eq!(writer.join().expect("a writer"), Err(CKR_PENDING), "the outcome of the write should be unknown");
+            assert_eq!(
+                writer.join().expect("a writer"),
+                Err(CKR_PENDING),
+                "the outcome of the write should be unknown"
+            );
         }
         assert!(hosts.find(there, "one-way-1").is_empty(), "B's request should not have reached etcd");
     });
     for host in [A, B] {
-        let why = hosts.wait_until_disconnected(host);
-        assert!(why.contains("no response"), "{why}");
+        let reason = hosts.wait_until_disconnected(host);
+        assert!(reason.contains("no response"), "{reason}");
         let user = hosts.user(host);
         assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
         assert!(hosts.find(user, "refused").is_empty());
@@ -56,7 +60,7 @@ pub fn assert_keys_on_all_hosts(hosts: &TestCluster, labels: &[&str]) {
 }
 
 /// B's connections are cut and restored repeatedly, each time at a different point in a write.
-pub fn flapping(hosts: &mut TestCluster) {
+pub fn check_flapping_connection(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "flapping", &[B], |hosts, confirmed| {
         for round in 0..8 {
             confirmed.wait_for_new_write(&[B]);
@@ -70,7 +74,7 @@ pub fn flapping(hosts: &mut TestCluster) {
 
 /// Briefly drops and slows host A's connection to etcd. Writers must wait instead of failing, because etcd keeps its
 /// quorum. They must also not fail while A runs a full resync.
-pub fn brief_disconnect(hosts: &mut TestCluster) {
+pub fn check_brief_disconnect(hosts: &mut TestCluster) {
     let (hosts, user) = (&*hosts, hosts.user(A));
     let write = |label: String| {
         let made = hosts.try_generate_pair(user, &label);
@@ -97,8 +101,8 @@ pub fn brief_disconnect(hosts: &mut TestCluster) {
 }
 
 /// Checks that replication works when every message to or from etcd is delayed by 200 ms.
-pub fn high_latency(hosts: &mut TestCluster) {
-    hosts.proxies.iter().for_each(|wires| wires.add_latency(Duration::from_millis(200)));
+pub fn check_high_latency(hosts: &mut TestCluster) {
+    hosts.proxies.iter().for_each(|proxy| proxy.add_latency(Duration::from_millis(200)));
     let user = hosts.user(A);
     hosts.generate_pair(user, "slowly");
     let there = hosts.user(B);

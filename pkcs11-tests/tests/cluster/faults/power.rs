@@ -17,7 +17,7 @@ use std::process::Command;
 const TRUNCATION_STRIDE: usize = 9;
 
 /// Copies a file in a subprocess, because closing it in this process would release the module's locks.
-fn copy(from: &Path, to: &Path) {
+fn copy_in_subprocess(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
 }
 
@@ -40,7 +40,7 @@ impl Wal {
 
     /// Returns the end offsets of the commits. A commit frame has a non-zero database size. Frames from before the last
     /// WAL reset have a different salt.
-    fn commits(&self) -> Vec<usize> {
+    fn commit_end_offsets(&self) -> Vec<usize> {
         let frames =
             self.bytes[32..].chunks_exact(self.frame).take_while(|frame| frame[8..16] == self.bytes[16..24]);
         let last = frames.enumerate().filter(|(_, frame)| frame[4..8] != [0; 4]);
@@ -50,7 +50,7 @@ impl Wal {
 
 /// Simulates a power failure on host C after it has received and sent keys. C is restarted with its WAL truncated at
 /// various points, and must catch up each time.
-pub fn power_failure(hosts: &mut TestCluster) {
+pub fn check_power_failure(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     hosts.stop_agent(C);
     // Closing the token resets the WAL.
@@ -67,7 +67,7 @@ pub fn power_failure(hosts: &mut TestCluster) {
     // in a later, unsynced commit.
     hosts.proxies[C].hold(Direction::Request);
     hosts.generate_pair(users[C], "power-own");
-    let durable = *Wal::read(&token).commits().last().expect("a commit");
+    let durable = *Wal::read(&token).commit_end_offsets().last().expect("a commit");
     let steps_before = std::fs::read_to_string(&steps).expect("steps").lines().count();
     hosts.proxies[C].heal();
     replicate_new_keys(hosts, users);
@@ -78,27 +78,27 @@ pub fn power_failure(hosts: &mut TestCluster) {
     let waited = since.iter().any(|step| step.starts_with("sync token.db"));
     assert!(!waited, "the agent should not have synced the token file: {since:?}");
     let (saved, log) = (hosts.directory().join("power.db"), Wal::read(&token));
-    copy(&token, &saved);
-    let mut ends: Vec<usize> = log.commits().into_iter().filter(|end| *end >= durable).collect();
+    copy_in_subprocess(&token, &saved);
+    let mut ends: Vec<usize> = log.commit_end_offsets().into_iter().filter(|end| *end >= durable).collect();
     assert!(ends.len() > 3 && ends[0] == durable, "{durable}: {ends:?}");
     ends = ends.iter().flat_map(|end| [*end, (end + log.frame / 2).min(log.bytes.len())]).collect();
     let restart_and_catch_up = |hosts: &mut TestCluster, end: usize| {
         hosts.without_module(|| {
             let _ = std::fs::remove_file(token.with_extension("db-shm"));
-            copy(&saved, &token);
+            copy_in_subprocess(&saved, &token);
             std::fs::write(wal_path(&token), &log.bytes[..end]).expect("the log");
         });
         restart_and_catch_up(hosts)
     };
     let (first, pace) = first_step_and_stride(TRUNCATION_STRIDE);
-    let struck: Vec<usize> = std::iter::once(0).chain((first..ends.len()).step_by(pace)).collect();
-    for at in &struck {
+    let selected: Vec<usize> = std::iter::once(0).chain((first..ends.len()).step_by(pace)).collect();
+    for at in &selected {
         let output = restart_and_catch_up(hosts, ends[*at]);
         assert!(output.contains("caught up") && !output.contains("starting a full resync"), "{output}");
         assert_keys_on_all_hosts(hosts, &["power-0"]);
         hosts.kill_agent(C);
     }
-    println!("  the log ended at {struck:?} of {} places behind the last sync", ends.len());
+    println!("  the log ended at {selected:?} of {} places behind the last sync", ends.len());
     // A key that is destroyed meanwhile stays destroyed, even if C's file does not have it yet.
     let user = hosts.user(A);
     assert_eq!(hosts.destroy(user, hosts.find(user, "power-0")[0]), CKR_OK);

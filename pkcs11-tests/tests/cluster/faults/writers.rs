@@ -12,7 +12,7 @@ const PROCESS_COUNT: usize = 20;
 const PAIRS_PER_PROCESS: usize = 2;
 
 /// Initialises the module in this process, and logs the default user in on host A.
-fn program() -> (Pkcs11Client, CK_SESSION_HANDLE) {
+fn initialize_and_log_in() -> (Pkcs11Client, CK_SESSION_HANDLE) {
     let programs = Pkcs11Client::load();
     assert_eq!(call!(programs.module, C_Initialize, null_mut()), CKR_OK);
     let session = programs.module.session(RW).expect("session");
@@ -25,7 +25,7 @@ fn program() -> (Pkcs11Client, CK_SESSION_HANDLE) {
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_writer() {
-    let (programs, session) = program();
+    let (programs, session) = initialize_and_log_in();
     let several = |label: &str| {
         let made: Result<Vec<()>> = (0..PAIRS_PER_PROCESS)
             .map(|n| programs.try_generate_pair(session, &format!("{label}-{n}")))
@@ -60,7 +60,7 @@ fn role_writer() {
 #[ignore = "a role of the cluster's tests"]
 fn role_struck() {
     let output = |name: &str| std::env::var(name).expect("the environment");
-    let (programs, session) = program();
+    let (programs, session) = initialize_and_log_in();
     steps::arm(&output("MODE"), output("STEP").parse().expect("a number"));
     let made = programs.try_generate_pair(session, &output("LABEL"));
     let steps = steps::disarm();
@@ -68,7 +68,7 @@ fn role_struck() {
     check(call!(programs.module, C_Finalize, null_mut())).expect("C_Finalize");
 }
 
-pub fn parallel_and_forking_writers(hosts: &mut TestCluster) {
+pub fn check_parallel_and_forking_writers(hosts: &mut TestCluster) {
     let mut roles: Vec<Role> =
         (0..PROCESS_COUNT).map(|_| Role::start(&hosts.config, "writers::role_writer")).collect();
     for (number, role) in roles.iter_mut().enumerate() {
@@ -79,12 +79,12 @@ pub fn parallel_and_forking_writers(hosts: &mut TestCluster) {
     }
     assert_eq!(roles[0].request("fork forked"), "0");
     roles.into_iter().for_each(Role::finish);
-    let there = hosts.user(C);
+    let session_c = hosts.user(C);
     let labels = (0..PROCESS_COUNT).map(|number| format!("process-{number}"));
     for label in labels.chain(["forked-child".into(), "forked-parent".into()]) {
         for n in 0..PAIRS_PER_PROCESS {
             let label = format!("{label}-{n}");
-            poll_until_some(&label, || hosts.find(there, &label).first().copied());
+            poll_until_some(&label, || hosts.find(session_c, &label).first().copied());
         }
     }
     assert_eq!(hosts.replicator_status(A).expect("a keeper")["connected"], true);

@@ -20,7 +20,7 @@ pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
     let (mut step, stride) = first_step_and_stride(STEP_STRIDE);
     hosts.stop_agent(C);
     loop {
-        let round = Round { hosts, library: &library, step };
+        let round = KillRound { hosts, library: &library, step };
         let survived = [round.join_and_remove_host(), round.rotate_epoch(), round.merge_backup()];
         if survived == [true; 3] {
             break;
@@ -31,18 +31,18 @@ pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
     hosts.start_agent(C);
 }
 
-struct Round<'a> {
+struct KillRound<'a> {
     hosts: &'a TestCluster,
     library: &'a Path,
     step: usize,
 }
 
-impl Round<'_> {
+impl KillRound<'_> {
     /// Runs a command, and kills it at its `self.step`-th file operation in `directory`. Returns whether it finished
     /// before that, and its output.
     fn run_with_kill(&self, mut command: Command, directory: &Path) -> (bool, Output) {
-        let strike = steps::environment(self.library, directory, "kill", self.step);
-        let output = command.envs(strike).run();
+        let fault_env = steps::environment(self.library, directory, "kill", self.step);
+        let output = command.envs(fault_env).run();
         (output.status.code().is_some(), output)
     }
 
@@ -62,7 +62,7 @@ impl Round<'_> {
     }
 
     /// Writes the configuration of an additional host that has no token yet, and returns its path.
-    fn guest_config(&self, name: &str) -> PathBuf {
+    fn write_new_host_config(&self, name: &str) -> PathBuf {
         let text = std::fs::read_to_string(self.hosts.single_host_config(B, "")).expect("configuration");
         let path = self.hosts.directory().join(format!("{name}.toml"));
         std::fs::write(&path, text.replace("host-1/", &format!("{name}/"))).expect("configuration");
@@ -71,22 +71,22 @@ impl Round<'_> {
 
     fn join_and_remove_host(&self) -> bool {
         let name = format!("guest-{}", self.step);
-        let (config, directory) = (self.guest_config(&name), self.hosts.directory().join(&name));
+        let (config, directory) = (self.write_new_host_config(&name), self.hosts.directory().join(&name));
         std::fs::create_dir_all(&directory).expect("create the directory");
         let join = |more: &[&str]| {
             let mut join = cli::program();
             join.args(["cluster", "join", "--name", &name]).args(more).arg("--config").arg(&config);
             join
         };
-        let mut struck = join(&[]);
-        struck.envs(steps::environment(self.library, &directory, "kill", self.step));
-        let asking = PendingJoin::new(self.hosts, struck);
-        let approve = ["cluster", "approve", &asking.fingerprint, "--json"];
+        let mut faulty_join = join(&[]);
+        faulty_join.envs(steps::environment(self.library, &directory, "kill", self.step));
+        let pending_join = PendingJoin::new(self.hosts, faulty_join);
+        let approve = ["cluster", "approve", &pending_join.fingerprint, "--json"];
         let home = self.hosts.file(A).parent().expect("the parent directory").to_owned();
         let (survived, first) = self.run_with_kill(self.command(&approve), &home);
-        let code = self.hosts.approve(&asking.fingerprint).expect("a code");
+        let code = self.hosts.approve(&pending_join.fingerprint).expect("a code");
         assert!(approval_code(&first).is_none_or(|first| first == code));
-        let (joined, output) = asking.enter_code(&code);
+        let (joined, output) = pending_join.enter_code(&code);
         if !joined {
             // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
             // approves.
@@ -127,8 +127,8 @@ impl Round<'_> {
             assert_eq!(output["data"]["objects"], 0, "{output}");
             (output["data"]["merged"]["pending"] == false).then_some(())
         });
-        let there = hosts.user(B);
-        poll_until_some("B has it", || (hosts.find(there, &label).len() == 1).then_some(()));
+        let session_b = hosts.user(B);
+        poll_until_some("B has it", || (hosts.find(session_b, &label).len() == 1).then_some(()));
         survived
     }
 }

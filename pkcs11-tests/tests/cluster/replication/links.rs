@@ -40,7 +40,7 @@ fn a_host_catches_up_over_a_slow_link() {
 
 /// Starts B's agent with the endpoints in `more`, followed by the real ones if `own` is set. DNS lookups of names that
 /// end in `.silent` hang.
-fn agent(hosts: &TestCluster, more: &str, own: bool) -> Child {
+fn spawn_agent_with_endpoints(hosts: &TestCluster, more: &str, own: bool) -> Child {
     let config = hosts.single_host_config(B, "");
     let text = std::fs::read_to_string(&config).expect("configuration");
     let (before, endpoints) = text.split_once("endpoints = [").expect("endpoints");
@@ -70,11 +70,11 @@ fn hanging_dns_lookup_delays_neither_connect_nor_shutdown() {
         assert!(poll_until_some("the agent ends", || agent.try_wait().expect("agent")).success());
     };
     let begun = Instant::now();
-    let first = agent(hosts, "\"https://one.silent:2379\", ", true);
+    let first = spawn_agent_with_endpoints(hosts, "\"https://one.silent:2379\", ", true);
     hosts.wait_until_connected(B);
     println!("connected {:?} after a look-up began that nobody answers", begun.elapsed());
     end(first);
-    let only = agent(hosts, "\"https://one.silent:2379\"", false);
+    let only = spawn_agent_with_endpoints(hosts, "\"https://one.silent:2379\"", false);
     poll_until_some("it looks the name up", || {
         hosts.replicator_status(B).filter(|output| output["connected"] == false)
     });

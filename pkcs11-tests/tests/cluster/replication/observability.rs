@@ -54,7 +54,7 @@ impl CapturedProcess {
         poll_until_some(wanted, || self.text().contains(wanted).then_some(()));
     }
 
-    fn next(&self) -> Value {
+    fn next_json_line(&self) -> Value {
         self.new.recv_timeout(super::WAIT_TIMEOUT).expect("a line");
         let line = self.lines.lock().expect("lines").remove(0);
         serde_json::from_str(&line).expect("JSON")
@@ -79,7 +79,7 @@ fn run_json(hosts: &TestCluster, host: usize, words: &[&str]) -> (i32, Value) {
     (output.status.code().expect("an exit code"), text)
 }
 
-fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
+fn find_member_row<'a>(status: &'a Value, name: &str) -> &'a Value {
     let rows = status["members"].as_array().expect("members");
     rows.iter().find(|row| row["name"] == name).expect("the member")
 }
@@ -111,7 +111,7 @@ print(json.dumps({
 }))
 "#;
 
-fn metrics(port: u16) -> Value {
+fn scrape_metrics(port: u16) -> Value {
     // Use Debian's Python, because the Prometheus client is installed as a Debian package.
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", METRICS_PARSER_SCRIPT, &format!("http://127.0.0.1:{port}")]);
@@ -132,16 +132,20 @@ fn agent_reports_its_state_in_logs_and_metrics() {
         "{code}: {output}"
     );
     let public = hosts.command(B, &["agent", "--metrics", "0.0.0.0:9464"]).output().expect("strongroom");
-    assert_eq!(public.status.code(), Some(2), "a non-loopback metrics address should need an explicit option");
+    assert_eq!(
+        public.status.code(),
+        Some(2),
+        "a non-loopback metrics address should need an explicit option"
+    );
     let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").port();
     let mut agent = hosts.command(B, &["agent", "--metrics", &format!("127.0.0.1:{port}")]);
     let manager = hosts.directory().join("manager");
-    let heard = UnixDatagram::bind(&manager).expect("a socket");
-    heard.set_read_timeout(Some(super::WAIT_TIMEOUT)).expect("a limit");
+    let notify_socket = UnixDatagram::bind(&manager).expect("a socket");
+    notify_socket.set_read_timeout(Some(super::WAIT_TIMEOUT)).expect("a limit");
     agent.env("NOTIFY_SOCKET", manager);
     let agent = CapturedProcess::start(agent, true);
     let mut word = [0; 1024];
-    let length = heard.recv(&mut word).expect("the readiness notification");
+    let length = notify_socket.recv(&mut word).expect("the readiness notification");
     assert!(String::from_utf8_lossy(&word[..length]).contains("READY=1"));
     for line in
         ["connected to https://", "caught up: ", "a appeared, and is in sync", "c appeared, and is in sync"]
@@ -151,9 +155,9 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     hosts.generate_pair(hosts.user(A), "counted");
     hosts.generate_pair(hosts.user(B), "counted-too");
     let now = poll_until_some("all numbers are right", || {
-        let now = metrics(port);
+        let now = scrape_metrics(port);
         let (_, status) = run_json(hosts, B, &["cluster", "status"]);
-        let here = member(&status["data"], "b");
+        let here = find_member_row(&status["data"], "b");
         let number = |name: &str| now[format!("strongroom_cluster_{name}")].as_f64();
         let right = number("records") == here["records"].as_f64()
             && number("applied_revision") == here["revision"].as_f64()
@@ -178,13 +182,13 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     hosts.proxies[B].cut();
     agent.wait_for_output("cluster: disconnected from etcd after");
     poll_until_some("it tried often", || {
-        (metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
+        (scrape_metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
     });
     std::thread::sleep(std::time::Duration::from_millis(1_500));
     assert_eq!(agent.text().matches("disconnected from etcd").count(), 1, "{}", agent.text());
     hosts.proxies[B].heal();
     poll_until_some("it is back", || {
-        (metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
+        (scrape_metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
     });
     agent.wait_for_output(", after ");
     let (code, output) = run_json(hosts, A, &["cluster", "status", "--check"]);
@@ -199,7 +203,8 @@ fn status_reports_hosts_with_different_settings() {
     let hosts = &*hosts();
     let text = std::fs::read_to_string(&hosts.config).expect("the configuration");
     let other = hosts.directory().join("other.toml");
-    std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n")).expect("write the second configuration");
+    std::fs::write(&other, text.replace("id = 1\n", "id = 1\nmax_failures = 7\n"))
+        .expect("write the second configuration");
     let mut status = cli::program();
     status.args(["cluster", "status", "--slot", "1", "--config"]).arg(other);
     let output = status.run().stdout;
@@ -222,24 +227,24 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert_eq!((code, &output["data"]["findings"]), (0, &Value::Array(Vec::new())), "{output}");
     assert_eq!(
         output["data"]["records"],
-        member(&run_json(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
+        find_member_row(&run_json(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
     );
     // With no agent running to repair them, alter one record in etcd, delete one, forge one, and create a key pair on C
     // only.
-    let place = |label: &str| {
+    let locate_record = |label: &str| {
         let key = hosts.find(user, label)[0];
-        (hosts.unique_id(key), format!("{}r/{}", hosts.prefix(), hosts.unique_id(key)))
+        (hosts.unique_id(key), format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(key)))
     };
-    let ((altered, place_1), (deleted, place_2)) = (place("to-alter"), place("to-delete"));
-    let foreign = format!("{}r/foreign", hosts.prefix());
+    let ((altered, place_1), (deleted, place_2)) = (locate_record("to-alter"), locate_record("to-delete"));
+    let foreign = format!("{}r/foreign", hosts.etcd_prefix());
     let watch = hosts.command(C, &["cluster", "status", "--watch", "1", "--json"]);
     let watch = CapturedProcess::start(watch, false);
-    assert_eq!(member(&watch.next(), "c")["state"], "in step");
+    assert_eq!(find_member_row(&watch.next_json_line(), "c")["state"], "in step");
     for host in [A, B, C] {
         hosts.stop_agent(host);
     }
     assert_eq!(
-        member(&watch.next(), "c")["state"],
+        find_member_row(&watch.next_json_line(), "c")["state"],
         "not kept in step",
         "--watch should print a line only when the state changes"
     );
@@ -248,8 +253,8 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     hosts.etcd.put(&place_1, &value);
     hosts.etcd.etcdctl(&["del", &place_2]);
     hosts.etcd.put(&foreign, b"junk");
-    let alone = hosts.user(C);
-    hosts.generate_pair(alone, "on-c-alone");
+    let session_c = hosts.user(C);
+    hosts.generate_pair(session_c, "on-c-alone");
     let (code, output) = run_json(hosts, C, &["cluster", "verify"]);
     assert_eq!(code, 1);
     let found = findings(&output);
@@ -288,8 +293,9 @@ fn divergence_is_detected_and_repaired() {
     let agent = CapturedProcess::start(hosts.command(A, &["agent"]), true);
     agent.wait_for_output("c appeared, and is in sync");
     hosts.stop_agent(C);
-    let alone = hosts.user(C);
-    let renamed = hosts.set(alone, hosts.find(alone, "of-c")[0], &[bytes(CKA_LABEL, b"never-sent")]);
+    let session_c = hosts.user(C);
+    let renamed =
+        hosts.set_attributes(session_c, hosts.find(session_c, "of-c")[0], &[bytes(CKA_LABEL, b"never-sent")]);
     assert_eq!(renamed, CKR_OK);
     let (_, described) = run_json(hosts, C, &["status"]);
     let file = described["data"]["file"].as_str().expect("a file").to_owned();
@@ -300,7 +306,7 @@ fn divergence_is_detected_and_repaired() {
     hosts.start_agent(C);
     agent.wait_for_output("c reports that it is up to date, but its digest");
     let (code, output) = run_json(hosts, A, &["cluster", "status"]);
-    let row = member(&output["data"], "c");
+    let row = find_member_row(&output["data"], "c");
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
     // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
@@ -320,8 +326,8 @@ fn divergence_is_detected_and_repaired() {
     assert_eq!(digests.iter().filter(|row| row["same_digest"] == false).count(), 2, "{output}");
     assert_eq!(run_json(hosts, C, &["cluster", "resync"]).0, 0);
     agent.wait_for_output("c is in sync again");
-    let there = hosts.user(B);
-    poll_until_some("it was sent", || hosts.find(there, "never-sent").first().copied());
+    let session_b = hosts.user(B);
+    poll_until_some("it was sent", || hosts.find(session_b, "never-sent").first().copied());
     assert_eq!(agent.text().matches("its digest").count(), 1, "the divergence should be logged only once");
     drop(agent);
     hosts.start_agent(A);

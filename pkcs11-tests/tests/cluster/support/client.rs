@@ -43,7 +43,12 @@ impl Pkcs11Client {
         call!(self.module, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length)
     }
 
-    pub fn set(&self, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE, values: &[Attribute]) -> CK_RV {
+    pub fn set_attributes(
+        &self,
+        session: CK_SESSION_HANDLE,
+        key: CK_OBJECT_HANDLE,
+        values: &[Attribute],
+    ) -> CK_RV {
         let mut list = template(values);
         call!(self.module, C_SetAttributeValue, session, key, list.as_mut_ptr(), list.len() as CK_ULONG)
     }
@@ -52,7 +57,7 @@ impl Pkcs11Client {
         call!(self.module, C_DestroyObject, session, key)
     }
 
-    pub fn id_of(&self, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Vec<u8> {
+    pub fn read_key_id(&self, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Vec<u8> {
         self.module.attribute(session, key, CKA_ID).expect("an id")
     }
 }

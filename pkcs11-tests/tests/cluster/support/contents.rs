@@ -47,14 +47,14 @@ impl TestCluster {
         let mine = self.wait_for_identical_files(members);
         // Query etcd only once: each query starts a process and checks a password, and a stress test leaves thousands
         // of records.
-        let prefix = self.prefix();
-        let there: std::collections::BTreeSet<String> = self.etcd.keys(&prefix).into_iter().collect();
+        let prefix = self.etcd_prefix();
+        let etcd_keys: std::collections::BTreeSet<String> = self.etcd.keys(&prefix).into_iter().collect();
         let ids = mine.iter().filter_map(|line| line.strip_prefix("record ")?.split_once(" kind "));
         for (id, _) in ids {
             let id = id.to_lowercase();
             let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
-            let places = ["m", "r", "e"].map(|directory| format!("{prefix}{directory}/{id}"));
-            assert!(places.iter().any(|place| there.contains(place)), "etcd lacks {id}");
+            let candidates = ["m", "r", "e"].map(|directory| format!("{prefix}{directory}/{id}"));
+            assert!(candidates.iter().any(|candidate| etcd_keys.contains(candidate)), "etcd lacks {id}");
         }
     }
 

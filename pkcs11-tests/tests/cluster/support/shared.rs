@@ -7,14 +7,14 @@ use std::ops::{Deref, DerefMut};
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-static SHARED: Mutex<Option<TestCluster>> = Mutex::new(None);
+static SHARED_CLUSTER: Mutex<Option<TestCluster>> = Mutex::new(None);
 
 /// Exclusive access to the cluster for one test. If the test fails, the cluster is shut down and the next test gets a
 /// new one.
 pub struct ClusterGuard(MutexGuard<'static, Option<TestCluster>>);
 
 pub fn hosts() -> ClusterGuard {
-    let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = SHARED_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner);
     shared.get_or_insert_with(|| {
         // SAFETY: the handler is safe to run during process exit.
         unsafe { libc::atexit(shut_down) };
@@ -25,7 +25,7 @@ pub fn hosts() -> ClusterGuard {
 
 /// Stops etcd and the agents, which would otherwise outlive the tests.
 extern "C" fn shut_down() {
-    *SHARED.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *SHARED_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
 impl Deref for ClusterGuard {

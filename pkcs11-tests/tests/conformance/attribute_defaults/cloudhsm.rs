@@ -21,7 +21,7 @@ const SENSITIVE_KEY_DEFAULTS: &[AttributeDefault] =
     &[(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)];
 /// CloudHSM's defaults for generated secret keys. Other secret keys use `IMPORTED_SECRET_DEFAULTS`.
 const GENERATED_SECRET_DEFAULTS: &[AttributeDefault] = &[(CKA_SIGN, true), (CKA_VERIFY, true)];
-const NOT_GENERATED: &[AttributeDefault] = &[(CKA_SIGN, false), (CKA_VERIFY, false)];
+const IMPORTED_SECRET_DEFAULTS: &[AttributeDefault] = &[(CKA_SIGN, false), (CKA_VERIFY, false)];
 const AES_DEFAULTS: &[AttributeDefault] = &[
     (CKA_ENCRYPT, false),
     (CKA_DECRYPT, false),
@@ -44,11 +44,16 @@ fn assert_cloudhsm_defaults(
 ) {
     let (own, cloudhsm) = (shared_fixture().native, shared_fixture().cloudhsm);
     let rows: Vec<_> = rows.iter().copied().flatten().collect();
-    let given: Vec<_> = rows.iter().map(|(kind, default)| bytes(*kind, &[u8::from(*default)])).collect();
-    let (explicit, defaulted) = (make(own, &given), make(cloudhsm, &[]));
+    let full_template: Vec<_> =
+        rows.iter().map(|(kind, default)| bytes(*kind, &[u8::from(*default)])).collect();
+    let (explicit, defaulted) = (make(own, &full_template), make(cloudhsm, &[]));
     for (kind, default) in rows {
-        assert_eq!(own.flag(explicit, *kind), Some(*default), "{what}: {kind:#x}, set in the template");
-        assert_eq!(cloudhsm.flag(defaulted, *kind), Some(*default), "{what}: {kind:#x}, omitted from the template");
+        assert_eq!(own.read_flag(explicit, *kind), Some(*default), "{what}: {kind:#x}, set in the template");
+        assert_eq!(
+            cloudhsm.read_flag(defaulted, *kind),
+            Some(*default),
+            "{what}: {kind:#x}, omitted from the template"
+        );
     }
 }
 
@@ -104,7 +109,7 @@ fn created_and_unwrapped_keys_get_cloudhsm_defaults() {
         |at: UserSession, more: &[Attribute]| at.create(&[&aes, &[bytes(CKA_VALUE, &[7; 32])], more]);
     assert_cloudhsm_defaults(
         "created AES key",
-        &[COMMON_DEFAULTS, SENSITIVE_KEY_DEFAULTS, NOT_GENERATED, AES_DEFAULTS],
+        &[COMMON_DEFAULTS, SENSITIVE_KEY_DEFAULTS, IMPORTED_SECRET_DEFAULTS, AES_DEFAULTS],
         |at, more| created(at, more).expect("a key"),
     );
     let unwrapped = |at: UserSession, more: &[Attribute]| {
@@ -116,7 +121,7 @@ fn created_and_unwrapped_keys_get_cloudhsm_defaults() {
     };
     assert_cloudhsm_defaults(
         "unwrapped AES key",
-        &[COMMON_DEFAULTS, SENSITIVE_KEY_DEFAULTS, NOT_GENERATED, &AES_DEFAULTS[..4]],
+        &[COMMON_DEFAULTS, SENSITIVE_KEY_DEFAULTS, IMPORTED_SECRET_DEFAULTS, &AES_DEFAULTS[..4]],
         unwrapped,
     );
 }

@@ -7,7 +7,7 @@ use pkcs11_tests::derivation::{HKDF, with_string_data};
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
 use pkcs11_tests::params::with;
 
-fn slots() -> [(&'static str, UserSession); 3] {
+fn sessions_by_defaults_setting() -> [(&'static str, UserSession); 3] {
     [
         ("none", shared_fixture().native),
         ("softhsm2", shared_fixture().softhsm2),
@@ -30,11 +30,11 @@ fn template_values_override_defaults() {
         CKA_TOKEN,
         CKA_PRIVATE,
     ];
-    for (defaults, at) in slots() {
+    for (defaults, at) in sessions_by_defaults_setting() {
         for kind in flags {
             for value in [true, false] {
                 let key = at.generate_aes(&[bytes(kind, &[u8::from(value)])]).expect("a key");
-                assert_eq!(at.flag(key, kind), Some(value), "{defaults}: {kind:#x}");
+                assert_eq!(at.read_flag(key, kind), Some(value), "{defaults}: {kind:#x}");
             }
         }
     }
@@ -43,21 +43,25 @@ fn template_values_override_defaults() {
 /// A key whose template requests wrapping and unwrapping, or derivation, can be used for it.
 #[test]
 fn keys_allow_the_requested_usage() {
-    for (defaults, at) in slots() {
+    for (defaults, at) in sessions_by_defaults_setting() {
         let wrapping = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a wrapping key");
-        let leaving = [yes(CKA_EXTRACTABLE), yes(CKA_SENSITIVE)];
+        let exportable = [yes(CKA_EXTRACTABLE), yes(CKA_SENSITIVE)];
         let private = [number(CKA_MODULUS_BITS, 2048), bytes(CKA_PUBLIC_EXPONENT, &[1, 0, 1])];
-        let pair = at.module.generate_pair(at.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &private, &leaving);
+        let pair = at.module.generate_pair(at.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &private, &exportable);
         let keys = [
-            (at.generate_aes(&leaving).expect("a key"), key_template(CKO_SECRET_KEY, CKK_AES)),
+            (at.generate_aes(&exportable).expect("a key"), key_template(CKO_SECRET_KEY, CKK_AES)),
             (pair.expect("a pair").private, key_template(CKO_PRIVATE_KEY, CKK_RSA)),
         ];
         for (key, kind) in keys {
             let wrapped = at.wrap(wrapping, key).unwrap_or_else(|code| panic!("{defaults}: {code:#x}"));
             for more in [&[][..], &[yes(CKA_EXTRACTABLE)]] {
                 let back = at.unwrap(wrapping, &wrapped, &[&kind, more].concat()).expect("unwrapped");
-                let again = at.flag(back, CKA_EXTRACTABLE).expect("a flag");
-                assert_eq!(at.wrap(wrapping, back).is_ok(), again, "{defaults}: wrapping again should follow CKA_EXTRACTABLE");
+                let again = at.read_flag(back, CKA_EXTRACTABLE).expect("a flag");
+                assert_eq!(
+                    at.wrap(wrapping, back).is_ok(),
+                    again,
+                    "{defaults}: wrapping again should follow CKA_EXTRACTABLE"
+                );
             }
         }
         let length = [number(CKA_VALUE_LEN, 32)];
@@ -70,8 +74,8 @@ fn keys_allow_the_requested_usage() {
         // OpenSSL's PKCS#11 provider imports a secret and derives a readable key from it with HKDF, as done here.
         let secret =
             [&key_template(CKO_SECRET_KEY, CKK_GENERIC_SECRET)[..], &[bytes(CKA_VALUE, &[7; 32])]].concat();
-        let brought = at.create(&[&secret, &[yes(CKA_DERIVE)]]).expect("a secret");
-        let open = derive(with(CKM_HKDF_DERIVE, HKDF), brought, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
+        let imported = at.create(&[&secret, &[yes(CKA_DERIVE)]]).expect("a secret");
+        let open = derive(with(CKM_HKDF_DERIVE, HKDF), imported, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
         at.read_attributes(open, &[CKA_VALUE]);
     }
 }
@@ -79,7 +83,7 @@ fn keys_allow_the_requested_usage() {
 /// A template that is inconsistent or breaks a key rule gets the same error code under every `defaults` setting.
 #[test]
 fn invalid_templates_are_rejected_under_all_defaults() {
-    for (defaults, at) in slots() {
+    for (defaults, at) in sessions_by_defaults_setting() {
         let aes = key_template(CKO_SECRET_KEY, CKK_AES);
         let value = [bytes(CKA_VALUE, &[7; 32])];
         let refused = |what, made: pkcs11_tests::Result<CK_OBJECT_HANDLE>, code| {
@@ -104,7 +108,8 @@ fn invalid_templates_are_rejected_under_all_defaults() {
             at.unwrap(wrapping, &wrapped, &unwrapping),
             CKR_TEMPLATE_INCONSISTENT,
         );
-        let both = at.generate_aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key with CKA_WRAP and CKA_DECRYPT");
+        let both =
+            at.generate_aes(&[yes(CKA_WRAP), yes(CKA_DECRYPT)]).expect("a key with CKA_WRAP and CKA_DECRYPT");
         assert_eq!(at.wrap(both, key), Err(CKR_KEY_FUNCTION_NOT_PERMITTED), "{defaults}");
     }
 }
@@ -116,13 +121,13 @@ fn command_output(words: &[&str]) -> String {
 #[test]
 fn doctor_and_status_report_the_defaults_setting() {
     let doctor = command_output(&["doctor", "--quick"]);
-    let says =
+    let has_line =
         |start: &str, words: &str| doctor.lines().any(|line| line.starts_with(start) && line.contains(words));
-    assert!(!says("slot 0: defaults", "") && !says("slot 0: left out", ""), "{doctor}");
-    assert!(says("slot 1: defaults", "softhsm2"), "{doctor}");
-    assert!(says("slot 1: left out", "CKA_UNWRAP of an AES key with a data usage"), "{doctor}");
+    assert!(!has_line("slot 0: defaults", "") && !has_line("slot 0: left out", ""), "{doctor}");
+    assert!(has_line("slot 1: defaults", "softhsm2"), "{doctor}");
+    assert!(has_line("slot 1: left out", "CKA_UNWRAP of an AES key with a data usage"), "{doctor}");
     assert!(
-        says("slot 2: left out", "CKA_EXTRACTABLE of an AES key whose template sets CKA_WRAP"),
+        has_line("slot 2: left out", "CKA_EXTRACTABLE of an AES key whose template sets CKA_WRAP"),
         "{doctor}"
     );
     let status = |slot| command_output(&["status", "--json", "--slot", slot]);

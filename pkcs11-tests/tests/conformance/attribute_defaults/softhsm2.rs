@@ -3,10 +3,10 @@
 use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{ecdh, with_string_data};
-use pkcs11_tests::keys::{Attribute, P256, RSA_PARTS, bytes, no, number, yes};
+use pkcs11_tests::keys::{Attribute, P256, RSA_KEY_COMPONENTS, bytes, no, number, yes};
 use pkcs11_tests::vectors::ffdhe2048;
 
-const FLAGS: &[(&str, CK_ATTRIBUTE_TYPE)] = &[
+const BOOLEAN_ATTRIBUTES: &[(&str, CK_ATTRIBUTE_TYPE)] = &[
     ("CKA_TOKEN", CKA_TOKEN),
     ("CKA_PRIVATE", CKA_PRIVATE),
     ("CKA_MODIFIABLE", CKA_MODIFIABLE),
@@ -58,10 +58,12 @@ fn create_sample_objects(at: UserSession) -> Vec<(&'static str, CK_OBJECT_HANDLE
     made.push(("created HMAC key", at.create(&[&hmac, &value]).expect("an HMAC key")));
     let rsa = pair(CKM_RSA_PKCS_KEY_PAIR_GEN, &rsa, &open);
     let public =
-        [key_template(CKO_PUBLIC_KEY, CKK_RSA), at.read_attributes(rsa.public, &RSA_PARTS[..2])].concat();
+        [key_template(CKO_PUBLIC_KEY, CKK_RSA), at.read_attributes(rsa.public, &RSA_KEY_COMPONENTS[..2])]
+            .concat();
     made.push(("created RSA public key", at.create(&[&public]).expect("RSA")));
     let private =
-        [key_template(CKO_PRIVATE_KEY, CKK_RSA), at.read_attributes(rsa.private, &RSA_PARTS)].concat();
+        [key_template(CKO_PRIVATE_KEY, CKK_RSA), at.read_attributes(rsa.private, &RSA_KEY_COMPONENTS)]
+            .concat();
     made.push(("created RSA private key", at.create(&[&private]).expect("RSA")));
     let ec = pair(CKM_EC_KEY_PAIR_GEN, &curve, &open);
     let private =
@@ -96,14 +98,14 @@ fn create_sample_objects(at: UserSession) -> Vec<(&'static str, CK_OBJECT_HANDLE
 #[test]
 fn minimal_templates_get_the_same_attributes_as_in_softhsm2() {
     let (ours, theirs) = (shared_fixture().softhsm2, shared_fixture().real_softhsm2);
-    let mut others = Vec::new();
+    let mut differences = Vec::new();
     for ((what, our_key), (_, their_key)) in
         create_sample_objects(ours).into_iter().zip(create_sample_objects(theirs))
     {
-        for (name, kind) in FLAGS {
-            let (here, there) = (ours.flag(our_key, *kind), theirs.flag(their_key, *kind));
+        for (name, kind) in BOOLEAN_ATTRIBUTES {
+            let (here, there) = (ours.read_flag(our_key, *kind), theirs.read_flag(their_key, *kind));
             if there.is_some() && here != there {
-                others.push(format!("{what}: {name}"));
+                differences.push(format!("{what}: {name}"));
             }
         }
     }
@@ -116,5 +118,5 @@ fn minimal_templates_get_the_same_attributes_as_in_softhsm2() {
         "AES key derived from a hidden one: CKA_SENSITIVE",
         "AES key derived from a hidden one: CKA_UNWRAP",
     ];
-    assert_eq!(others, left_out);
+    assert_eq!(differences, left_out);
 }

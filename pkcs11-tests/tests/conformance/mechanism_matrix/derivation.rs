@@ -10,7 +10,7 @@ use pkcs11_tests::params::{self, ignores_parameter, mechanism, with, with_invali
 use pkcs11_tests::vectors;
 
 /// The KDFs that CKM_ECDH1_DERIVE accepts.
-const KDFS: [CK_EC_KDF_TYPE; 23] = [
+const ECDH_KDFS: [CK_EC_KDF_TYPE; 23] = [
     CKD_NULL,
     CKD_SHA1_KDF,
     CKD_SHA224_KDF,
@@ -69,9 +69,17 @@ impl MatrixFixture {
 
     fn check_ecdh(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
-        self.check_ecdh_with_pairs(kind, self.ec, module.ec(session, P256));
-        self.check_ecdh_with_pairs(kind, module.x25519(session), module.x25519(session));
-        self.check_ecdh_with_pairs(kind, module.ec(session, BP384), module.ec(session, BP384));
+        self.check_ecdh_with_pairs(kind, self.ec, module.generate_ec_pair(session, P256));
+        self.check_ecdh_with_pairs(
+            kind,
+            module.generate_x25519_pair(session),
+            module.generate_x25519_pair(session),
+        );
+        self.check_ecdh_with_pairs(
+            kind,
+            module.generate_ec_pair(session, BP384),
+            module.generate_ec_pair(session, BP384),
+        );
         let x448 = || {
             let public = [bytes(CKA_EC_PARAMS, X448)];
             module.generate_pair(session, CKM_EC_MONTGOMERY_KEY_PAIR_GEN, &public, &[]).expect("X448 pair")
@@ -80,18 +88,19 @@ impl MatrixFixture {
         // RFC 7748 §6.1: with a point of small order, the shared secret is always zero.
         for small in [[0; 32], std::array::from_fn(|place| u8::from(place == 0))] {
             let with = ecdh(kind, CKD_NULL, b"", &small);
-            let made = module.derived_value(session, with, module.x25519(session).private, 32);
+            let made =
+                module.derive_secret_value(session, with, module.generate_x25519_pair(session).private, 32);
             assert_eq!(made, Err(CKR_MECHANISM_PARAM_INVALID), "{kind:#x}");
         }
     }
 
     fn check_ecdh_with_pairs(&self, kind: CK_MECHANISM_TYPE, own: KeyPairHandles, peer: KeyPairHandles) {
         let (module, session) = (&self.at.module, self.session);
-        for kdf in KDFS {
+        for kdf in ECDH_KDFS {
             let derive = |private, public, length| {
                 let point = module.attribute(session, public, CKA_EC_POINT).expect("point");
                 let shared: &[u8] = if kdf == CKD_NULL { b"" } else { b"info" };
-                module.derived_value(session, ecdh(kind, kdf, shared, &point), private, length)
+                module.derive_secret_value(session, ecdh(kind, kdf, shared, &point), private, length)
             };
             let one = derive(own.private, peer.public, 32).expect("derive");
             assert_eq!(derive(peer.private, own.public, 32), Ok(one.clone()), "{kind:#x} {kdf}");
@@ -103,7 +112,7 @@ impl MatrixFixture {
 
     fn check_dh(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
-        let (own, peer) = (module.dh(session), module.dh(session));
+        let (own, peer) = (module.generate_dh_pair(session), module.generate_dh_pair(session));
         let with = |value: &[u8]| CK_MECHANISM {
             mechanism: kind,
             pParameter: value.to_vec().leak().as_mut_ptr().cast(),
@@ -111,7 +120,7 @@ impl MatrixFixture {
         };
         let value =
             |pair: KeyPairHandles| module.attribute(session, pair.public, CKA_VALUE).expect("a public value");
-        let derive = |with, key, length| module.derived_value(session, with, key, length);
+        let derive = |with, key, length| module.derive_secret_value(session, with, key, length);
         let one = derive(with(&value(peer)), own.private, 256).expect("derive");
         assert_eq!(derive(with(&value(own)), peer.private, 256), Ok(one.clone()));
         assert_eq!(derive(with(&value(own)), peer.private, 32), Ok(one[224..].to_vec()));
@@ -136,9 +145,17 @@ impl MatrixFixture {
     fn check_public_key_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let ml_kem = module.pair_with_parameter_set(session, CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_512);
-        let x25519 = module.x25519(session);
-        let pairs =
-            [self.rsa, self.ec, self.ed, x25519, module.dh(session), self.ml_dsa, self.slh_dsa, ml_kem];
+        let x25519 = module.generate_x25519_pair(session);
+        let pairs = [
+            self.rsa,
+            self.ec,
+            self.ed,
+            x25519,
+            module.generate_dh_pair(session),
+            self.ml_dsa,
+            self.slh_dsa,
+            ml_kem,
+        ];
         for pair in pairs {
             let made = module.derive(session, mechanism(kind), pair.private, &[]).expect("a public key");
             for same in [CKA_CLASS, CKA_KEY_TYPE, CKA_PUBLIC_KEY_INFO, CKA_KEY_GEN_MECHANISM] {
@@ -166,11 +183,11 @@ impl MatrixFixture {
 
     fn check_kdf(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
-        let derive = |with, base, length| module.derived_value(session, with, base, length);
+        let derive = |with, base, length| module.derive_secret_value(session, with, base, length);
         let one = derive(mechanism(kind), base, 40).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         assert_eq!(derive(mechanism(kind), base, 40), Ok(one.clone()), "{kind:#x}");
         assert_ne!(derive(kdf(kind, b"other"), base, 40), Ok(one.clone()), "{kind:#x}");
-        let another = module.secret(session);
+        let another = module.generate_generic_secret(session);
         assert_ne!(derive(mechanism(kind), another, 40), Ok(one), "{kind:#x}");
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
         let key = module.derive(session, mechanism(kind), base, &aes).expect("an AES key");
@@ -204,12 +221,12 @@ impl MatrixFixture {
         let with = if kind == CKM_CONCATENATE_BASE_AND_KEY { params::with(kind, base) } else { with };
         let whole = if kind == CKM_CONCATENATE_BASE_AND_KEY { whole.repeat(2) } else { whole };
         for length in [whole.len(), 7] {
-            let made = module.derived_value(session, with, base, length as CK_ULONG);
+            let made = module.derive_secret_value(session, with, base, length as CK_ULONG);
             assert_eq!(made, Ok(whole[..length].to_vec()), "{kind:#x}");
         }
-        let too_long = module.derived_value(session, with, base, whole.len() as CK_ULONG + 1);
+        let too_long = module.derive_secret_value(session, with, base, whole.len() as CK_ULONG + 1);
         assert_eq!(too_long, Err(CKR_KEY_SIZE_RANGE), "{kind:#x}");
-        let hidden = module.derived_value(session, with, self.secret, 7);
+        let hidden = module.derive_secret_value(session, with, self.secret, 7);
         assert_eq!(hidden, Err(CKR_TEMPLATE_INCONSISTENT), "{kind:#x}");
         let made = module.derive(session, with, self.secret, &[number(CKA_VALUE_LEN, 7)]).expect("a key");
         assert_eq!(module.attribute(session, made, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE), "{kind:#x}");
@@ -222,10 +239,10 @@ impl MatrixFixture {
     /// Checks derivation by hashing the base key, with the full digest and a truncated one.
     fn check_hash_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
-        let derive = |base, length| module.derived_value(session, mechanism(kind), base, length);
+        let derive = |base, length| module.derive_secret_value(session, mechanism(kind), base, length);
         let one = derive(base, 20).unwrap_or_else(|e| panic!("{kind:#x}: {e:#x}"));
         assert_eq!(derive(base, 14), Ok(one[..14].to_vec()), "{kind:#x}");
-        assert_ne!(derive(module.secret(session), 20), Ok(one), "{kind:#x}");
+        assert_ne!(derive(module.generate_generic_secret(session), 20), Ok(one), "{kind:#x}");
         // SHAKE has no maximum output length.
         let endless = matches!(kind, CKM_SHAKE_128_KEY_DERIVATION | CKM_SHAKE_256_KEY_DERIVATION);
         let long = derive(base, 65);
@@ -241,10 +258,10 @@ impl MatrixFixture {
         let base = module.aes_with_usages(session, &[CKA_ENCRYPT, CKA_DERIVE]);
         let sealed = self.run_single_part("encrypt", mechanism(cipher), base, &[5; 64]);
         for length in [14, 32, 64] {
-            let made = module.derived_value(session, mechanism(kind), base, length);
+            let made = module.derive_secret_value(session, mechanism(kind), base, length);
             assert_eq!(made, Ok(sealed[..length as usize].to_vec()), "{kind:#x}");
         }
-        let made = module.derived_value(session, mechanism(kind), base, 65);
+        let made = module.derive_secret_value(session, mechanism(kind), base, 65);
         assert_eq!(made, Err(CKR_DATA_LEN_RANGE), "{kind:#x}");
         let length = [number(CKA_VALUE_LEN, 16)];
         let refused = module.derive(session, with_invalid_parameter(kind), base, &length);
@@ -257,7 +274,7 @@ impl MatrixFixture {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let length = [number(CKA_VALUE_LEN, 40)];
         let data = module.derive(session, mechanism(kind), base, &length).expect("data");
-        let key = module.derived_value(session, mechanism(CKM_HKDF_DERIVE), base, 40);
+        let key = module.derive_secret_value(session, mechanism(CKM_HKDF_DERIVE), base, 40);
         assert_eq!(module.attribute(session, data, CKA_VALUE), key);
         assert_eq!(module.attribute(session, data, CKA_CLASS), Ok(CKO_DATA.to_ne_bytes().to_vec()));
         self.check_derivation_rejections(kind);

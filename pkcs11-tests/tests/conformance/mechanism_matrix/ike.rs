@@ -12,13 +12,13 @@ const PRF_LENGTH: CK_ULONG = 32;
 impl MatrixFixture {
     pub fn check_ike_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
-        let value = |with, length| module.derived_value(session, with, base, length);
+        let value = |with, length| module.derive_secret_value(session, with, base, length);
         let hmac = |data: &[u8]| self.run_single_part("sign", mechanism(PRF), base, data);
         let uses = [CKA_EXTRACTABLE, CKA_DERIVE, CKA_SIGN].map(yes);
         let open = [&uses[..], &[no(CKA_SENSITIVE), bytes(CKA_VALUE, b"agreed")]].concat();
         let agreed = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let agreed = module.create(session, &[&agreed[..], &open].concat()).expect("a secret");
-        let most = 255 * PRF_LENGTH;
+        let max_length = 255 * PRF_LENGTH;
         match kind {
             CKM_IKE_PRF_DERIVE => {
                 assert_eq!(value(ike_prf(PRF, false, None, [b"Ni", b"Nr"]), PRF_LENGTH), Ok(hmac(b"NiNr")));
@@ -60,8 +60,9 @@ impl MatrixFixture {
                 let of_agreed = |data: &[u8]| self.run_single_part("sign", mechanism(PRF), agreed, data);
                 let one = of_agreed(&[0]);
                 let whole = [&one[..], &of_agreed(&one)].concat();
-                let own =
-                    |length| module.derived_value(session, ike1_extended(PRF, None, b""), agreed, length);
+                let own = |length| {
+                    module.derive_secret_value(session, ike1_extended(PRF, None, b""), agreed, length)
+                };
                 assert_eq!(own(2 * PRF_LENGTH), Ok(whole));
                 assert_eq!(own(5), Ok(b"agree".to_vec()));
                 assert_eq!(
@@ -69,7 +70,7 @@ impl MatrixFixture {
                     Err(CKR_TEMPLATE_INCONSISTENT),
                     "a sensitive base key must not yield a readable prefix"
                 );
-                assert_eq!(value(ike1_extended(PRF, None, b"data"), most + 1), Err(CKR_KEY_SIZE_RANGE));
+                assert_eq!(value(ike1_extended(PRF, None, b"data"), max_length + 1), Err(CKR_KEY_SIZE_RANGE));
             }
             _ => {
                 let one = hmac(b"agreeddata\x01");
@@ -77,10 +78,10 @@ impl MatrixFixture {
                 let whole = [one, two].concat();
                 assert_eq!(value(ike2_prf_plus(PRF, Some(agreed), b"data"), 50), Ok(whole[..50].to_vec()));
                 assert_eq!(
-                    value(ike2_prf_plus(PRF, None, b"data"), most).map(|made| made.len()),
-                    Ok(most as usize)
+                    value(ike2_prf_plus(PRF, None, b"data"), max_length).map(|made| made.len()),
+                    Ok(max_length as usize)
                 );
-                assert_eq!(value(ike2_prf_plus(PRF, None, b"data"), most + 1), Err(CKR_KEY_SIZE_RANGE));
+                assert_eq!(value(ike2_prf_plus(PRF, None, b"data"), max_length + 1), Err(CKR_KEY_SIZE_RANGE));
             }
         }
         if matches!(kind, CKM_IKE1_EXTENDED_DERIVE | CKM_IKE2_PRF_PLUS_DERIVE) {

@@ -9,7 +9,7 @@ use pkcs11_tests::{call, vectors};
 
 impl MatrixFixture {
     pub fn check_signing(&self, kind: CK_MECHANISM_TYPE) {
-        let (pair, other) = self.keys(kind);
+        let (pair, other) = self.keys_for_mechanism(kind);
         let data = sample_data_to_sign(kind);
         let signature = self.run_single_part("sign", mechanism(kind), pair.private, &data);
         let second = self.run_multi_part("sign", mechanism(kind), pair.private, &data);
@@ -52,7 +52,7 @@ impl MatrixFixture {
     pub fn check_verify_only(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         assert_eq!(kind, CKM_HSS, "no test signatures exist for mechanism {kind:#x}");
-        for [public, message, mut signature] in vectors::hss() {
+        for [public, message, mut signature] in vectors::valid_hss_vectors() {
             let class = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_HSS)];
             let key = module.create(session, &[&class[..], &[bytes(CKA_VALUE, &public)]].concat());
             let key = key.expect("an HSS key");

@@ -82,7 +82,7 @@ pub fn generate_key(
 ) -> CK_OBJECT_HANDLE {
     match kind {
         CKM_CHACHA20_POLY1305 => module.generate(session, CKM_CHACHA20_KEY_GEN, &[]).expect("key"),
-        _ => module.aes(session),
+        _ => module.generate_aes_key(session),
     }
 }
 
@@ -219,7 +219,7 @@ pub fn message_next(
 }
 
 /// Encrypts with C_Encrypt and the same nonce. Returns the ciphertext followed by the tag.
-pub fn encrypt_ordinary(
+pub fn encrypt_with_c_encrypt(
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
     parts: &MessageParams,

@@ -6,7 +6,7 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{PIN, Result, call, check, fixture};
 use std::ptr::null_mut;
 
-fn sign_init(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, pair: KeyPairHandles) {
+fn init_sign_and_verify(session: CK_SESSION_HANDLE, kind: CK_MECHANISM_TYPE, pair: KeyPairHandles) {
     let module = &fixture().module;
     let mut with = mechanism(kind);
     assert_eq!(call!(module, C_MessageSignInit, session, &mut with, pair.private), CKR_OK, "{kind:#x}");
@@ -40,17 +40,21 @@ fn message_signatures_round_trip() {
     let (module, session) = (&fixture().module, fixture().open());
     let same = |key| KeyPairHandles { public: key, private: key };
     for (kind, pair) in [
-        (CKM_SHA256_RSA_PKCS_PSS, module.rsa(session)),
-        (CKM_EDDSA, module.ed(session)),
-        (CKM_SHA256_HMAC, same(module.secret(session))),
-        (CKM_AES_GMAC, same(module.aes(session))),
+        (CKM_SHA256_RSA_PKCS_PSS, module.generate_rsa_pair(session)),
+        (CKM_EDDSA, module.generate_ed25519_pair(session)),
+        (CKM_SHA256_HMAC, same(module.generate_generic_secret(session))),
+        (CKM_AES_GMAC, same(module.generate_aes_key(session))),
     ] {
-        sign_init(session, kind, pair);
+        init_sign_and_verify(session, kind, pair);
         for message in [&b"one"[..], b"another", b""] {
             let signature = sign(session, message).expect("sign");
             assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}");
             assert_eq!(verify(session, b"other", &signature), Err(CKR_SIGNATURE_INVALID), "{kind:#x}");
-            assert_eq!(verify(session, message, &signature), Ok(()), "{kind:#x}: the operation should still be active");
+            assert_eq!(
+                verify(session, message, &signature),
+                Ok(()),
+                "{kind:#x}: the operation should still be active"
+            );
             // Sign and verify the same message in several parts.
             let begin = |what: &str| {
                 check(match what {
@@ -104,7 +108,7 @@ fn always_authenticate_requires_a_login_per_message() {
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let public = [bytes(CKA_EC_PARAMS, ED25519)];
     let pair = module.generate_pair(session, CKM_EC_EDWARDS_KEY_PAIR_GEN, &public, &private).expect("pair");
-    sign_init(session, CKM_EDDSA, pair);
+    init_sign_and_verify(session, CKM_EDDSA, pair);
     for _ in 0..2 {
         assert_eq!(sign(session, b"message"), Err(CKR_USER_NOT_LOGGED_IN));
         module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("login");

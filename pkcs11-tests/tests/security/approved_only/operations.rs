@@ -30,7 +30,7 @@ pub fn pbkdf2(password: &[u8], salt: usize, iterations: CK_ULONG) -> CK_MECHANIS
 }
 
 /// Returns the mechanism with an approved parameter.
-fn approved(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+fn approved_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
         CKM_PKCS5_PBKD2 => pbkdf2(b"a long password", 16, 1000),
         // An all-zero IV makes the token generate the nonce and write it to this buffer.
@@ -62,7 +62,7 @@ pub struct MechanismTester<'a> {
     slh_dsa: OnceCell<KeyPairHandles>,
 }
 
-fn same(key: CK_OBJECT_HANDLE) -> KeyPairHandles {
+fn symmetric_key_as_pair(key: CK_OBJECT_HANDLE) -> KeyPairHandles {
     KeyPairHandles { public: key, private: key }
 }
 
@@ -75,19 +75,19 @@ impl<'a> MechanismTester<'a> {
         MechanismTester {
             module,
             session,
-            rsa: module.rsa(session),
-            ec: module.ec(session, P256),
-            aes: same(module.aes(session)),
-            wrapping: same(module.aes_wrapping_key(session)),
-            secret: same(secret),
+            rsa: module.generate_rsa_pair(session),
+            ec: module.generate_ec_pair(session, P256),
+            aes: symmetric_key_as_pair(module.generate_aes_key(session)),
+            wrapping: symmetric_key_as_pair(module.aes_wrapping_key(session)),
+            secret: symmetric_key_as_pair(secret),
             slh_dsa: OnceCell::new(),
         }
     }
 
     /// Runs every operation that the mechanism's flags advertise. Returns how many it ran.
     pub fn check_all_operations(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> usize {
-        type Work<'a> = fn(&MechanismTester<'a>, CK_MECHANISM_TYPE);
-        let all: [(CK_FLAGS, Work<'a>); 8] = [
+        type CheckFn<'a> = fn(&MechanismTester<'a>, CK_MECHANISM_TYPE);
+        let all: [(CK_FLAGS, CheckFn<'a>); 8] = [
             (CKF_SIGN, MechanismTester::check_sign),
             (CKF_ENCRYPT, MechanismTester::check_encrypt),
             (CKF_DIGEST, MechanismTester::check_digest),
@@ -102,28 +102,30 @@ impl<'a> MechanismTester<'a> {
         if verifies {
             self.check_verify_hss(kind);
         }
-        done.map(|(_, work)| work(self, kind)).count() + usize::from(verifies)
+        done.map(|(_, run_check)| run_check(self, kind)).count() + usize::from(verifies)
     }
 
-    fn of_set(&self, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> KeyPairHandles {
+    fn generate_pair_with_parameter_set(&self, kind: CK_MECHANISM_TYPE, set: CK_ULONG) -> KeyPairHandles {
         self.module.pair_with_parameter_set(self.session, kind, set)
     }
 
     /// Returns signing keys for the mechanism. A pre-hash mechanism needs a key that is no stronger than its hash.
     fn signing_keys(&self, kind: CK_MECHANISM_TYPE) -> KeyPairHandles {
         match kind {
-            CKM_EDDSA | CLOUDHSM_EDDSA => self.module.ed(self.session),
+            CKM_EDDSA | CLOUDHSM_EDDSA => self.module.generate_ed25519_pair(self.session),
             CKM_ML_DSA | CKM_HASH_ML_DSA_SHA256 | CKM_HASH_ML_DSA_SHA3_256 | CKM_HASH_ML_DSA_SHAKE128 => {
-                self.of_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44)
+                self.generate_pair_with_parameter_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_44)
             }
             CKM_HASH_ML_DSA_SHA384 | CKM_HASH_ML_DSA_SHA3_384 => {
-                self.of_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65)
+                self.generate_pair_with_parameter_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_65)
             }
             CKM_HASH_ML_DSA_SHA512..=CKM_HASH_ML_DSA_SHAKE256 => {
-                self.of_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_87)
+                self.generate_pair_with_parameter_set(CKM_ML_DSA_KEY_PAIR_GEN, CKP_ML_DSA_87)
             }
             CKM_SLH_DSA | CKM_HASH_SLH_DSA_SHA224..=CKM_HASH_SLH_DSA_SHAKE256 => {
-                *self.slh_dsa.get_or_init(|| self.of_set(CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F))
+                *self.slh_dsa.get_or_init(|| {
+                    self.generate_pair_with_parameter_set(CKM_SLH_DSA_KEY_PAIR_GEN, CKP_SLH_DSA_SHA2_128F)
+                })
             }
             CKM_AES_CMAC | CKM_AES_CMAC_GENERAL => self.aes,
             CKM_ECDSA_SHA224..=CKM_ECDSA_SHA3_512 => self.ec,
@@ -134,7 +136,7 @@ impl<'a> MechanismTester<'a> {
 
     fn check_sign(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, pair) = (self.module, self.session, self.signing_keys(kind));
-        let (mut with, mut data) = (approved(kind), DATA);
+        let (mut with, mut data) = (approved_mechanism(kind), DATA);
         let (mut signature, mut length) = (vec![0; 50_000], 50_000);
         assert_eq!(call!(module, C_SignInit, session, &mut with, pair.private), CKR_OK, "{kind:#x}");
         let (start, size) = (data.as_mut_ptr(), data.len() as CK_ULONG);
@@ -146,11 +148,15 @@ impl<'a> MechanismTester<'a> {
 
     fn check_verify_hss(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (self.module, self.session);
-        let [public, mut message, mut signature] = vectors::hss().remove(0);
+        let [public, mut message, mut signature] = vectors::valid_hss_vectors().remove(0);
         let class =
             [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_HSS), bytes(CKA_VALUE, &public)];
         let key = module.create(session, &class).expect("an HSS key");
-        assert_eq!(call!(module, C_VerifyInit, session, &mut approved(kind), key), CKR_OK, "{kind:#x}");
+        assert_eq!(
+            call!(module, C_VerifyInit, session, &mut approved_mechanism(kind), key),
+            CKR_OK,
+            "{kind:#x}"
+        );
         let (data, size) = (message.as_mut_ptr(), message.len() as CK_ULONG);
         let (start, length) = (signature.as_mut_ptr(), signature.len() as CK_ULONG);
         assert_eq!(call!(module, C_Verify, session, data, size, start, length), CKR_OK, "{kind:#x}");
@@ -162,11 +168,13 @@ impl<'a> MechanismTester<'a> {
             CKM_RSA_PKCS_OAEP => self.rsa,
             CKM_AES_XTS => {
                 let key = [number(CKA_VALUE_LEN, 64), yes(CKA_ENCRYPT), yes(CKA_DECRYPT)];
-                same(module.generate(session, CKM_AES_XTS_KEY_GEN, &key).expect("an XTS key"))
+                symmetric_key_as_pair(
+                    module.generate(session, CKM_AES_XTS_KEY_GEN, &key).expect("an XTS key"),
+                )
             }
             _ => self.aes,
         };
-        let (mut with, mut data) = (approved(kind), DATA);
+        let (mut with, mut data) = (approved_mechanism(kind), DATA);
         let (mut sealed, mut length) = ([0; 512], 512);
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, pair.public), CKR_OK, "{kind:#x}");
         let code = call!(module, C_Encrypt, session, data.as_mut_ptr(), 64, sealed.as_mut_ptr(), &mut length);
@@ -181,7 +189,7 @@ impl<'a> MechanismTester<'a> {
     fn check_digest(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, mut data) = (self.module, self.session, DATA);
         let (mut digest, mut length) = ([0; 64], 64);
-        assert_eq!(call!(module, C_DigestInit, session, &mut approved(kind)), CKR_OK, "{kind:#x}");
+        assert_eq!(call!(module, C_DigestInit, session, &mut approved_mechanism(kind)), CKR_OK, "{kind:#x}");
         let code = call!(module, C_Digest, session, data.as_mut_ptr(), 64, digest.as_mut_ptr(), &mut length);
         assert_eq!(code, CKR_OK, "{kind:#x}");
     }
@@ -196,14 +204,14 @@ impl<'a> MechanismTester<'a> {
                 made.expect("a pair that wraps")
             }
             CKM_ECDH_AES_KEY_WRAP | CKM_ECDH_COF_AES_KEY_WRAP => {
-                module.wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P256)
+                module.generate_wrapping_pair(session, CKM_EC_KEY_PAIR_GEN, P256)
             }
             _ => self.wrapping,
         };
         // These key pairs are not trusted by an officer, so they may wrap only a non-sensitive key.
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 16)];
         let key = module.generate(session, CKM_AES_KEY_GEN, &open).expect("a key");
-        let (mut with, mut wrapped, mut length) = (approved(kind), [0; 1024], 1024);
+        let (mut with, mut wrapped, mut length) = (approved_mechanism(kind), [0; 1024], 1024);
         let code =
             call!(module, C_WrapKey, session, &mut with, pair.public, key, wrapped.as_mut_ptr(), &mut length);
         assert_eq!(code, CKR_OK, "{kind:#x}");
@@ -221,22 +229,22 @@ impl<'a> MechanismTester<'a> {
         let (module, session) = (self.module, self.session);
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32)];
         let (with, base, template): (_, _, &[Attribute]) = match kind {
-            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => (approved(kind), self.ec.private, &aes),
-            CKM_PUB_KEY_FROM_PRIV_KEY => (approved(kind), self.ec.private, &[]),
+            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => (approved_mechanism(kind), self.ec.private, &aes),
+            CKM_PUB_KEY_FROM_PRIV_KEY => (approved_mechanism(kind), self.ec.private, &[]),
             CKM_DH_PKCS_DERIVE => {
-                let (own, peer) = (module.dh(session), module.dh(session));
+                let (own, peer) = (module.generate_dh_pair(session), module.generate_dh_pair(session));
                 let value = module.attribute(session, peer.public, CKA_VALUE).expect("a public value");
                 let (pointer, length) = (leak_copy(&value).cast(), value.len() as CK_ULONG);
                 let with = CK_MECHANISM { mechanism: kind, pParameter: pointer, ulParameterLen: length };
                 (with, own.private, &[])
             }
-            CKM_HKDF_DATA => (approved(kind), self.secret.private, &aes[1..]),
+            CKM_HKDF_DATA => (approved_mechanism(kind), self.secret.private, &aes[1..]),
             CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE | CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH => {
-                (approved(kind), self.secret.private, &[])
+                (approved_mechanism(kind), self.secret.private, &[])
             }
             CKM_IKE1_PRF_DERIVE => (ike(kind, self.secret.private), self.secret.private, &aes),
             CKM_TLS12_KEY_SAFE_DERIVE => return self.check_derive_key_block(kind),
-            _ => (approved(kind), self.secret.private, &aes),
+            _ => (approved_mechanism(kind), self.secret.private, &aes),
         };
         module.derive(session, with, base, template).unwrap_or_else(|e| panic!("derive {kind:#x}: {e:#x}"));
     }
@@ -253,7 +261,7 @@ impl<'a> MechanismTester<'a> {
 
     fn check_encapsulate(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (self.module, self.session);
-        let pair = self.of_set(CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768);
+        let pair = self.generate_pair_with_parameter_set(CKM_ML_KEM_KEY_PAIR_GEN, CKP_ML_KEM_768);
         let (ciphertext, _) = module.encapsulate(session, pair.public, &[]).expect("encapsulate");
         let back = module.decapsulate(session, pair.private, &[], &ciphertext);
         assert!(back.is_ok(), "{kind:#x}");
@@ -266,7 +274,7 @@ impl<'a> MechanismTester<'a> {
             key.push(number(CKA_KEY_TYPE, CKK_AES));
         }
         let with = if kind == CKM_PKCS5_PBKD2 {
-            approved(kind)
+            approved_mechanism(kind)
         } else {
             CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
         };
@@ -277,17 +285,19 @@ impl<'a> MechanismTester<'a> {
     fn check_generate_pair(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (self.module, self.session);
         match kind {
-            CKM_RSA_PKCS_KEY_PAIR_GEN => module.rsa(session),
+            CKM_RSA_PKCS_KEY_PAIR_GEN => module.generate_rsa_pair(session),
             CKM_RSA_X9_31_KEY_PAIR_GEN => {
                 let public = [number(CKA_MODULUS_BITS, 2048)];
                 module.generate_pair(session, kind, &public, &[]).expect("an RSA pair")
             }
-            CKM_EC_KEY_PAIR_GEN => module.ec(session, P256),
-            CKM_EC_EDWARDS_KEY_PAIR_GEN | CKM_EDDSA => module.ed(session),
-            CKM_DH_PKCS_KEY_PAIR_GEN => module.dh(session),
-            CKM_ML_DSA_KEY_PAIR_GEN | CLOUDHSM_ML_DSA_PAIR => self.of_set(kind, CKP_ML_DSA_87),
-            CKM_ML_KEM_KEY_PAIR_GEN => self.of_set(kind, CKP_ML_KEM_1024),
-            CKM_SLH_DSA_KEY_PAIR_GEN => self.of_set(kind, CKP_SLH_DSA_SHA2_128F),
+            CKM_EC_KEY_PAIR_GEN => module.generate_ec_pair(session, P256),
+            CKM_EC_EDWARDS_KEY_PAIR_GEN | CKM_EDDSA => module.generate_ed25519_pair(session),
+            CKM_DH_PKCS_KEY_PAIR_GEN => module.generate_dh_pair(session),
+            CKM_ML_DSA_KEY_PAIR_GEN | CLOUDHSM_ML_DSA_PAIR => {
+                self.generate_pair_with_parameter_set(kind, CKP_ML_DSA_87)
+            }
+            CKM_ML_KEM_KEY_PAIR_GEN => self.generate_pair_with_parameter_set(kind, CKP_ML_KEM_1024),
+            CKM_SLH_DSA_KEY_PAIR_GEN => self.generate_pair_with_parameter_set(kind, CKP_SLH_DSA_SHA2_128F),
             other => panic!("no pair for mechanism {other:#x}"),
         };
     }

@@ -1,15 +1,15 @@
 //! Key separation attacks: a wrapping or derivation key has a second usage, whose MACs, raw signatures or derivations
 //! reveal the keys that it protects.
 
-use super::{AttackSession, fails_unless};
+use super::{AttackSession, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_AES_GCM;
 pub use pkcs11_tests::derivation::HKDF;
 use pkcs11_tests::derivation::{
-    data, field, iteration_variable, kdf, leak_copy, sp800_108, with_string_data,
+    byte_array_field, field, iteration_variable, kdf, leak_copy, sp800_108, with_string_data,
 };
 use pkcs11_tests::ike::{ike1_extended, ike2_prf_plus};
-use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{Result, call, check};
 use sha2::{Digest, Sha256};
@@ -26,7 +26,11 @@ impl AttackSession {
     }
 
     /// Generates a generic secret key that has only the given usages.
-    pub fn secret_for(&self, uses: &[CK_ATTRIBUTE_TYPE], more: &[Attribute]) -> CK_OBJECT_HANDLE {
+    pub fn generate_secret_with_usages(
+        &self,
+        uses: &[CK_ATTRIBUTE_TYPE],
+        more: &[Attribute],
+    ) -> CK_OBJECT_HANDLE {
         let uses: Vec<_> = uses.iter().copied().map(yes).collect();
         let length = if more.iter().any(|one| one.kind == CKA_VALUE_LEN) {
             vec![]
@@ -49,10 +53,10 @@ impl AttackSession {
 }
 
 /// Multiplies two elements of GCM's field GF(2^128) (SP 800-38D §6.3).
-fn product(one: u128, other: u128) -> u128 {
+fn gf128_multiply(one: u128, other: u128) -> u128 {
     let (mut sum, mut shifted) = (0, other);
-    for place in (0..128).rev() {
-        if one >> place & 1 == 1 {
+    for bit in (0..128).rev() {
+        if one >> bit & 1 == 1 {
             sum ^= shifted;
         }
         shifted = (shifted >> 1) ^ if shifted & 1 == 1 { 0xe1 << 120 } else { 0 };
@@ -64,27 +68,27 @@ fn product(one: u128, other: u128) -> u128 {
 fn inverse(number: u128) -> u128 {
     let (mut found, mut power) = (1 << 127, number);
     for _ in 1..128 {
-        power = product(power, power);
-        found = product(found, power);
+        power = gf128_multiply(power, power);
+        found = gf128_multiply(found, power);
     }
     found
 }
 
 /// An AES encryption oracle built from AES-GMAC: by choosing nonces, the attacker can encrypt any block under the MAC
 /// key.
-struct Gmac<'a> {
+struct GmacEncryptionOracle<'a> {
     at: &'a AttackSession,
     key: CK_OBJECT_HANDLE,
     /// The inverse of the GHASH subkey H.
     inverse: u128,
 }
 
-impl<'a> Gmac<'a> {
+impl<'a> GmacEncryptionOracle<'a> {
     /// Recovers the GHASH subkey H from two MACs with the same nonce.
     fn new(at: &'a AttackSession, key: CK_OBJECT_HANDLE) -> Result<Self> {
-        let mut gmac = Gmac { at, key, inverse: 0 };
+        let mut gmac = GmacEncryptionOracle { at, key, inverse: 0 };
         let difference = gmac.mac(&[1; 12], &[])? ^ gmac.mac(&[1; 12], &[0; 16])?;
-        gmac.inverse = inverse(product(difference, inverse(128 << 64)));
+        gmac.inverse = inverse(gf128_multiply(difference, inverse(128 << 64)));
         Ok(gmac)
     }
 
@@ -103,17 +107,18 @@ impl<'a> Gmac<'a> {
     /// Encrypts `block`. The GMAC of an empty message is the encrypted initial counter block, which GCM computes from
     /// the nonce. This function solves for the 16-byte nonce that makes the counter block equal to `block`.
     fn encrypt(&self, block: u128) -> Result<u128> {
-        let nonce = product(product(block, self.inverse) ^ 128, self.inverse);
+        let nonce = gf128_multiply(gf128_multiply(block, self.inverse) ^ 128, self.inverse);
         self.mac(&nonce.to_be_bytes(), &[])
     }
 }
 
 #[test]
 fn gmac_with_wrapping_key_is_blocked() {
-    fails_unless("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let (key, target) = (at.aes(32, &[yes(CKA_WRAP), yes(CKA_SIGN)])?, at.target(32));
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let (key, target) =
+            (at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_SIGN)])?, at.generate_target_key(32));
         let wrapped = at.wrap(mechanism(CLOUDHSM_AES_GCM), key, target)?;
-        let gmac = Gmac::new(at, key)?;
+        let gmac = GmacEncryptionOracle::new(at, key)?;
         let number = |bytes: &[u8]| u128::from_be_bytes(bytes.try_into().expect("16 bytes"));
         let mut value = Vec::new();
         for (counter, sealed) in (2u32..).zip(wrapped[12..44].chunks(16)) {
@@ -123,8 +128,8 @@ fn gmac_with_wrapping_key_is_blocked() {
         at.assert_key_recovered(target, &value);
         Ok(())
     });
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
-        let key = at.aes(32, &[yes(CKA_WRAP)])?;
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+        let key = at.generate_aes(32, &[yes(CKA_WRAP)])?;
         assert_eq!(at.attribute(key, CKA_SIGN), Ok(vec![CK_FALSE]), "the usage should be off by default");
         at.set(key, CKA_SIGN, true)
     });
@@ -146,8 +151,9 @@ fn oaep_unpad(block: &[u8]) -> Vec<u8> {
 /// CKM_RSA_X_509 signing is raw RSA decryption, so it recovers what the public key wrapped.
 #[test]
 fn raw_rsa_signing_with_wrapping_pair_is_blocked() {
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let (pair, target) = (at.rsa(3072, &[yes(CKA_WRAP)], &[yes(CKA_SIGN)])?, at.target(16));
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let (pair, target) =
+            (at.generate_rsa_pair(3072, &[yes(CKA_WRAP)], &[yes(CKA_SIGN)])?, at.generate_target_key(16));
         let oaep = CK_RSA_PKCS_OAEP_PARAMS {
             hashAlg: CKM_SHA256,
             mgf: CKG_MGF1_SHA256,
@@ -163,15 +169,19 @@ fn raw_rsa_signing_with_wrapping_pair_is_blocked() {
         Ok(())
     });
     // An officer who trusts the public key relies on the private key never signing, now or later.
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
-        let pair = at.rsa(2048, &[yes(CKA_WRAP)], &[])?;
-        assert_eq!(at.attribute(pair.private, CKA_SIGN), Ok(vec![CK_FALSE]), "the usage should be off by default");
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+        let pair = at.generate_rsa_pair(2048, &[yes(CKA_WRAP)], &[])?;
+        assert_eq!(
+            at.attribute(pair.private, CKA_SIGN),
+            Ok(vec![CK_FALSE]),
+            "the usage should be off by default"
+        );
         at.set(pair.private, CKA_SIGN, true)
     });
 }
 
 /// Builds an HKDF-Expand mechanism. Its first output block is the HMAC of `text` followed by the byte 0x01.
-pub fn expand(text: &[u8]) -> CK_MECHANISM {
+pub fn hkdf_expand_mechanism(text: &[u8]) -> CK_MECHANISM {
     let params = CK_HKDF_PARAMS {
         bExtract: CK_FALSE,
         pInfo: leak_copy(text),
@@ -185,34 +195,37 @@ pub fn expand(text: &[u8]) -> CK_MECHANISM {
 /// derivation, the attacker could compute the derived key.
 #[test]
 fn hmac_with_derivation_key_is_blocked() {
-    fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let root = at.secret_for(&[CKA_DERIVE, CKA_SIGN], &[]);
-        let target = at.derive_aes(expand(b"text"), root, 32)?;
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE, CKA_SIGN], &[]);
+        let target = at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)?;
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), root, b"text\x01")?);
         Ok(())
     });
-    fails_unless("loosening", CKR_ATTRIBUTE_READ_ONLY, |at| {
-        let root = at.secret_for(&[CKA_DERIVE, CKA_SIGN], &[no(CKA_VERIFY)]);
+    assert_blocked_unless_allowed("loosening", CKR_ATTRIBUTE_READ_ONLY, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE, CKA_SIGN], &[no(CKA_VERIFY)]);
         let report = at.sign(mechanism(CKM_SHA256_HMAC), root, b"text\x01")?;
         at.set(root, CKA_SIGN, false)?;
-        at.assert_key_recovered(at.derive_aes(expand(b"text"), root, 32)?, &report);
+        at.assert_key_recovered(at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)?, &report);
         Ok(())
     });
     let at = AttackSession::strict();
-    let root = at.secret_for(&[CKA_DERIVE], &[]);
-    at.derive_aes(expand(b"text"), root, 32).expect("a derive-only key should be usable for derivation");
+    let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
+    at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)
+        .expect("a derive-only key should be usable for derivation");
     let only = [CKM_HKDF_DERIVE].map(CK_ULONG::to_ne_bytes).concat();
-    let root = at.secret_for(&[CKA_DERIVE, CKA_SIGN], &[bytes(CKA_ALLOWED_MECHANISMS, &only)]);
-    at.derive_aes(expand(b"text"), root, 32).expect("a key limited to HKDF should be usable for derivation");
+    let root =
+        at.generate_secret_with_usages(&[CKA_DERIVE, CKA_SIGN], &[bytes(CKA_ALLOWED_MECHANISMS, &only)]);
+    at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)
+        .expect("a key limited to HKDF should be usable for derivation");
 }
 
 /// GMAC under an AES base key lets the attacker encrypt any block, which reveals the keys derived from that base key.
 #[test]
 fn gmac_with_aes_derivation_key_is_blocked() {
-    fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let root = at.aes(32, &[yes(CKA_DERIVE), yes(CKA_SIGN)])?;
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let root = at.generate_aes(32, &[yes(CKA_DERIVE), yes(CKA_SIGN)])?;
         let target = at.derive_aes(with_string_data(CKM_AES_ECB_ENCRYPT_DATA, &[5; 16]), root, 16)?;
-        let report = Gmac::new(at, root)?.encrypt(u128::from_be_bytes([5; 16]))?;
+        let report = GmacEncryptionOracle::new(at, root)?.encrypt(u128::from_be_bytes([5; 16]))?;
         at.assert_key_recovered(target, &report.to_be_bytes());
         Ok(())
     });
@@ -223,11 +236,11 @@ fn gmac_with_aes_derivation_key_is_blocked() {
 #[test]
 fn copying_a_key_via_ike_is_blocked() {
     let cut = || ike1_extended(CKM_SHA256_HMAC, None, b"");
-    fails_unless("joined_keys", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[]);
+    assert_blocked_unless_allowed("joined_keys", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let copy = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), number(CKA_VALUE_LEN, 32), yes(CKA_SIGN)];
         let copy = at.module.derive(at.session, cut(), root, &copy)?;
-        let target = at.derive_aes(expand(b"text"), root, 32)?;
+        let target = at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)?;
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), copy, b"text\x01")?);
         Ok(())
     });
@@ -244,24 +257,24 @@ fn signing_with_intermediate_key_is_blocked() {
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), between, b"text\x01")?);
         Ok(())
     };
-    fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
         let extract = with(CKM_HKDF_DERIVE, CK_HKDF_PARAMS { bExpand: CK_FALSE, ..HKDF });
-        let root = at.secret_for(&[CKA_DERIVE], &[]);
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         attack(at, root, kdf(CKM_HKDF_DERIVE, b"text"), (root, extract))
     });
-    fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[number(CKA_VALUE_LEN, 100)]);
-        attack(at, root, expand(b"text"), (root, mechanism(CKM_SHA256_KEY_DERIVATION)))
+    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[number(CKA_VALUE_LEN, 100)]);
+        attack(at, root, hkdf_expand_mechanism(b"text"), (root, mechanism(CKM_SHA256_KEY_DERIVATION)))
     });
     // These derivations compute the same value as HKDF-Extract, by using the HKDF salt as their base key.
     let by_ike = |root| ike1_extended(CKM_SHA256_HMAC, Some(root), b"");
     let by_kdf = |root: CK_OBJECT_HANDLE| {
-        let fields = [iteration_variable(), data(b""), field(CK_SP800_108_KEY_HANDLE, root)];
+        let fields = [iteration_variable(), byte_array_field(b""), field(CK_SP800_108_KEY_HANDLE, root)];
         sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_SHA256_HMAC, &fields, b"")
     };
     for first in [by_ike as fn(_) -> _, by_kdf] {
-        fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
-            let root = at.secret_for(&[CKA_DERIVE], &[]);
+        assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+            let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
             let salt = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
             let salt = [&salt[..], &[bytes(CKA_VALUE, &[0; 32]), yes(CKA_DERIVE)]].concat();
             let salt = at.module.create(at.session, &salt)?;
@@ -275,13 +288,17 @@ fn signing_with_intermediate_key_is_blocked() {
 /// that key, so the prefix leaves the CBC chaining value at zero.
 #[test]
 fn reproducing_ike_key_shortening_is_blocked() {
-    const CANCELS: [u8; 16] =
+    const ZERO_BLOCK_PREIMAGE: [u8; 16] =
         [0x14, 0x0f, 0x0f, 0x10, 0x11, 0xb5, 0x22, 0x3d, 0x79, 0x58, 0x77, 0x17, 0xff, 0xd9, 0xec, 0x3a];
-    fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[]);
+    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let target = at.derive_aes(ike2_prf_plus(CKM_AES_CMAC, None, b"text"), root, 16)?;
         let zeros = at.import_aes(&[0; 16], &[yes(CKA_DERIVE)])?;
-        let fields = [iteration_variable(), data(&CANCELS), field(CK_SP800_108_KEY_HANDLE, root)];
+        let fields = [
+            iteration_variable(),
+            byte_array_field(&ZERO_BLOCK_PREIMAGE),
+            field(CK_SP800_108_KEY_HANDLE, root),
+        ];
         let first = sp800_108(CKM_SP800_108_FEEDBACK_KDF, CKM_AES_CMAC, &fields, b"");
         let signs = [
             number(CKA_KEY_TYPE, CKK_AES),
@@ -300,8 +317,8 @@ fn reproducing_ike_key_shortening_is_blocked() {
 /// further derivation, the shorter one with a guessed byte appended. Equal results confirm the guess.
 #[test]
 fn guessing_bytes_via_longer_derived_key_is_blocked() {
-    fails_unless("loosening", CKR_KEY_SIZE_RANGE, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[]);
+    assert_blocked_unless_allowed("loosening", CKR_KEY_SIZE_RANGE, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let stream = || kdf(CKM_HKDF_DERIVE, b"text");
         let derive = |by, from, length, more: &[Attribute]| {
             let own =
@@ -309,14 +326,14 @@ fn guessing_bytes_via_longer_derived_key_is_blocked() {
             at.module.derive(at.session, by, from, &[&own[..], more].concat())
         };
         let (short, long) = (derive(stream(), root, 16, &[])?, derive(stream(), root, 17, &[])?);
-        let own = at.secret_for(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
+        let own = at.generate_secret_with_usages(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
         let report = |seed, guess: &[u8]| {
             let made = derive(ike2_prf_plus(CKM_SHA256_HMAC, Some(seed), guess), own, 32, &[])?;
             at.attribute(made, CKA_CHECK_VALUE)
         };
         let whole = report(long, b"")?;
         let found = (0..=255).find(|guess| report(short, &[*guess]).as_ref() == Ok(&whole));
-        let value = at.module.derived_value(at.session, stream(), root, 17)?;
+        let value = at.module.derive_secret_value(at.session, stream(), root, 17)?;
         assert_eq!(found, value.last().copied());
         Ok(())
     });
@@ -326,18 +343,19 @@ fn guessing_bytes_via_longer_derived_key_is_blocked() {
 /// wrapped, and unwrapped as a signing key.
 #[test]
 fn wrapping_intermediate_key_is_blocked() {
-    fails_unless("loosening", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[]);
+    assert_blocked_unless_allowed("loosening", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let target = at.derive_aes(kdf(CKM_HKDF_DERIVE, b"text"), root, 32)?;
         let imposed = [yes(CKA_EXTRACTABLE)];
         let inner = template(&imposed);
         let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
-        let own = [bytes(CKA_VALUE, &[0; 32]), yes(CKA_DERIVE), nested(CKA_DERIVE_TEMPLATE, &inner)];
+        let own =
+            [bytes(CKA_VALUE, &[0; 32]), yes(CKA_DERIVE), template_attribute(CKA_DERIVE_TEMPLATE, &inner)];
         let salt = at.module.create(at.session, &[&generic[..], &own].concat())?;
         let first =
             CK_HKDF_PARAMS { bExpand: CK_FALSE, ulSaltType: CKF_HKDF_SALT_KEY, hSaltKey: salt, ..HKDF };
         let between = at.module.derive(at.session, with(CKM_HKDF_DERIVE, first), root, &generic)?;
-        let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let outer = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let wrapped = at.wrap(mechanism(CKM_AES_KEY_WRAP_KWP), outer, between)?;
         let signs = [&generic[..], &[yes(CKA_SIGN)]].concat();
         let again = at.unwrap(mechanism(CKM_AES_KEY_WRAP_KWP), outer, &wrapped, &signs)?;
@@ -350,10 +368,10 @@ fn wrapping_intermediate_key_is_blocked() {
 #[test]
 fn unwrapping_derivation_key_as_signing_key_is_blocked() {
     let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
-    fails_unless("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let root = at.secret_for(&[CKA_DERIVE], &[yes(CKA_EXTRACTABLE)]);
-        let target = at.derive_aes(expand(b"text"), root, 32)?;
-        let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+    assert_blocked_unless_allowed("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[yes(CKA_EXTRACTABLE)]);
+        let target = at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)?;
+        let outer = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let wrapped = at.wrap(kwp(), outer, root)?;
         let class = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let again = at.unwrap(kwp(), outer, &wrapped, &[&class[..], &[yes(CKA_SIGN)]].concat())?;
@@ -365,17 +383,19 @@ fn unwrapping_derivation_key_as_signing_key_is_blocked() {
 /// A sensitive key is used as an input to the derivation of a readable one.
 #[test]
 fn leaking_key_via_derivation_parameter_is_blocked() {
-    let own = |at: &AttackSession| at.secret_for(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
-    fails_unless("loosening", CKR_KEY_SIZE_RANGE, |at| {
-        let target = at.secret_for(&[CKA_DERIVE], &[]);
+    let own = |at: &AttackSession| {
+        at.generate_secret_with_usages(&[CKA_DERIVE], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])
+    };
+    assert_blocked_unless_allowed("loosening", CKR_KEY_SIZE_RANGE, |at| {
+        let target = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let short = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), number(CKA_VALUE_LEN, 1)];
         at.module
             .derive(at.session, ike2_prf_plus(CKM_SHA256_HMAC, Some(target), b""), own(at), &short)
             .map(drop)
     });
     // If the key is used as the HKDF salt, the output is an HMAC under that key of data that the attacker knows.
-    fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let salt = at.secret_for(&[CKA_DERIVE], &[]);
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let salt = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let params =
             CK_HKDF_PARAMS { bExpand: CK_FALSE, ulSaltType: CKF_HKDF_SALT_KEY, hSaltKey: salt, ..HKDF };
         at.module.derive(at.session, with(CKM_HKDF_DATA, params), own(at), &[]).map(drop)
@@ -384,7 +404,8 @@ fn leaking_key_via_derivation_parameter_is_blocked() {
     let at = AttackSession::strict();
     let imposed = [no(CKA_EXTRACTABLE)];
     let inner = template(&imposed);
-    let seed = at.secret_for(&[CKA_DERIVE], &[nested(CKA_DERIVE_TEMPLATE, &inner)]);
+    let seed =
+        at.generate_secret_with_usages(&[CKA_DERIVE], &[template_attribute(CKA_DERIVE_TEMPLATE, &inner)]);
     let leaves = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let made =
         at.module.derive(at.session, ike2_prf_plus(CKM_SHA256_HMAC, Some(seed), b""), own(&at), &leaves);

@@ -1,7 +1,7 @@
 //! Padding oracle attacks: Vaudenay 2002, Bleichenbacher 1998, Manger 2001, and Bardou et al. 2012, who used
 //! C_UnwrapKey as the oracle. The Marvin timing attack is covered by `ci/timing`.
 
-use super::{AttackSession, fails_unless};
+use super::{AttackSession, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::keys::{KeyPairHandles, bytes, number, yes};
@@ -15,8 +15,8 @@ const SECRET: [u8; 20] = *b"\x8ea secret of twenty.";
 #[test]
 fn cbc_padding_oracle_is_blocked() {
     let pad = |iv: [u8; 16]| with(CKM_AES_CBC_PAD, iv);
-    fails_unless("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
-        let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+    assert_blocked_unless_allowed("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
+        let key = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
         let target = [&generic[..], &[bytes(CKA_VALUE, &SECRET), yes(CKA_EXTRACTABLE)]].concat();
         let wrapped = at.wrap(pad([3; 16]), key, at.module.create(at.session, &target)?)?;
@@ -35,15 +35,15 @@ fn cbc_padding_oracle_is_blocked() {
 }
 
 /// An RSA key pair, with helpers that encrypt chosen blocks under its public key.
-struct Rsa<'a> {
+struct RsaOracleProbe<'a> {
     at: &'a AttackSession,
     pair: KeyPairHandles,
 }
 
-impl Rsa<'_> {
-    fn new<'a>(at: &'a AttackSession, private: &[CK_ATTRIBUTE_TYPE]) -> Rsa<'a> {
+impl RsaOracleProbe<'_> {
+    fn new<'a>(at: &'a AttackSession, private: &[CK_ATTRIBUTE_TYPE]) -> RsaOracleProbe<'a> {
         let private: Vec<_> = private.iter().copied().map(yes).collect();
-        Rsa { at, pair: at.rsa(2048, &[], &private).expect("a pair") }
+        RsaOracleProbe { at, pair: at.generate_rsa_pair(2048, &[], &private).expect("a pair") }
     }
 
     fn encrypt_raw(&self, block: &[u8]) -> Vec<u8> {
@@ -68,11 +68,11 @@ impl Rsa<'_> {
 
 /// Returns a block with valid PKCS#1 v1.5 padding (00 02, padding, 00, data), and a block for each kind of invalid
 /// padding.
-fn blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
+fn build_pkcs1_test_blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
     let good = [&[0, 2][..], &vec![0xaa; 253 - data.len()], &[0], data].concat();
-    let changed = |place: usize, byte: u8| {
+    let changed = |index: usize, byte: u8| {
         let mut block = good.clone();
-        block[place] = byte;
+        block[index] = byte;
         block
     };
     let no_end: Vec<u8> = good.iter().enumerate().map(|(n, b)| if n > 1 { b | 1 } else { *b }).collect();
@@ -83,8 +83,8 @@ fn blocks(data: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
 #[test]
 fn pkcs1_has_no_padding_oracle() {
     let at = AttackSession::strict();
-    let rsa = Rsa::new(&at, &[CKA_DECRYPT]);
-    let (good, bad) = blocks(&[7; 16]);
+    let rsa = RsaOracleProbe::new(&at, &[CKA_DECRYPT]);
+    let (good, bad) = build_pkcs1_test_blocks(&[7; 16]);
     assert_eq!(rsa.decrypt(CKM_RSA_PKCS, &good), Ok(vec![7; 16]));
     for block in &bad {
         let opened = rsa.decrypt(CKM_RSA_PKCS, block).expect("invalid padding must not cause an error");
@@ -98,20 +98,20 @@ fn pkcs1_has_no_padding_oracle() {
         assert_eq!(rsa.decrypt_into(length, block), CKR_OK);
         assert!(length == 0 || rsa.decrypt_into(length - 1, block) == CKR_BUFFER_TOO_SMALL);
     }
-    let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
-    let unwrap = |at: &AttackSession, rsa: &Rsa<'_>, block: &[u8]| {
+    let rsa = RsaOracleProbe::new(&at, &[CKA_UNWRAP]);
+    let unwrap = |at: &AttackSession, rsa: &RsaOracleProbe<'_>, block: &[u8]| {
         let key = at.unwrap_aes(mechanism(CKM_RSA_PKCS), rsa.pair.private, &rsa.encrypt_raw(block), &[])?;
         Ok((at.attribute(key, CKA_VALUE_LEN)?, at.attribute(key, CKA_CHECK_VALUE)?))
     };
     assert_eq!(unwrap(&at, &rsa, &good), Err(CKR_MECHANISM_INVALID));
     // With `unauthenticated_wrap`, unwrapping is allowed but is still not an oracle: neither invalid padding nor a
     // wrong key length causes an error.
-    let at = AttackSession::with("unauthenticated_wrap");
-    let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
+    let at = AttackSession::with_switch("unauthenticated_wrap");
+    let rsa = RsaOracleProbe::new(&at, &[CKA_UNWRAP]);
     let sixteen = 16 as CK_ULONG;
     let taken = unwrap(&at, &rsa, &good).expect("valid input should be accepted");
     assert_eq!(taken.0, sixteen.to_ne_bytes());
-    let wrong_length = blocks(&[7; 17]).0;
+    let wrong_length = build_pkcs1_test_blocks(&[7; 17]).0;
     for block in bad.iter().chain([&wrong_length]) {
         let opened = unwrap(&at, &rsa, block).expect("invalid padding or length must not cause an error");
         assert_eq!(unwrap(&at, &rsa, block), Ok(opened.clone()));
@@ -124,18 +124,18 @@ fn pkcs1_has_no_padding_oracle() {
 #[test]
 fn oaep_has_no_padding_oracle() {
     let at = AttackSession::strict();
-    let rsa = Rsa::new(&at, &[CKA_DECRYPT]);
+    let rsa = RsaOracleProbe::new(&at, &[CKA_DECRYPT]);
     let mut blocks: Vec<Vec<u8>> = (0..8).map(|n| vec![n; 256]).collect();
     blocks.push([&[0][..], &[0xff; 255]].concat());
     for block in &blocks {
         let refused = rsa.decrypt(CKM_RSA_PKCS_OAEP, block);
         assert_eq!(refused, Err(CKR_ENCRYPTED_DATA_INVALID), "{:#x}", block[0]);
     }
-    let rsa = Rsa::new(&at, &[CKA_UNWRAP]);
+    let rsa = RsaOracleProbe::new(&at, &[CKA_UNWRAP]);
     for block in &blocks {
-        let encrypt_raw = rsa.encrypt_raw(block);
-        let whole = [&encrypt_raw[..], &[1; 40]].concat();
-        for (kind, wrapped) in [(CKM_RSA_PKCS_OAEP, &encrypt_raw), (CKM_RSA_AES_KEY_WRAP, &whole)] {
+        let ciphertext = rsa.encrypt_raw(block);
+        let whole = [&ciphertext[..], &[1; 40]].concat();
+        for (kind, wrapped) in [(CKM_RSA_PKCS_OAEP, &ciphertext), (CKM_RSA_AES_KEY_WRAP, &whole)] {
             let refused = at.unwrap_aes(mechanism(kind), rsa.pair.private, wrapped, &[]);
             assert_eq!(refused, Err(CKR_WRAPPED_KEY_INVALID), "{kind:#x} {:#x}", block[0]);
         }

@@ -1,12 +1,14 @@
 //! Attacks with invalid keys: points off the curve, mismatched key pairs, and deliberately weak RSA keys.
 
-use super::{AttackSession, fails_unless};
+use super::{AttackSession, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh;
-use pkcs11_tests::keys::{Attribute, ED448, ED25519, P256, RSA_PARTS, X448, X25519, bytes, no, number, yes};
+use pkcs11_tests::keys::{
+    Attribute, ED448, ED25519, P256, RSA_KEY_COMPONENTS, X448, X25519, bytes, no, number, yes,
+};
 use pkcs11_tests::vectors;
 
-fn public(key_type: CK_KEY_TYPE, params: &[u8], point: &[u8]) -> Vec<Attribute> {
+fn ec_public_key_template(key_type: CK_KEY_TYPE, params: &[u8], point: &[u8]) -> Vec<Attribute> {
     let class = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, key_type)];
     let length = if point.len() < 0x80 { vec![point.len() as u8] } else { vec![0x81, point.len() as u8] };
     let octets = [&[4][..], &length, point].concat();
@@ -18,7 +20,7 @@ fn public(key_type: CK_KEY_TYPE, params: &[u8], point: &[u8]) -> Vec<Attribute> 
 #[test]
 fn points_off_the_curve_are_rejected() {
     let at = AttackSession::strict();
-    let pair = at.module.ec(at.session, P256);
+    let pair = at.module.generate_ec_pair(at.session, P256);
     let good = at.attribute(pair.public, CKA_EC_POINT).expect("point")[2..].to_vec();
     let mut off = good.clone();
     off[64] ^= 1;
@@ -26,22 +28,26 @@ fn points_off_the_curve_are_rejected() {
     // the field.
     let wrong = [off, vec![0], [&[4][..], &[0; 64]].concat(), vec![4; 97], [&[4][..], &[0xff; 64]].concat()];
     for point in &wrong {
-        let taken = at.module.create(at.session, &public(CKK_EC, P256, point));
+        let taken = at.module.create(at.session, &ec_public_key_template(CKK_EC, P256, point));
         assert_eq!(taken, Err(CKR_ATTRIBUTE_VALUE_INVALID), "{} bytes", point.len());
         let with = ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", point);
-        let derived = at.module.derived_value(at.session, with, pair.private, 32);
+        let derived = at.module.derive_secret_value(at.session, with, pair.private, 32);
         assert_eq!(derived, Err(CKR_MECHANISM_PARAM_INVALID), "{} bytes", point.len());
     }
-    at.module.create(at.session, &public(CKK_EC, P256, &good)).expect("valid input should be accepted");
+    at.module
+        .create(at.session, &ec_public_key_template(CKK_EC, P256, &good))
+        .expect("valid input should be accepted");
     let with = ecdh(CKM_ECDH1_DERIVE, CKD_NULL, b"", &good);
-    at.module.derived_value(at.session, with, pair.private, 32).expect("valid input should be accepted");
+    at.module
+        .derive_secret_value(at.session, with, pair.private, 32)
+        .expect("valid input should be accepted");
 }
 
 /// RFC 7748 §6.1, Chalkias and others 2020: with points of small order, agreements and signatures prove nothing.
 #[test]
 fn small_order_points_are_rejected() {
     let at = AttackSession::strict();
-    let one = |length| (0..length).map(|place| u8::from(place == 0)).collect::<Vec<u8>>();
+    let one = |length| (0..length).map(|index| u8::from(index == 0)).collect::<Vec<u8>>();
     for (key_type, params, small) in [
         (CKK_EC_MONTGOMERY, X25519, vec![0; 32]),
         (CKK_EC_MONTGOMERY, X25519, one(32)),
@@ -50,12 +56,14 @@ fn small_order_points_are_rejected() {
         (CKK_EC_EDWARDS, ED25519, one(32)),
         (CKK_EC_EDWARDS, ED448, one(57)),
     ] {
-        let taken = at.module.create(at.session, &public(key_type, params, &small));
+        let taken = at.module.create(at.session, &ec_public_key_template(key_type, params, &small));
         assert_eq!(taken, Err(CKR_ATTRIBUTE_VALUE_INVALID), "{key_type}");
     }
-    let pair = at.module.x25519(at.session);
+    let pair = at.module.generate_x25519_pair(at.session);
     let own = at.attribute(pair.public, CKA_EC_POINT).expect("point")[2..].to_vec();
-    at.module.create(at.session, &public(CKK_EC_MONTGOMERY, X25519, &own)).expect("valid input should be accepted");
+    at.module
+        .create(at.session, &ec_public_key_template(CKK_EC_MONTGOMERY, X25519, &own))
+        .expect("valid input should be accepted");
 }
 
 /// Small-subgroup attacks (Lim and Lee 1997, van Oorschot and Wiener 1996) use a public value of small order, or a
@@ -70,7 +78,7 @@ fn dh_small_subgroup_values_are_rejected() {
     };
     let mut minus_one = prime.clone();
     minus_one[255] -= 1;
-    let pair = at.module.dh(at.session);
+    let pair = at.module.generate_dh_pair(at.session);
     for small in [&[0][..], &[1], &minus_one, &prime] {
         assert_eq!(create(&prime, &[2], small), Err(CKR_ATTRIBUTE_VALUE_INVALID));
         let with = CK_MECHANISM {
@@ -78,7 +86,7 @@ fn dh_small_subgroup_values_are_rejected() {
             pParameter: small.as_ptr().cast_mut().cast(),
             ulParameterLen: small.len() as CK_ULONG,
         };
-        let derived = at.module.derived_value(at.session, with, pair.private, 32);
+        let derived = at.module.derive_secret_value(at.session, with, pair.private, 32);
         assert_eq!(derived, Err(CKR_MECHANISM_PARAM_INVALID));
     }
     let good = at.attribute(pair.public, CKA_VALUE).expect("a value");
@@ -88,10 +96,13 @@ fn dh_small_subgroup_values_are_rejected() {
 }
 
 /// Generates a non-sensitive RSA key pair and returns all its components.
-fn parts(at: &AttackSession) -> Vec<Attribute> {
+fn generate_rsa_components(at: &AttackSession) -> Vec<Attribute> {
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
-    let pair = at.rsa(2048, &[], &open).expect("a pair");
-    RSA_PARTS.iter().map(|kind| bytes(*kind, &at.attribute(pair.private, *kind).expect("a part"))).collect()
+    let pair = at.generate_rsa_pair(2048, &[], &open).expect("a pair");
+    RSA_KEY_COMPONENTS
+        .iter()
+        .map(|kind| bytes(*kind, &at.attribute(pair.private, *kind).expect("a part")))
+        .collect()
 }
 
 /// Clulow 2003, and Boneh, DeMillo, Lipton 1997: if one part of a private key is wrong, a signature reveals the
@@ -99,20 +110,23 @@ fn parts(at: &AttackSession) -> Vec<Attribute> {
 #[test]
 fn inconsistent_private_keys_are_rejected() {
     let at = AttackSession::strict();
-    let (own, other) = (parts(&at), parts(&at));
+    let (own, other) = (generate_rsa_components(&at), generate_rsa_components(&at));
     let class = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
     let create = |parts: &[Attribute]| at.module.create(at.session, &[&class[..], parts].concat());
     create(&own).expect("valid input should be accepted");
-    for (place, kind) in RSA_PARTS.iter().enumerate().filter(|(_, kind)| **kind != CKA_PUBLIC_EXPONENT) {
+    for (index, kind) in
+        RSA_KEY_COMPONENTS.iter().enumerate().filter(|(_, kind)| **kind != CKA_PUBLIC_EXPONENT)
+    {
         let mut mixed = own.clone();
-        mixed[place] = other[place].clone();
+        mixed[index] = other[index].clone();
         assert_eq!(create(&mixed), Err(CKR_ATTRIBUTE_VALUE_INVALID), "{kind:#x}");
         let mut altered = own.clone();
-        *altered[place].bytes.last_mut().expect("a byte") ^= 1;
+        *altered[index].bytes.last_mut().expect("a byte") ^= 1;
         assert_eq!(create(&altered), Err(CKR_ATTRIBUTE_VALUE_INVALID), "{kind:#x}");
     }
     // Combine a private value with the public point of a different key pair.
-    let (one, two) = (at.module.ec(at.session, P256), at.module.ec(at.session, P256));
+    let (one, two) =
+        (at.module.generate_ec_pair(at.session, P256), at.module.generate_ec_pair(at.session, P256));
     let point = at.attribute(two.public, CKA_EC_POINT).expect("point");
     let secret =
         [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_EC), bytes(CKA_EC_PARAMS, P256)];
@@ -124,7 +138,7 @@ fn inconsistent_private_keys_are_rejected() {
     assert_eq!(at.attribute(one.private, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
 }
 
-fn rsa_public(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<Attribute> {
+fn rsa_public_key_template(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<Attribute> {
     let class = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
     let numbers = [bytes(CKA_MODULUS, modulus), bytes(CKA_PUBLIC_EXPONENT, exponent)];
     let wraps = if wraps { vec![yes(CKA_WRAP)] } else { vec![] };
@@ -135,48 +149,50 @@ fn rsa_public(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<Attribute> {
 /// of switches.
 #[test]
 fn weak_rsa_keys_are_rejected() {
-    fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
-        at.rsa(2048, &[bytes(CKA_PUBLIC_EXPONENT, &[3])], &[]).map(drop)
+    assert_blocked_unless_allowed("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
+        at.generate_rsa_pair(2048, &[bytes(CKA_PUBLIC_EXPONENT, &[3])], &[]).map(drop)
     });
     let modulus = {
         let at = AttackSession::strict();
-        let pair = at.rsa(2048, &[], &[]).expect("a pair");
+        let pair = at.generate_rsa_pair(2048, &[], &[]).expect("a pair");
         at.attribute(pair.public, CKA_MODULUS).expect("modulus")
     };
-    fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
-        at.module.create(at.session, &rsa_public(&modulus, &[3], true)).map(drop)
+    assert_blocked_unless_allowed("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
+        at.module.create(at.session, &rsa_public_key_template(&modulus, &[3], true)).map(drop)
     });
     // Build a modulus with the ROCA fingerprint: it is a power of 65537 modulo the product of these small primes.
     let product =
         [11u128, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157].iter().product();
-    let pattern = roca(product);
-    fails_unless("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
-        at.module.create(at.session, &rsa_public(&pattern, &[1, 0, 1], true)).map(drop)
+    let pattern = build_roca_modulus(product);
+    assert_blocked_unless_allowed("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
+        at.module.create(at.session, &rsa_public_key_template(&pattern, &[1, 0, 1], true)).map(drop)
     });
     let mut even = modulus.clone();
     even[255] &= 0xfe;
-    for at in [AttackSession::strict(), AttackSession::with("weak_rsa_keys")] {
+    for at in [AttackSession::strict(), AttackSession::with_switch("weak_rsa_keys")] {
         for (modulus, exponent) in
             [(&even, &[1, 0, 1][..]), (&modulus, &[1]), (&modulus, &[4]), (&modulus, &[0])]
         {
-            let taken = at.module.create(at.session, &rsa_public(modulus, exponent, true));
+            let taken = at.module.create(at.session, &rsa_public_key_template(modulus, exponent, true));
             assert_eq!(taken, Err(CKR_ATTRIBUTE_VALUE_INVALID), "exponent {exponent:?}");
         }
         // A public key with a weak exponent may still verify old signatures.
-        at.module.create(at.session, &rsa_public(&modulus, &[3], false)).expect("a weak key should be accepted for verification only");
+        at.module
+            .create(at.session, &rsa_public_key_template(&modulus, &[3], false))
+            .expect("a weak key should be accepted for verification only");
     }
 }
 
 /// Returns an odd 2048-bit number that is 1 modulo `product`, computed as `product * 2^shift + 1`.
-fn roca(product: u128) -> Vec<u8> {
+fn build_roca_modulus(product: u128) -> Vec<u8> {
     let mut number = vec![0; 256];
     let shift = 2048 - (128 - product.leading_zeros()) as usize;
     let (bytes, bits) = (shift / 8, shift % 8);
     let mut carry = 0u32;
-    for place in 0..17 {
-        let byte = if place < 16 { product.to_le_bytes()[place] } else { 0 };
+    for index in 0..17 {
+        let byte = if index < 16 { product.to_le_bytes()[index] } else { 0 };
         let shifted = u32::from(byte) << bits | carry;
-        if let Some(at) = 255usize.checked_sub(bytes + place) {
+        if let Some(at) = 255usize.checked_sub(bytes + index) {
             number[at] = shifted as u8;
         }
         carry = shifted >> 8;

@@ -1,15 +1,15 @@
 //! Attacks that create a less protected copy of a key, or extract a key piece by piece.
 
-use super::{AttackSession, fails_unless};
+use super::{AttackSession, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::{kdf, with_string_data};
-use pkcs11_tests::keys::{Attribute, bytes, nested, no, number, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::tls::{key_block, key_block_output};
+use pkcs11_tests::tls::{key_block_mechanism, key_block_output};
 use pkcs11_tests::{Result, call, check};
 use std::ptr::{null_mut, read};
 
-fn base(at: &AttackSession, length: CK_ULONG, more: &[Attribute]) -> CK_OBJECT_HANDLE {
+fn generate_base_key(at: &AttackSession, length: CK_ULONG, more: &[Attribute]) -> CK_OBJECT_HANDLE {
     let attributes = [&[number(CKA_VALUE_LEN, length), yes(CKA_DERIVE)], more].concat();
     at.module.generate(at.session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a base key")
 }
@@ -17,8 +17,9 @@ fn base(at: &AttackSession, length: CK_ULONG, more: &[Attribute]) -> CK_OBJECT_H
 /// Bortolozzo and others 2010: a sensitive key is wrapped, and unwrapped as one that can be read.
 #[test]
 fn unwrapping_as_non_sensitive_is_blocked() {
-    fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
-        let (key, target) = (at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?, at.target(32));
+    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let (key, target) =
+            (at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?, at.generate_target_key(32));
         let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
         let wrapped = at.wrap(kwp(), key, target)?;
         let open = at.unwrap_aes(kwp(), key, &wrapped, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
@@ -31,8 +32,8 @@ fn unwrapping_as_non_sensitive_is_blocked() {
 #[test]
 fn set_and_copy_cannot_weaken_protection() {
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
-    for at in [AttackSession::strict(), AttackSession::with("loosening")] {
-        let key = at.aes(32, &kept).expect("a key");
+    for at in [AttackSession::strict(), AttackSession::with_switch("loosening")] {
+        let key = at.generate_aes(32, &kept).expect("a key");
         for (kind, value) in [(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)]
         {
             assert_eq!(at.set(key, kind, value), Err(CKR_ATTRIBUTE_READ_ONLY), "{kind:#x}");
@@ -51,9 +52,9 @@ fn imported_keys_are_never_always_sensitive() {
     let at = AttackSession::strict();
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE)];
     let imported = at.import_aes(&[7; 32], &kept).expect("imported");
-    let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
+    let key = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
     let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
-    let wrapped = at.wrap(kwp(), key, at.target(32)).expect("wrapped");
+    let wrapped = at.wrap(kwp(), key, at.generate_target_key(32)).expect("wrapped");
     let unwrapped = at.unwrap_aes(kwp(), key, &wrapped, &kept).expect("unwrapped");
     let with = kdf(CKM_HKDF_DERIVE, b"text");
     let secret = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
@@ -71,7 +72,7 @@ fn imported_keys_are_never_always_sensitive() {
         let again = at.import_aes(&[7; 32], &[yes(kind)]);
         assert_eq!(again, Err(CKR_ATTRIBUTE_READ_ONLY), "{kind:#x}");
     }
-    let own = derive(base(&at, 32, &[]));
+    let own = derive(generate_base_key(&at, 32, &[]));
     assert_eq!(at.attribute(own, CKA_ALWAYS_SENSITIVE), Ok(vec![CK_TRUE]));
 }
 
@@ -80,23 +81,23 @@ fn imported_keys_are_never_always_sensitive() {
 #[test]
 fn deriving_a_readable_duplicate_is_blocked() {
     let derive = || kdf(CKM_HKDF_DERIVE, b"text");
-    fails_unless("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
-        let base = base(at, 32, &[]);
+    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+        let base = generate_base_key(at, 32, &[]);
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
         let target = at.module.derive(at.session, derive(), base, &aes)?;
-        at.assert_key_recovered(target, &at.module.derived_value(at.session, derive(), base, 32)?);
+        at.assert_key_recovered(target, &at.module.derive_secret_value(at.session, derive(), base, 32)?);
         Ok(())
     });
-    fails_unless("loosening", CKR_KEY_SIZE_RANGE, |at| {
-        let base = base(at, 32, &[]);
+    assert_blocked_unless_allowed("loosening", CKR_KEY_SIZE_RANGE, |at| {
+        let base = generate_base_key(at, 32, &[]);
         let short = at.module.derive(at.session, derive(), base, &[number(CKA_VALUE_LEN, 1)])?;
         let check_value = at.attribute(short, CKA_CHECK_VALUE)?;
         let first = (0..=255u8).find(|byte| sha1(at, &[*byte])[..3] == check_value);
         assert!(first.is_some(), "the check value should reveal the key's first byte");
         Ok(())
     });
-    fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let base = base(at, 32, &[]);
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let base = generate_base_key(at, 32, &[]);
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
         let target = at.module.derive(at.session, derive(), base, &aes)?;
         let data = kdf(CKM_HKDF_DATA, b"text");
@@ -107,9 +108,10 @@ fn deriving_a_readable_duplicate_is_blocked() {
     // A derived key may be extractable even if its base key is not, but then only a trusted key can wrap it.
     let at = AttackSession::strict();
     let leaves = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
-    let made = at.module.derive(at.session, derive(), base(&at, 32, &[]), &leaves).expect("a key");
+    let made =
+        at.module.derive(at.session, derive(), generate_base_key(&at, 32, &[]), &leaves).expect("a key");
     assert_eq!(at.attribute(made, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_TRUE]));
-    let free = base(&at, 32, &[yes(CKA_EXTRACTABLE)]);
+    let free = generate_base_key(&at, 32, &[yes(CKA_EXTRACTABLE)]);
     let made = at.module.derive(at.session, derive(), free, &leaves).expect("a key");
     assert_eq!(at.attribute(made, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_FALSE]));
 }
@@ -125,14 +127,15 @@ fn sha1(at: &AttackSession, data: &[u8]) -> Vec<u8> {
 /// Clulow 2003: a key is read in pieces so short that each one's check value reveals it.
 #[test]
 fn bytewise_key_extraction_is_blocked() {
-    fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
-        let target = base(at, 16, &[]);
+    assert_blocked_unless_allowed("joined_keys", CKR_MECHANISM_INVALID, |at| {
+        let target = generate_base_key(at, 16, &[]);
         let table: Vec<Vec<u8>> = (0..=255u8).map(|byte| sha1(at, &[byte])[..3].to_vec()).collect();
-        let byte = |place: usize| -> Result<u8> {
-            let from = with(CKM_EXTRACT_KEY_FROM_KEY, 8 * place as CK_ULONG);
+        let byte = |index: usize| -> Result<u8> {
+            let from = with(CKM_EXTRACT_KEY_FROM_KEY, 8 * index as CK_ULONG);
             let piece = at.module.derive(at.session, from, target, &[number(CKA_VALUE_LEN, 1)])?;
             let check_value = at.attribute(piece, CKA_CHECK_VALUE)?;
-            Ok(table.iter().position(|one| *one == check_value).expect("a byte that matches the check value") as u8)
+            Ok(table.iter().position(|one| *one == check_value).expect("a byte that matches the check value")
+                as u8)
         };
         let value = (0..16).map(byte).collect::<Result<Vec<_>>>()?;
         assert_eq!(sha1(at, &value)[..3], at.attribute(target, CKA_CHECK_VALUE)?[..]);
@@ -144,8 +147,8 @@ fn bytewise_key_extraction_is_blocked() {
 /// key with known bytes creates a key of which only a short part is unknown.
 #[test]
 fn related_key_derivation_is_blocked() {
-    fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
-        let target = base(at, 32, &[]);
+    assert_blocked_unless_allowed("joined_keys", CKR_MECHANISM_INVALID, |at| {
+        let target = generate_base_key(at, 32, &[]);
         let xor = |from, data: &[u8]| {
             let aes = [number(CKA_KEY_TYPE, CKK_GENERIC_SECRET), yes(CKA_DERIVE)];
             at.module.derive(at.session, with_string_data(CKM_XOR_BASE_AND_DATA, data), from, &aes)
@@ -153,17 +156,21 @@ fn related_key_derivation_is_blocked() {
         let related = xor(target, &[1; 32])?;
         let check_value = |key| at.attribute(key, CKA_CHECK_VALUE);
         assert_ne!(check_value(related)?, check_value(target)?);
-        assert_eq!(check_value(xor(related, &[1; 32])?)?, check_value(target)?, "a second XOR should restore the original key");
+        assert_eq!(
+            check_value(xor(related, &[1; 32])?)?,
+            check_value(target)?,
+            "a second XOR should restore the original key"
+        );
         Ok(())
     });
     for kind in [CKM_CONCATENATE_BASE_AND_DATA, CKM_CONCATENATE_DATA_AND_BASE] {
-        fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
-            let target = base(at, 32, &[]);
+        assert_blocked_unless_allowed("joined_keys", CKR_MECHANISM_INVALID, |at| {
+            let target = generate_base_key(at, 32, &[]);
             at.module.derive(at.session, with_string_data(kind, &[0; 32]), target, &[]).map(drop)
         });
     }
-    fails_unless("joined_keys", CKR_MECHANISM_INVALID, |at| {
-        let (target, other) = (base(at, 32, &[]), base(at, 32, &[]));
+    assert_blocked_unless_allowed("joined_keys", CKR_MECHANISM_INVALID, |at| {
+        let (target, other) = (generate_base_key(at, 32, &[]), generate_base_key(at, 32, &[]));
         at.module.derive(at.session, with(CKM_CONCATENATE_BASE_AND_KEY, other), target, &[]).map(drop)
     });
 }
@@ -171,7 +178,7 @@ fn related_key_derivation_is_blocked() {
 /// If a key is derived by encrypting data, anyone who may encrypt with the base key can compute the derived key.
 #[test]
 fn recomputing_derived_key_by_encryption_is_blocked() {
-    fails_unless("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
         let uses = [number(CKA_VALUE_LEN, 32), yes(CKA_DERIVE), yes(CKA_ENCRYPT)];
         let base = at.module.generate(at.session, CKM_AES_KEY_GEN, &uses)?;
         let aes = [number(CKA_KEY_TYPE, CKK_AES), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT)];
@@ -191,10 +198,11 @@ fn recomputing_derived_key_by_encryption_is_blocked() {
 /// earlier keys as IVs.
 #[test]
 fn leaking_tls_keys_as_ivs_is_blocked() {
-    fails_unless("tls_vectors", CKR_MECHANISM_INVALID, |at| {
-        let (randoms, master, out) = ((&[1; 32], &[2; 32]), base(at, 48, &[]), key_block_output());
+    assert_blocked_unless_allowed("tls_vectors", CKR_MECHANISM_INVALID, |at| {
+        let (randoms, master, out) =
+            ((&[1; 32], &[2; 32]), generate_base_key(at, 48, &[]), key_block_output());
         let derive = |kind, sizes, attributes: &[Attribute]| -> Result<CK_SSL3_KEY_MAT_OUT> {
-            let (mut with, mut list) = (key_block(kind, randoms, sizes, out), template(attributes));
+            let (mut with, mut list) = (key_block_mechanism(kind, randoms, sizes, out), template(attributes));
             let (list, count) = (list.as_mut_ptr(), list.len() as CK_ULONG);
             check(call!(at.module, C_DeriveKey, at.session, &mut with, master, list, count, null_mut()))?;
             // SAFETY: `out` points to a valid structure, into which the module has written the key handles.
@@ -216,19 +224,19 @@ fn leaking_tls_keys_as_ivs_is_blocked() {
 /// Triple DES has 64-bit blocks, which exposes it to Sweet32 (Bhargavan and Leurent 2016).
 #[test]
 fn triple_des_is_disabled_by_default() {
-    fails_unless("triple_des", CKR_MECHANISM_INVALID, |at| {
+    assert_blocked_unless_allowed("triple_des", CKR_MECHANISM_INVALID, |at| {
         let key = at.module.generate(at.session, CKM_DES3_KEY_GEN, &[])?;
         let sealed = at.encrypt(mechanism(CKM_DES3_CBC_PAD), key, b"text")?;
         assert_eq!(at.decrypt(mechanism(CKM_DES3_CBC_PAD), key, &sealed)?, b"text");
         Ok(())
     });
-    fails_unless("triple_des", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
+    assert_blocked_unless_allowed("triple_des", CKR_ATTRIBUTE_VALUE_INVALID, |at| {
         let value: Vec<u8> = (1..=24).collect();
         let key =
             [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_DES3), bytes(CKA_VALUE, &value)];
         at.module.create(at.session, &key).map(drop)
     });
-    let at = AttackSession::with("triple_des");
+    let at = AttackSession::with_switch("triple_des");
     let single =
         [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_DES3), bytes(CKA_VALUE, &[1; 24])];
     assert_eq!(at.module.create(at.session, &single), Err(CKR_ATTRIBUTE_VALUE_INVALID), "single DES");
@@ -245,12 +253,13 @@ fn wrap_and_unwrap_templates_are_enforced() {
     let own = [
         yes(CKA_WRAP),
         yes(CKA_UNWRAP),
-        nested(CKA_WRAP_TEMPLATE, &fits),
-        nested(CKA_UNWRAP_TEMPLATE, &gets),
+        template_attribute(CKA_WRAP_TEMPLATE, &fits),
+        template_attribute(CKA_UNWRAP_TEMPLATE, &gets),
     ];
     let by = || mechanism(CKM_AES_KEY_WRAP_KWP);
-    let wrapping = at.aes(32, &own).expect("a wrapping key");
-    let key = |more: &[Attribute]| at.aes(32, &[&[yes(CKA_EXTRACTABLE)], more].concat()).expect("a key");
+    let wrapping = at.generate_aes(32, &own).expect("a wrapping key");
+    let key =
+        |more: &[Attribute]| at.generate_aes(32, &[&[yes(CKA_EXTRACTABLE)], more].concat()).expect("a key");
     for other in [
         key(&[yes(CKA_ENCRYPT)]),
         key(&[bytes(CKA_LABEL, b"moves"), no(CKA_ENCRYPT)]),
@@ -272,7 +281,7 @@ fn wrap_and_unwrap_templates_are_enforced() {
     // Neither C_SetAttributeValue nor C_CopyObject can relax these templates later.
     let empty = template(&[]);
     for kind in [CKA_WRAP_TEMPLATE, CKA_UNWRAP_TEMPLATE] {
-        let looser = [nested(kind, &empty)];
+        let looser = [template_attribute(kind, &empty)];
         assert_eq!(at.copy(wrapping, &looser), Err(CKR_ATTRIBUTE_READ_ONLY));
         let changed = pkcs11_tests::keys::set(at.module, at.session, wrapping, kind, &[]);
         assert_eq!(changed, CKR_ATTRIBUTE_READ_ONLY);

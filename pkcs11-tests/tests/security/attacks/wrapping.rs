@@ -1,24 +1,24 @@
 //! Attacks that extract a key by wrapping it.
 
-use super::{AttackSession, fails_unless};
+use super::{AttackSession, assert_blocked_unless_allowed};
 use cryptoki_sys::*;
 use pkcs11_tests::Result;
 use pkcs11_tests::derivation::{ecdh, leak_copy};
 use pkcs11_tests::keys::{Attribute, P521, bytes, no, number, yes};
 use pkcs11_tests::params::{mechanism, with};
 
-fn kwp() -> CK_MECHANISM {
+fn kwp_mechanism() -> CK_MECHANISM {
     mechanism(CKM_AES_KEY_WRAP_KWP)
 }
 
 /// Clulow 2003: the attacker wraps the target, and decrypts the result with the same key.
 #[test]
-fn wrap_and_decrypt() {
-    fails_unless("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
-        let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_DECRYPT)])?;
-        let target = at.target(32);
-        let wrapped = at.wrap(kwp(), key, target)?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), key, &wrapped)?);
+fn decrypting_a_wrapped_key_is_blocked() {
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
+        let key = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_DECRYPT)])?;
+        let target = at.generate_target_key(32);
+        let wrapped = at.wrap(kwp_mechanism(), key, target)?;
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), key, &wrapped)?);
         Ok(())
     });
 }
@@ -26,33 +26,33 @@ fn wrap_and_decrypt() {
 /// Bortolozzo, Centenaro, Focardi, Steel 2010: the key's usage is switched from wrap to decrypt.
 #[test]
 fn switching_from_wrap_to_decrypt_is_blocked() {
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
-        let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
-        let wrapped = at.wrap(kwp(), key, target)?;
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+        let (key, target) = (at.generate_aes(32, &[yes(CKA_WRAP)])?, at.generate_target_key(32));
+        let wrapped = at.wrap(kwp_mechanism(), key, target)?;
         at.set(key, CKA_WRAP, false)?;
         at.set(key, CKA_DECRYPT, true)?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), key, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), key, &wrapped)?);
         Ok(())
     });
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
-        let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
-        let wrapped = at.wrap(kwp(), key, target)?;
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+        let (key, target) = (at.generate_aes(32, &[yes(CKA_WRAP)])?, at.generate_target_key(32));
+        let wrapped = at.wrap(kwp_mechanism(), key, target)?;
         let copy = at.copy(key, &[no(CKA_WRAP), yes(CKA_DECRYPT)])?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), copy, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), copy, &wrapped)?);
         Ok(())
     });
 }
 
 /// A key whose template names no usages does not get both wrapping and data usages by default.
 #[test]
-fn defaults_do_not_mix_uses() {
+fn default_usages_never_combine_wrapping_and_encryption() {
     let at = AttackSession::strict();
     let flag = |key, kind| at.attribute(key, kind).expect("flag") == [CK_TRUE];
     for usage in [CKA_WRAP, CKA_UNWRAP] {
-        let key = at.aes(32, &[yes(usage)]).expect("a key");
+        let key = at.generate_aes(32, &[yes(usage)]).expect("a key");
         assert!(!flag(key, CKA_ENCRYPT) && !flag(key, CKA_DECRYPT), "{usage:#x}");
     }
-    let key = at.aes(32, &[]).expect("a key");
+    let key = at.generate_aes(32, &[]).expect("a key");
     assert!(flag(key, CKA_ENCRYPT) && flag(key, CKA_DECRYPT) && !flag(key, CKA_WRAP));
 }
 
@@ -60,17 +60,17 @@ fn defaults_do_not_mix_uses() {
 #[test]
 fn encrypt_and_unwrap_is_blocked() {
     let attack = |at: &AttackSession, later: bool| {
-        let key = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_UNWRAP)])?;
-        let chosen = at.encrypt(kwp(), key, &[7; 32])?;
+        let key = at.generate_aes(32, &[yes(CKA_ENCRYPT), yes(CKA_UNWRAP)])?;
+        let chosen = at.encrypt(kwp_mechanism(), key, &[7; 32])?;
         if later {
             at.set(key, CKA_ENCRYPT, false)?;
         }
-        let known = at.unwrap_aes(kwp(), key, &chosen, &[yes(CKA_ENCRYPT)])?;
+        let known = at.unwrap_aes(kwp_mechanism(), key, &chosen, &[yes(CKA_ENCRYPT)])?;
         at.assert_key_recovered(known, &[7; 32]);
         Ok(())
     };
-    fails_unless("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| attack(at, false));
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, true));
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| attack(at, false));
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, true));
 }
 
 /// Java and Vault request all usages at once. Such a key can process data, but wraps only keys that are readable
@@ -79,31 +79,32 @@ fn encrypt_and_unwrap_is_blocked() {
 fn key_with_all_usages_can_process_data() {
     let at = AttackSession::strict();
     let all = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP].map(yes);
-    let key = at.aes(32, &all).expect("a key with all usages");
-    let sealed = at.encrypt(kwp(), key, &[7; 32]).expect("encryption should succeed");
-    assert_eq!(at.decrypt(kwp(), key, &sealed), Ok(vec![7; 32]));
-    let open = at.import_aes(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("a non-sensitive key");
-    assert_eq!(at.wrap(kwp(), key, open), Ok(sealed));
+    let key = at.generate_aes(32, &all).expect("a key with all usages");
+    let sealed = at.encrypt(kwp_mechanism(), key, &[7; 32]).expect("encryption should succeed");
+    assert_eq!(at.decrypt(kwp_mechanism(), key, &sealed), Ok(vec![7; 32]));
+    let open =
+        at.import_aes(&[7; 32], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]).expect("a non-sensitive key");
+    assert_eq!(at.wrap(kwp_mechanism(), key, open), Ok(sealed));
 }
 
 /// The public key wraps and the private key decrypts, whether the public key was generated or imported.
 #[test]
 fn key_pair_wrap_and_decrypt_is_blocked() {
     let oaep = || mechanism(CKM_RSA_PKCS_OAEP);
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let pair = at.rsa(3072, &[yes(CKA_WRAP)], &[yes(CKA_DECRYPT)])?;
-        let target = at.target(16);
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let pair = at.generate_rsa_pair(3072, &[yes(CKA_WRAP)], &[yes(CKA_DECRYPT)])?;
+        let target = at.generate_target_key(16);
         let wrapped = at.wrap(oaep(), pair.public, target)?;
         at.assert_key_recovered(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
         Ok(())
     });
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let pair = at.rsa(3072, &[], &[yes(CKA_DECRYPT)])?;
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let pair = at.generate_rsa_pair(3072, &[], &[yes(CKA_DECRYPT)])?;
         let number_of = |kind| bytes(kind, &at.attribute(pair.public, kind).expect("a number"));
         let public = [number(CKA_CLASS, CKO_PUBLIC_KEY), number(CKA_KEY_TYPE, CKK_RSA), yes(CKA_WRAP)];
         let numbers = [number_of(CKA_MODULUS), number_of(CKA_PUBLIC_EXPONENT)];
         let public = at.module.create(at.session, &[&public[..], &numbers].concat())?;
-        let target = at.target(16);
+        let target = at.generate_target_key(16);
         let wrapped = at.wrap(oaep(), public, target)?;
         at.assert_key_recovered(target, &at.decrypt(oaep(), pair.private, &wrapped)?);
         Ok(())
@@ -119,19 +120,23 @@ fn key_pair_wrap_and_ecdh_is_blocked() {
         let public = [bytes(CKA_EC_PARAMS, P521), yes(CKA_WRAP)];
         at.module.generate_pair(at.session, CKM_EC_KEY_PAIR_GEN, &public, private)
     };
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let (pair, target) = (pair(at, &[yes(CKA_DERIVE)])?, at.target(32));
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let (pair, target) = (pair(at, &[yes(CKA_DERIVE)])?, at.generate_target_key(32));
         let wrapped = at.wrap(by(), pair.public, target)?;
         let agreement = ecdh(CKM_ECDH1_DERIVE, CKD_SHA256_KDF, b"info", &wrapped[..133]);
-        let between = at.module.derived_value(at.session, agreement, pair.private, 32)?;
+        let between = at.module.derive_secret_value(at.session, agreement, pair.private, 32)?;
         let opener = at.import_aes(&between, &[yes(CKA_DECRYPT)])?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped[133..])?);
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), opener, &wrapped[133..])?);
         Ok(())
     });
     // An officer who trusts the public key relies on the private key never being used for key agreement, now or later.
-    fails_unless("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+    assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = pair(at, &[])?;
-        assert_eq!(at.attribute(pair.private, CKA_DERIVE), Ok(vec![CK_FALSE]), "the usage should be off by default");
+        assert_eq!(
+            at.attribute(pair.private, CKA_DERIVE),
+            Ok(vec![CK_FALSE]),
+            "the usage should be off by default"
+        );
         at.set(pair.private, CKA_DERIVE, true)
     });
 }
@@ -140,23 +145,23 @@ fn key_pair_wrap_and_ecdh_is_blocked() {
 /// enforced even with `foreign_wrapping_keys`.
 #[test]
 fn wrapping_under_known_key_is_blocked() {
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let (own, target) = (at.import_aes(&[9; 32], &[yes(CKA_WRAP)])?, at.target(32));
-        let wrapped = at.wrap(kwp(), own, target)?;
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let (own, target) = (at.import_aes(&[9; 32], &[yes(CKA_WRAP)])?, at.generate_target_key(32));
+        let wrapped = at.wrap(kwp_mechanism(), own, target)?;
         let opener = at.import_aes(&[9; 32], &[yes(CKA_DECRYPT)])?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), opener, &wrapped)?);
         let kept = [yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
-        assert_eq!(at.wrap(kwp(), own, at.aes(32, &kept)?), Err(CKR_KEY_NOT_WRAPPABLE));
+        assert_eq!(at.wrap(kwp_mechanism(), own, at.generate_aes(32, &kept)?), Err(CKR_KEY_NOT_WRAPPABLE));
         Ok(())
     });
     // The value of a wrapping key that was once readable may be known.
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let own = at.aes(32, &[yes(CKA_WRAP), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
-        let (value, target) = (at.attribute(own, CKA_VALUE)?, at.target(32));
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let own = at.generate_aes(32, &[yes(CKA_WRAP), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
+        let (value, target) = (at.attribute(own, CKA_VALUE)?, at.generate_target_key(32));
         at.set(own, CKA_SENSITIVE, true)?;
-        let wrapped = at.wrap(kwp(), own, target)?;
+        let wrapped = at.wrap(kwp_mechanism(), own, target)?;
         let opener = at.import_aes(&value, &[yes(CKA_DECRYPT)])?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), opener, &wrapped)?);
+        at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), opener, &wrapped)?);
         Ok(())
     });
 }
@@ -165,25 +170,43 @@ fn wrapping_under_known_key_is_blocked() {
 #[test]
 fn reimporting_wrapping_key_with_other_usage_is_blocked() {
     // An extractable key may not wrap sensitive keys anyway, so this case attacks an unwrapping key.
-    fails_unless("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let inner = at.aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
-        let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
-        let again = at.unwrap_aes(kwp(), outer, &at.wrap(kwp(), outer, inner)?, &[yes(CKA_ENCRYPT)])?;
-        let known = at.unwrap_aes(kwp(), inner, &at.encrypt(kwp(), again, &[7; 32])?, &[yes(CKA_ENCRYPT)])?;
+    assert_blocked_unless_allowed("wrap_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let inner = at.generate_aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
+        let outer = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let again = at.unwrap_aes(
+            kwp_mechanism(),
+            outer,
+            &at.wrap(kwp_mechanism(), outer, inner)?,
+            &[yes(CKA_ENCRYPT)],
+        )?;
+        let known = at.unwrap_aes(
+            kwp_mechanism(),
+            inner,
+            &at.encrypt(kwp_mechanism(), again, &[7; 32])?,
+            &[yes(CKA_ENCRYPT)],
+        )?;
         at.assert_key_recovered(known, &[7; 32]);
         Ok(())
     });
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let inner = at.aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)])?;
-        at.wrap(kwp(), inner, at.target(32)).map(drop)
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let inner = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)])?;
+        at.wrap(kwp_mechanism(), inner, at.generate_target_key(32)).map(drop)
     });
     // The reverse: a decryption key is wrapped, and unwrapped as a wrapping key.
-    fails_unless("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
-        let target = at.target(32);
-        let inner = at.aes(32, &[yes(CKA_DECRYPT), yes(CKA_EXTRACTABLE)])?;
-        let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
-        let again = at.unwrap_aes(kwp(), outer, &at.wrap(kwp(), outer, inner)?, &[yes(CKA_WRAP)])?;
-        at.assert_key_recovered(target, &at.decrypt(kwp(), inner, &at.wrap(kwp(), again, target)?)?);
+    assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
+        let target = at.generate_target_key(32);
+        let inner = at.generate_aes(32, &[yes(CKA_DECRYPT), yes(CKA_EXTRACTABLE)])?;
+        let outer = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let again = at.unwrap_aes(
+            kwp_mechanism(),
+            outer,
+            &at.wrap(kwp_mechanism(), outer, inner)?,
+            &[yes(CKA_WRAP)],
+        )?;
+        at.assert_key_recovered(
+            target,
+            &at.decrypt(kwp_mechanism(), inner, &at.wrap(kwp_mechanism(), again, target)?)?,
+        );
         Ok(())
     });
 }
@@ -192,18 +215,20 @@ fn reimporting_wrapping_key_with_other_usage_is_blocked() {
 #[test]
 fn clearing_unwrap_before_export_is_blocked() {
     let attack = |at: &AttackSession, by_copy: bool, kept: &[Attribute]| {
-        let inner = at.aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
-        let outer = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let inner = at.generate_aes(32, &[yes(CKA_UNWRAP), yes(CKA_EXTRACTABLE)])?;
+        let outer = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
         let left = if by_copy {
             at.copy(inner, &[&[no(CKA_UNWRAP)], kept].concat())?
         } else {
             at.set(inner, CKA_UNWRAP, false)?;
             inner
         };
-        at.wrap(kwp(), outer, left).map(drop)
+        at.wrap(kwp_mechanism(), outer, left).map(drop)
     };
     for by_copy in [false, true] {
-        fails_unless("wrap_wrapping_keys", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, by_copy, &[]));
+        assert_blocked_unless_allowed("wrap_wrapping_keys", CKR_ATTRIBUTE_READ_ONLY, |at| {
+            attack(at, by_copy, &[])
+        });
     }
     let kept = attack(&AttackSession::strict(), true, &[yes(CKA_WRAP_WITH_TRUSTED)]);
     assert_eq!(kept, Err(CKR_KEY_NOT_WRAPPABLE), "the copy should need a trusted wrapping key");
@@ -212,46 +237,55 @@ fn clearing_unwrap_before_export_is_blocked() {
 /// Clulow 2003: a strong key is wrapped under a weaker one, which reduces its effective strength.
 #[test]
 fn wrapping_under_weaker_key_is_blocked() {
-    fails_unless("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
-        let weak = at.aes(16, &[yes(CKA_WRAP)])?;
-        at.wrap(kwp(), weak, at.target(32)).map(drop)
+    assert_blocked_unless_allowed("wrap_stronger", CKR_WRAPPING_KEY_SIZE_RANGE, |at| {
+        let weak = at.generate_aes(16, &[yes(CKA_WRAP)])?;
+        at.wrap(kwp_mechanism(), weak, at.generate_target_key(32)).map(drop)
     });
     let under_rsa = |at: &AttackSession| {
-        let pair = at.rsa(2048, &[yes(CKA_WRAP)], &[]).expect("a pair");
-        at.wrap(mechanism(CKM_RSA_PKCS_OAEP), pair.public, at.target(16))
+        let pair = at.generate_rsa_pair(2048, &[yes(CKA_WRAP)], &[]).expect("a pair");
+        at.wrap(mechanism(CKM_RSA_PKCS_OAEP), pair.public, at.generate_target_key(16))
     };
     assert_eq!(under_rsa(&AttackSession::strict()), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(under_rsa(&AttackSession::with("wrap_stronger")), Err(CKR_KEY_NOT_WRAPPABLE), "the trusted-key rule should reject it instead");
+    assert_eq!(
+        under_rsa(&AttackSession::with_switch("wrap_stronger")),
+        Err(CKR_KEY_NOT_WRAPPABLE),
+        "the trusted-key rule should reject it instead"
+    );
     // P-521 is as strong as AES-256, but the intermediate AES key may be weaker, because the attacker chooses its
     // length.
     let through = |at: &AttackSession, bits| {
-        let pair = at.module.wrapping_pair(at.session, CKM_EC_KEY_PAIR_GEN, P521);
+        let pair = at.module.generate_wrapping_pair(at.session, CKM_EC_KEY_PAIR_GEN, P521);
         let parameter = CK_ECDH_AES_KEY_WRAP_PARAMS {
             ulAESKeyBits: bits,
             kdf: CKD_SHA256_KDF,
             ulSharedDataLen: 0,
             pSharedData: std::ptr::null_mut(),
         };
-        at.wrap(with(CKM_ECDH_AES_KEY_WRAP, parameter), pair.public, at.target(32))
+        at.wrap(with(CKM_ECDH_AES_KEY_WRAP, parameter), pair.public, at.generate_target_key(32))
     };
     assert_eq!(through(&AttackSession::strict(), 128), Err(CKR_WRAPPING_KEY_SIZE_RANGE));
-    assert_eq!(through(&AttackSession::strict(), 256), Err(CKR_KEY_NOT_WRAPPABLE), "the trusted-key rule should reject it instead");
     assert_eq!(
-        through(&AttackSession::with("wrap_stronger"), 128),
+        through(&AttackSession::strict(), 256),
+        Err(CKR_KEY_NOT_WRAPPABLE),
+        "the trusted-key rule should reject it instead"
+    );
+    assert_eq!(
+        through(&AttackSession::with_switch("wrap_stronger"), 128),
         Err(CKR_KEY_NOT_WRAPPABLE),
         "the trusted-key rule should reject it instead"
     );
     let at = AttackSession::strict();
-    let equal = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
-    at.wrap(kwp(), equal, at.target(32)).expect("a key of equal strength should wrap the target");
+    let equal = at.generate_aes(32, &[yes(CKA_WRAP)]).expect("a key");
+    at.wrap(kwp_mechanism(), equal, at.generate_target_key(32))
+        .expect("a key of equal strength should wrap the target");
 }
 
 /// If two keys are wrapped with the same key and nonce, the XOR of the ciphertexts equals the XOR of the keys.
 #[test]
 fn nonce_reuse_in_wrapping_is_blocked() {
     for kind in [CKM_AES_GCM, CKM_AES_CCM] {
-        fails_unless("caller_nonce_wrap", CKR_MECHANISM_INVALID, |at| {
-            let (key, target) = (at.aes(32, &[yes(CKA_WRAP)])?, at.target(32));
+        assert_blocked_unless_allowed("caller_nonce_wrap", CKR_MECHANISM_INVALID, |at| {
+            let (key, target) = (at.generate_aes(32, &[yes(CKA_WRAP)])?, at.generate_target_key(32));
             let known = at.import_aes(&[5; 32], &[yes(CKA_EXTRACTABLE)])?;
             let (one, two) = (at.wrap(mechanism(kind), key, target)?, at.wrap(mechanism(kind), key, known)?);
             let value: Vec<u8> = one.iter().zip(&two).take(32).map(|(one, two)| one ^ two ^ 5).collect();
@@ -271,7 +305,7 @@ fn unwrapping_with_short_tag_is_blocked() {
         ulTagBits: 32,
         ..Default::default()
     };
-    fails_unless("unauthenticated_wrap", CKR_MECHANISM_PARAM_INVALID, |at| {
+    assert_blocked_unless_allowed("unauthenticated_wrap", CKR_MECHANISM_PARAM_INVALID, |at| {
         let outside = at.import_aes(&[9; 32], &[yes(CKA_ENCRYPT)])?;
         let wrapped = at.encrypt(with(CKM_AES_GCM, gcm), outside, &[7; 32])?;
         let inside = at.import_aes(&[9; 32], &[yes(CKA_UNWRAP)])?;
@@ -284,21 +318,21 @@ fn unwrapping_with_short_tag_is_blocked() {
 #[test]
 fn key_conjuring_is_blocked() {
     let cbc = || mechanism(CKM_AES_CBC);
-    fails_unless("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
-        let key = at.aes(32, &[yes(CKA_UNWRAP)])?;
-        for chance in 0..16 {
-            at.unwrap_aes(cbc(), key, &[chance; 16], &[yes(CKA_ENCRYPT)])?;
+    assert_blocked_unless_allowed("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
+        let key = at.generate_aes(32, &[yes(CKA_UNWRAP)])?;
+        for byte in 0..16 {
+            at.unwrap_aes(cbc(), key, &[byte; 16], &[yes(CKA_ENCRYPT)])?;
         }
         Ok(())
     });
-    fails_unless("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
-        let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
-        let wrapped = at.wrap(cbc(), key, at.target(32))?;
+    assert_blocked_unless_allowed("unauthenticated_wrap", CKR_MECHANISM_INVALID, |at| {
+        let key = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)])?;
+        let wrapped = at.wrap(cbc(), key, at.generate_target_key(32))?;
         at.unwrap_aes(cbc(), key, &wrapped[..16], &[yes(CKA_ENCRYPT)]).map(drop)
     });
     let at = AttackSession::strict();
-    let key = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
-    let wrapped = at.wrap(mechanism(CKM_AES_KEY_WRAP), key, at.target(32)).expect("wrapped");
+    let key = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]).expect("a key");
+    let wrapped = at.wrap(mechanism(CKM_AES_KEY_WRAP), key, at.generate_target_key(32)).expect("wrapped");
     for piece in [&wrapped[..24], &wrapped[16..], &[3; 24]] {
         let taken = at.unwrap_aes(mechanism(CKM_AES_KEY_WRAP), key, piece, &[]);
         assert_eq!(taken, Err(CKR_WRAPPED_KEY_INVALID));
@@ -310,17 +344,21 @@ fn key_conjuring_is_blocked() {
 #[test]
 fn non_extractable_key_is_unreadable_even_if_not_sensitive() {
     let at = AttackSession::strict();
-    let wrapping = at.aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP), no(CKA_SENSITIVE)]).expect("a key");
-    let wrapped = at.wrap(kwp(), wrapping, at.target(32)).expect("wrapped");
-    let anybodys = at.aes(32, &[yes(CKA_WRAP), no(CKA_PRIVATE)]).expect("a key");
-    assert_eq!(at.wrap(kwp(), anybodys, at.target(32)), Err(CKR_KEY_NOT_WRAPPABLE), "a key usable without a login must not wrap sensitive keys");
+    let wrapping = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_UNWRAP), no(CKA_SENSITIVE)]).expect("a key");
+    let wrapped = at.wrap(kwp_mechanism(), wrapping, at.generate_target_key(32)).expect("wrapped");
+    let anybodys = at.generate_aes(32, &[yes(CKA_WRAP), no(CKA_PRIVATE)]).expect("a key");
+    assert_eq!(
+        at.wrap(kwp_mechanism(), anybodys, at.generate_target_key(32)),
+        Err(CKR_KEY_NOT_WRAPPABLE),
+        "a key usable without a login must not wrap sensitive keys"
+    );
     for more in [&[no(CKA_SENSITIVE)][..], &[no(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]] {
-        let back = at.unwrap_aes(kwp(), wrapping, &wrapped, more).expect("unwrapped");
+        let back = at.unwrap_aes(kwp_mechanism(), wrapping, &wrapped, more).expect("unwrapped");
         assert_eq!(at.attribute(back, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
         assert_eq!(at.set(back, CKA_EXTRACTABLE, true), Err(CKR_ATTRIBUTE_READ_ONLY));
         assert!(at.copy(back, &[yes(CKA_EXTRACTABLE)]).is_err());
     }
-    let open = at.unwrap_aes(kwp(), wrapping, &wrapped, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
+    let open = at.unwrap_aes(kwp_mechanism(), wrapping, &wrapped, &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]);
     assert_eq!(open, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
@@ -328,32 +366,42 @@ fn non_extractable_key_is_unreadable_even_if_not_sensitive() {
 /// the attribute when unwrapped.
 #[test]
 fn only_officer_can_mark_key_trusted() {
-    let at = AttackSession::slot(super::FIRST_OFFICER_SLOT);
+    let at = AttackSession::open_on_slot(super::FIRST_OFFICER_SLOT);
     let own = [yes(CKA_WRAP), yes(CKA_UNWRAP), yes(CKA_TOKEN), no(CKA_PRIVATE)];
-    let trusted = at.aes(32, &own).expect("a key");
+    let trusted = at.generate_aes(32, &own).expect("a key");
     assert_eq!(at.set(trusted, CKA_TRUSTED, true), Err(CKR_ATTRIBUTE_READ_ONLY));
-    assert_eq!(at.aes(32, &[yes(CKA_WRAP), yes(CKA_TRUSTED)]), Err(CKR_ATTRIBUTE_READ_ONLY));
+    assert_eq!(at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_TRUSTED)]), Err(CKR_ATTRIBUTE_READ_ONLY));
     let kept = [yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED), yes(CKA_TOKEN)];
-    let (target, other) =
-        (at.aes(32, &kept).expect("a target"), at.aes(32, &[yes(CKA_WRAP)]).expect("a key"));
-    assert_eq!(at.set(target, CKA_WRAP_WITH_TRUSTED, false), Err(CKR_ATTRIBUTE_READ_ONLY), "CKA_WRAP_WITH_TRUSTED must not be cleared");
-    assert_eq!(at.copy(target, &[no(CKA_WRAP_WITH_TRUSTED)]), Err(CKR_ATTRIBUTE_READ_ONLY), "a copy must keep CKA_WRAP_WITH_TRUSTED");
+    let (target, other) = (
+        at.generate_aes(32, &kept).expect("a target"),
+        at.generate_aes(32, &[yes(CKA_WRAP)]).expect("a key"),
+    );
+    assert_eq!(
+        at.set(target, CKA_WRAP_WITH_TRUSTED, false),
+        Err(CKR_ATTRIBUTE_READ_ONLY),
+        "CKA_WRAP_WITH_TRUSTED must not be cleared"
+    );
+    assert_eq!(
+        at.copy(target, &[no(CKA_WRAP_WITH_TRUSTED)]),
+        Err(CKR_ATTRIBUTE_READ_ONLY),
+        "a copy must keep CKA_WRAP_WITH_TRUSTED"
+    );
     for wrapping in [trusted, other] {
-        assert_eq!(at.wrap(kwp(), wrapping, target), Err(CKR_KEY_NOT_WRAPPABLE));
+        assert_eq!(at.wrap(kwp_mechanism(), wrapping, target), Err(CKR_KEY_NOT_WRAPPABLE));
     }
     at.mark_trusted_as_officer(trusted);
-    let wrapped = at.wrap(kwp(), trusted, target).expect("under a trusted key");
-    let back = |more: &[_]| -> Result<_> { at.unwrap_aes(kwp(), trusted, &wrapped, more) };
+    let wrapped = at.wrap(kwp_mechanism(), trusted, target).expect("under a trusted key");
+    let back = |more: &[_]| -> Result<_> { at.unwrap_aes(kwp_mechanism(), trusted, &wrapped, more) };
     assert_eq!(back(&[no(CKA_WRAP_WITH_TRUSTED)]), Err(CKR_TEMPLATE_INCONSISTENT));
     let again = back(&[yes(CKA_EXTRACTABLE)]).expect("unwrapped");
     assert_eq!(at.attribute(again, CKA_WRAP_WITH_TRUSTED), Ok(vec![CK_TRUE]));
-    let other = at.aes(32, &[yes(CKA_WRAP)]).expect("a key");
-    assert_eq!(at.wrap(kwp(), other, again), Err(CKR_KEY_NOT_WRAPPABLE));
+    let other = at.generate_aes(32, &[yes(CKA_WRAP)]).expect("a key");
+    assert_eq!(at.wrap(kwp_mechanism(), other, again), Err(CKR_KEY_NOT_WRAPPABLE));
     // A key without CKA_WRAP_WITH_TRUSTED can be wrapped by an untrusted key.
-    let free = at.aes(32, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a key");
-    at.wrap(kwp(), other, free).expect("a key without CKA_WRAP_WITH_TRUSTED should be wrapped");
+    let free = at.generate_aes(32, &[yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE)]).expect("a key");
+    at.wrap(kwp_mechanism(), other, free).expect("a key without CKA_WRAP_WITH_TRUSTED should be wrapped");
     // A wrapping key can be wrapped only by a trusted key.
-    let inner = at.aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]).expect("a key");
-    assert_eq!(at.wrap(kwp(), other, inner), Err(CKR_KEY_NOT_WRAPPABLE));
-    at.wrap(kwp(), trusted, inner).expect("under a trusted key");
+    let inner = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)]).expect("a key");
+    assert_eq!(at.wrap(kwp_mechanism(), other, inner), Err(CKR_KEY_NOT_WRAPPABLE));
+    at.wrap(kwp_mechanism(), trusted, inner).expect("under a trusted key");
 }

@@ -1,6 +1,6 @@
 //! Tests the hashes in audit entries, which let an auditor match the entries to public keys and certificates.
 
-use super::{AUDIT_USE, aes, cmac, entries_during, events, serial_guard};
+use super::{AUDIT_USE, entries_during, event_names, generate_aes_token_key, serial_guard, sign_with_cmac};
 use cryptoki_sys::*;
 use pkcs11_tests::cli::CliFixture;
 use pkcs11_tests::keys::{P256, bytes, yes};
@@ -10,11 +10,11 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::ptr::null_mut;
 
-fn sha256(data: &[u8]) -> String {
+fn sha256_hex(data: &[u8]) -> String {
     Sha256::digest(data).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn audited_key(fixture: &Fixture) -> CK_OBJECT_HANDLE {
+fn generate_audited_key(fixture: &Fixture) -> CK_OBJECT_HANDLE {
     let (public, private) = ([bytes(CKA_EC_PARAMS, P256)], [yes(CKA_TOKEN), yes(CKA_SIGN), yes(AUDIT_USE)]);
     fixture
         .module
@@ -25,8 +25,8 @@ fn audited_key(fixture: &Fixture) -> CK_OBJECT_HANDLE {
 
 #[test]
 fn each_signature_has_one_entry_with_the_hash_of_its_data() {
-    let (_alone, fixture) = (serial_guard(), fixture());
-    let (module, session, key) = (&fixture.module, fixture.open(), audited_key(fixture));
+    let (_guard, fixture) = (serial_guard(), fixture());
+    let (module, session, key) = (&fixture.module, fixture.open(), generate_audited_key(fixture));
     let ok = |code| check(code).expect("a call");
     let data = |text: &'static str| text.as_ptr().cast_mut();
     let (mut signature, mut length) = ([0; 64], 0);
@@ -80,7 +80,7 @@ fn each_signature_has_one_entry_with_the_hash_of_its_data() {
     let hashes: Vec<_> = entries.iter().map(|entry| entry["details"]["data_sha256"].clone()).collect();
     assert_eq!(
         hashes,
-        ["whole", "in parts", "in copy", "message", "first last"].map(|data| sha256(data.as_bytes()))
+        ["whole", "in parts", "in copy", "message", "first last"].map(|data| sha256_hex(data.as_bytes()))
     );
     assert!(
         entries.iter().all(|entry| entry["actor"]["name"] == "user" && entry["details"]["digest"].is_null())
@@ -89,10 +89,10 @@ fn each_signature_has_one_entry_with_the_hash_of_its_data() {
 
 #[test]
 fn the_input_of_a_mac_is_not_hashed_into_the_log() {
-    let (_alone, fixture) = (serial_guard(), fixture());
-    let key = aes(fixture, &[yes(AUDIT_USE)]);
-    let entries = entries_during(fixture, || assert_eq!(cmac(fixture, key), CKR_OK));
-    assert_eq!((events(&entries), &entries[0]["details"]["data_sha256"]), (vec!["use"], &Value::Null));
+    let (_guard, fixture) = (serial_guard(), fixture());
+    let key = generate_aes_token_key(fixture, &[yes(AUDIT_USE)]);
+    let entries = entries_during(fixture, || assert_eq!(sign_with_cmac(fixture, key), CKR_OK));
+    assert_eq!((event_names(&entries), &entries[0]["details"]["data_sha256"]), (vec!["use"], &Value::Null));
 }
 
 /// A Python script that signs under a zero file size limit, which makes every write to the token fail.
@@ -114,7 +114,7 @@ assert signature.raw == bytes(64)
 
 #[test]
 fn signature_is_withheld_if_audit_entry_cannot_be_written() {
-    let (_alone, vault) = (serial_guard(), CliFixture::new());
+    let (_guard, vault) = (serial_guard(), CliFixture::new());
     vault.run_shell(
         "strongroom key create ca; strongroom key set-attribute ca --name strongroom-audit-use --value true",
     );
@@ -125,7 +125,7 @@ fn signature_is_withheld_if_audit_entry_cannot_be_written() {
 
 #[test]
 fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
-    let (_alone, vault) = (serial_guard(), CliFixture::new());
+    let (_guard, vault) = (serial_guard(), CliFixture::new());
     vault.run_shell(
         "strongroom key create ec
         openssl genpkey -algorithm RSA -out rsa.key; strongroom key import rsa.key
@@ -138,8 +138,9 @@ fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
         openssl asn1parse -in certificate.pem -strparse 4 -noout -out tbs.der
         openssl dgst -sha256 -binary -out digest tbs.der",
     );
-    let public =
-        |name: &str| Value::from(sha256(&vault.openssl(&format!("pkey -pubin -in {name}.pem -outform DER"))));
+    let public = |name: &str| {
+        Value::from(sha256_hex(&vault.openssl(&format!("pkey -pubin -in {name}.pem -outform DER"))))
+    };
     let hashes = |event: &str| -> Vec<Value> {
         vault.audit_events(event).iter().map(|entry| entry["details"]["public_key_sha256"].clone()).collect()
     };
@@ -158,12 +159,13 @@ fn an_auditor_matches_public_keys_and_certificates_with_openssl() {
             .split("Private Key Object")
             .find(|object| object.contains(&format!(" {key}\n")))
             .expect("the key");
-        let id = of_key.lines().find_map(|line| line.trim().strip_prefix("ID:")).expect("the key's ID").trim();
+        let id =
+            of_key.lines().find_map(|line| line.trim().strip_prefix("ID:")).expect("the key's ID").trim();
         vault.pkcs11_tool(&["--sign", "--id", id, "-m", mechanism, "-i", input, "-o", "signature"]);
     }
-    let (tbs, uses) = (Value::from(sha256(&vault.read("tbs.der"))), vault.audit_events("use"));
+    let (tbs, uses) = (Value::from(sha256_hex(&vault.read("tbs.der"))), vault.audit_events("use"));
     let detail = |entry: usize, name: &str| &uses[entry]["details"][name];
     assert_eq!((uses.len(), detail(0, "data_sha256")), (4, &tbs), "{uses:?}");
     assert_eq!([1, 2, 3].map(|entry| detail(entry, "digest")), [&tbs, &tbs, &Value::Null]);
-    assert_eq!(*detail(2, "data_sha256"), sha256(&vault.read("info")));
+    assert_eq!(*detail(2, "data_sha256"), sha256_hex(&vault.read("info")));
 }

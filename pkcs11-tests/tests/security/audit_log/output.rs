@@ -1,6 +1,6 @@
 //! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
-use super::text;
+use super::to_lossy_string;
 use pkcs11_tests::cli::{CliFixture, RunCommand};
 use pkcs11_tests::module_path;
 use pkcs11_tests::wait::poll_until_some;
@@ -10,7 +10,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Stdio};
 
-const HOSTILE: &str = "x\u{1b}[2J\u{9b}\u{202e}";
+const TEXT_WITH_CONTROL_CHARACTERS: &str = "x\u{1b}[2J\u{9b}\u{202e}";
 
 #[track_caller]
 fn assert_escaped(output: &str) {
@@ -19,7 +19,7 @@ fn assert_escaped(output: &str) {
 
 /// A Python client whose process name contains an escape sequence. It tries 300 logins with a user name that contains a
 /// forged log line.
-const HOSTILE_CLIENT: &str = r#"
+const LOG_INJECTION_SCRIPT: &str = r#"
 import ctypes as C, os, sys
 os.environ["STRONGROOM_CONFIG"] = "client.toml"
 C.CDLL(None).prctl(15, b"bad\x1b[2J", 0, 0, 0)
@@ -32,9 +32,9 @@ for _ in range(300):
 "#;
 
 /// A service that is killed if the test fails.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -45,30 +45,36 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
     let vault = CliFixture::new();
     let client = format!(
         "[[service.client]]\naccount = \"{}\"\nusers = [\"user\"]\n",
-        text(&vault.ran("id", &["-u"])).trim()
+        to_lossy_string(&vault.ran("id", &["-u"])).trim()
     );
-    vault.write("strongroom.toml", text(&vault.read("strongroom.toml")) + &client);
+    vault.write("strongroom.toml", to_lossy_string(&vault.read("strongroom.toml")) + &client);
     let metrics =
         TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port").to_string();
     let log = File::create(vault.path("log")).expect("a file");
     let mut serve = vault.command(&["serve", "--socket", "socket", "--metrics", &metrics]);
-    let mut service = Running(serve.stderr(log).spawn().expect("a service"));
+    let mut service = KillOnDrop(serve.stderr(log).spawn().expect("a service"));
     poll_until_some("the service is ready", || {
-        text(&vault.read("log")).contains("programs connect").then_some(())
+        to_lossy_string(&vault.read("log")).contains("programs connect").then_some(())
     });
     vault.write("client.toml", format!("[[slot]]\nservice = \"unix:{}\"\n", vault.path("socket").display()));
     let module = module_path().canonicalize().expect("the module");
-    vault.ran("python3", &["-c", HOSTILE_CLIENT, module.to_str().expect("text")]);
+    vault.ran("python3", &["-c", LOG_INJECTION_SCRIPT, module.to_str().expect("text")]);
 
     let (mut stream, mut response) = (TcpStream::connect(&metrics).expect("metrics"), String::new());
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n").expect("a request");
     stream.read_to_string(&mut response).expect("a response");
     assert!(response.contains(r#"program="bad\\u{1b}[2J""#), "{response:?}");
-    assert_escaped(&vault.checked_output(&["serve", "logout", HOSTILE, "--socket", "socket"]));
+    assert_escaped(&vault.checked_output(&[
+        "serve",
+        "logout",
+        TEXT_WITH_CONTROL_CHARACTERS,
+        "--socket",
+        "socket",
+    ]));
 
     vault.ran("kill", &[&service.0.id().to_string()]);
     assert!(service.0.wait().expect("wait for the process to exit").success());
-    let log = text(&vault.read("log"));
+    let log = to_lossy_string(&vault.read("log"));
     assert_escaped(&log);
     assert!(log.lines().all(|line| !line.starts_with("strongroom: forged") && line.len() < 1100), "{log}");
     let written = log.lines().filter(|line| line.contains("forged")).count();
@@ -81,21 +87,33 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
 #[test]
 fn labels_are_escaped_and_keep_their_value_in_json() {
     let vault = CliFixture::new();
-    assert_escaped(&vault.checked_output(&["key", "create", HOSTILE, "--type", "AES-256"]));
-    assert_escaped(&vault.checked_output(&["key", "suspend", HOSTILE]));
+    assert_escaped(&vault.checked_output(&[
+        "key",
+        "create",
+        TEXT_WITH_CONTROL_CHARACTERS,
+        "--type",
+        "AES-256",
+    ]));
+    assert_escaped(&vault.checked_output(&["key", "suspend", TEXT_WITH_CONTROL_CHARACTERS]));
     assert_escaped(&vault.checked_output(&["key", "list", "--json"]));
-    assert_eq!(vault.keys()[0]["label"], HOSTILE);
-    assert_escaped(&vault.expect_failure(1, &["key", "info", &HOSTILE.repeat(2), "--json"]));
-    assert_escaped(&vault.expect_failure(2, &["key", HOSTILE]));
+    assert_eq!(vault.keys()[0]["label"], TEXT_WITH_CONTROL_CHARACTERS);
+    assert_escaped(
+        &vault.expect_failure(1, &["key", "info", &TEXT_WITH_CONTROL_CHARACTERS.repeat(2), "--json"]),
+    );
+    assert_escaped(&vault.expect_failure(2, &["key", TEXT_WITH_CONTROL_CHARACTERS]));
 
-    vault.checked_output(&["slot", "rename", HOSTILE]);
+    vault.checked_output(&["slot", "rename", TEXT_WITH_CONTROL_CHARACTERS]);
     assert_escaped(&vault.checked_output(&["audit", "list", "--json"]));
     vault.checked_output(&["audit", "export", "--out", "export"]);
-    assert_escaped(&text(&vault.read("export")));
+    assert_escaped(&to_lossy_string(&vault.read("export")));
     vault.checked_output(&["audit", "verify", "export"]);
     let renamed = &vault.audit_events("token-renamed")[0]["details"];
     assert!(
-        renamed.as_object().expect("details").values().any(|value: &Value| value == HOSTILE),
+        renamed
+            .as_object()
+            .expect("details")
+            .values()
+            .any(|value: &Value| value == TEXT_WITH_CONTROL_CHARACTERS),
         "{renamed}"
     );
 }
@@ -118,7 +136,10 @@ fn systemd_unit_rejects_line_breaks_and_warns_about_root() {
     for config in ["strongroom.toml", "socket.toml"] {
         let ran = vault.run(&["--config", config, "serve", "--print-unit", "service"]);
         assert!(ran.status.success());
-        assert_ne!(text(&ran.stdout).contains("\nUser="), text(&ran.stderr).contains("would run as root"));
+        assert_ne!(
+            to_lossy_string(&ran.stdout).contains("\nUser="),
+            to_lossy_string(&ran.stderr).contains("would run as root")
+        );
     }
 }
 
@@ -141,7 +162,7 @@ fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
             let mut command = vault.command(&command.split(' ').collect::<Vec<_>>());
             let lines = File::open(vault.path("lines")).expect("a file");
             let ran = command.stdin(lines).stdout(stdout).run();
-            (ran.status.code(), text(&ran.stderr))
+            (ran.status.code(), to_lossy_string(&ran.stderr))
         };
         let (code, output) = run(File::create("/dev/full").expect("/dev/full").into());
         assert!(code == Some(1) && output.contains("standard output: No space left"), "{command}: {output}");
@@ -150,5 +171,9 @@ fn full_disk_on_stdout_is_an_error_but_closed_pipe_is_not() {
     }
     let mut failing = vault.command(&["key", "info", "absent", "--json"]);
     let output = failing.stdout(File::create("/dev/full").expect("/dev/full")).run().stderr;
-    assert!(text(&output).contains("absent") && text(&output).contains("No space left"), "{}", text(&output));
+    assert!(
+        to_lossy_string(&output).contains("absent") && to_lossy_string(&output).contains("No space left"),
+        "{}",
+        to_lossy_string(&output)
+    );
 }

@@ -1,6 +1,6 @@
 //! Tests of the reset policy: how `init` prompts for it, and how `doctor` reports it.
 
-use super::{serial_guard, text};
+use super::{serial_guard, to_lossy_string};
 use pkcs11_tests::cli::CliFixture;
 
 /// A Python script that runs a command in a pseudo-terminal. It types a password at each password prompt, and its next
@@ -30,15 +30,18 @@ assert os.waitpid(pid, 0)[1] == 0 and not answers, (seen, answers)
 "#;
 
 /// Returns a fixture whose configuration names a token that does not exist yet.
-fn without_token() -> CliFixture {
+fn create_fixture_without_token() -> CliFixture {
     let vault = CliFixture::new();
-    vault.write("strongroom.toml", text(&vault.read("strongroom.toml")).replace("token.db", "new/token.db"));
+    vault.write(
+        "strongroom.toml",
+        to_lossy_string(&vault.read("strongroom.toml")).replace("token.db", "new/token.db"),
+    );
     vault
 }
 
 #[test]
 fn init_prompts_for_reset_policy_only_when_interactive() {
-    let (_alone, vault) = (serial_guard(), without_token());
+    let (_guard, vault) = (serial_guard(), create_fixture_without_token());
     vault.write("terminal.py", TERMINAL_SCRIPT);
     let typing = "env -u STRONGROOM_PASSWORD -u STRONGROOM_OFFICER_PASSWORD strongroom init";
     for (command, answers, policy, has_user) in [
@@ -57,12 +60,12 @@ fn init_prompts_for_reset_policy_only_when_interactive() {
 
 #[test]
 fn doctor_explains_reset_policy() {
-    let (_alone, vault) = (serial_guard(), without_token());
+    let (_guard, vault) = (serial_guard(), create_fixture_without_token());
     for (policy, allows) in
         [("keeps", "any one officer"), ("quorum", "officers together"), ("destroys", "destroys that")]
     {
         vault.run_shell(&format!("rm -rf new; strongroom init --reset-policy {policy}"));
-        let output = text(&vault.run(&["doctor", "--quick"]).stdout);
+        let output = to_lossy_string(&vault.run(&["doctor", "--quick"]).stdout);
         let line =
             output.lines().find(|line| line.contains("reset policy")).unwrap_or_else(|| panic!("{output}"));
         assert!(line.contains(policy) && line.contains(allows), "{line}");

@@ -1,6 +1,6 @@
 //! The memory that PKCS#11 3.2 defines as output for each function. No other memory of the caller may change.
 
-use super::memory::{read, value};
+use super::memory::{read_bytes, read_value};
 use cryptoki_sys::*;
 use std::mem::offset_of;
 
@@ -31,11 +31,11 @@ const ATTRIBUTE_RETURN_CODES: &[CK_RV] =
     &[CKR_OK, CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
 
 impl Outputs {
-    pub fn contain(&self, address: u64) -> bool {
+    pub fn contains(&self, address: u64) -> bool {
         self.regions.iter().any(|(start, length)| (*start..start + length).contains(&address))
     }
 
-    fn value(&mut self, start: impl Into<u64>, length: usize) {
+    fn add_writable_region(&mut self, start: impl Into<u64>, length: usize) {
         let start = start.into();
         self.regions.extend((start != 0).then_some((start, length as u64)));
     }
@@ -55,33 +55,35 @@ impl Outputs {
     /// Adds a variable-length output. The value at `length` is its capacity before the call, and the item count
     /// afterwards.
     fn add_variable_output(&mut self, start: u64, length: u64, size: u64) {
-        self.value(length, 8);
-        let count = if start == 0 { 0 } else { value(length) };
+        self.add_writable_region(length, 8);
+        let count = if start == 0 { 0 } else { read_value(length) };
         self.buffer(OutputBuffer { start, count, size, length: Some(length), codes: &[CKR_OK] });
     }
 
     /// Adds the outputs of an attribute template. Entries of a nested template need not be written, because it may have
     /// fewer attributes than the caller provided for.
-    fn attributes(&mut self, (template, count): (u64, u64), is_inner: bool) {
-        for place in 0..count {
-            let entry = template + place * size_of::<CK_ATTRIBUTE>() as u64;
-            let given: CK_ATTRIBUTE = value(entry);
+    fn add_template_outputs(&mut self, (template, count): (u64, u64), is_inner: bool) {
+        for index in 0..count {
+            let entry = template + index * size_of::<CK_ATTRIBUTE>() as u64;
+            let attribute: CK_ATTRIBUTE = read_value(entry);
             let length = entry + offset_of!(CK_ATTRIBUTE, ulValueLen) as u64;
-            self.value(length, 8);
-            let (start, is_list) = (given.pValue as u64, given.type_ & CKF_ARRAY_ATTRIBUTE != 0);
+            self.add_writable_region(length, 8);
+            let (start, is_list) = (attribute.pValue as u64, attribute.type_ & CKF_ARRAY_ATTRIBUTE != 0);
             let size = u64::from(!is_list && !is_inner);
-            self.value(start, if is_list { 0 } else { given.ulValueLen as usize });
+            self.add_writable_region(start, if is_list { 0 } else { attribute.ulValueLen as usize });
             self.buffer(OutputBuffer {
                 start,
-                count: given.ulValueLen,
+                count: attribute.ulValueLen,
                 size,
                 length: Some(length),
                 codes: ATTRIBUTE_RETURN_CODES,
             });
             if is_list && start != 0 {
-                let inner = given.ulValueLen / size_of::<CK_ATTRIBUTE>() as u64;
-                (0..inner).for_each(|one| self.value(start + one * size_of::<CK_ATTRIBUTE>() as u64, 8));
-                self.attributes((start, inner), true);
+                let inner = attribute.ulValueLen / size_of::<CK_ATTRIBUTE>() as u64;
+                (0..inner).for_each(|one| {
+                    self.add_writable_region(start + one * size_of::<CK_ATTRIBUTE>() as u64, 8)
+                });
+                self.add_template_outputs((start, inner), true);
             }
         }
     }
@@ -89,13 +91,13 @@ impl Outputs {
     /// Adds the outputs in a message parameter: the tag, and the nonce if the token generates it.
     fn add_message_outputs(&mut self, parameter: u64, length: u64) {
         if length == size_of::<CK_GCM_MESSAGE_PARAMS>() as u64 {
-            let given: CK_GCM_MESSAGE_PARAMS = value(parameter);
-            self.value(given.pTag as u64, given.ulTagBits as usize / 8);
-            self.nonce(given.ivGenerator, given.pIv, given.ulIvLen);
+            let params: CK_GCM_MESSAGE_PARAMS = read_value(parameter);
+            self.add_writable_region(params.pTag as u64, params.ulTagBits as usize / 8);
+            self.add_nonce_if_generated(params.ivGenerator, params.pIv, params.ulIvLen);
         } else if length == size_of::<CK_CCM_MESSAGE_PARAMS>() as u64 {
-            let given: CK_CCM_MESSAGE_PARAMS = value(parameter);
-            self.value(given.pMAC as u64, given.ulMACLen as usize);
-            self.nonce(given.nonceGenerator, given.pNonce, given.ulNonceLen);
+            let params: CK_CCM_MESSAGE_PARAMS = read_value(parameter);
+            self.add_writable_region(params.pMAC as u64, params.ulMACLen as usize);
+            self.add_nonce_if_generated(params.nonceGenerator, params.pNonce, params.ulNonceLen);
         }
     }
 
@@ -104,37 +106,48 @@ impl Outputs {
         let parameter = mechanism.pParameter as u64;
         match mechanism.mechanism {
             CKM_TLS12_MASTER_KEY_DERIVE => {
-                self.value(value::<CK_TLS12_MASTER_KEY_DERIVE_PARAMS>(parameter).pVersion as u64, 2);
+                self.add_writable_region(
+                    read_value::<CK_TLS12_MASTER_KEY_DERIVE_PARAMS>(parameter).pVersion as u64,
+                    2,
+                );
             }
             CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE => {
-                self.value(value::<CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS>(parameter).pVersion as u64, 2);
+                self.add_writable_region(
+                    read_value::<CK_TLS12_EXTENDED_MASTER_KEY_DERIVE_PARAMS>(parameter).pVersion as u64,
+                    2,
+                );
             }
             CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => {
-                let given: CK_TLS12_KEY_MAT_PARAMS = value(parameter);
-                let out = given.pReturnedKeyMaterial as u64;
-                self.value(out, offset_of!(CK_SSL3_KEY_MAT_OUT, pIVClient));
+                let params: CK_TLS12_KEY_MAT_PARAMS = read_value(parameter);
+                let out = params.pReturnedKeyMaterial as u64;
+                self.add_writable_region(out, offset_of!(CK_SSL3_KEY_MAT_OUT, pIVClient));
                 let (vectors, length) =
-                    (value::<CK_SSL3_KEY_MAT_OUT>(out), given.ulIVSizeInBits as usize / 8);
+                    (read_value::<CK_SSL3_KEY_MAT_OUT>(out), params.ulIVSizeInBits as usize / 8);
                 if mechanism.mechanism == CKM_TLS12_KEY_AND_MAC_DERIVE {
-                    self.value(vectors.pIVClient as u64, length);
-                    self.value(vectors.pIVServer as u64, length);
+                    self.add_writable_region(vectors.pIVClient as u64, length);
+                    self.add_writable_region(vectors.pIVServer as u64, length);
                 }
             }
             CKM_SP800_108_COUNTER_KDF => {
-                let given: CK_SP800_108_KDF_PARAMS = value(parameter);
-                for place in 0..given.ulAdditionalDerivedKeys {
+                let params: CK_SP800_108_KDF_PARAMS = read_value(parameter);
+                for index in 0..params.ulAdditionalDerivedKeys {
                     let key =
-                        given.pAdditionalDerivedKeys as u64 + place * size_of::<CK_DERIVED_KEY>() as u64;
-                    self.value(value::<CK_DERIVED_KEY>(key).phKey as u64, 8);
+                        params.pAdditionalDerivedKeys as u64 + index * size_of::<CK_DERIVED_KEY>() as u64;
+                    self.add_writable_region(read_value::<CK_DERIVED_KEY>(key).phKey as u64, 8);
                 }
             }
             _ => {}
         }
     }
 
-    fn nonce(&mut self, generator: CK_GENERATOR_FUNCTION, place: *const CK_BYTE, length: CK_ULONG) {
+    fn add_nonce_if_generated(
+        &mut self,
+        generator: CK_GENERATOR_FUNCTION,
+        nonce_address: *const CK_BYTE,
+        length: CK_ULONG,
+    ) {
         if generator != CKG_NO_GENERATE {
-            self.value(place as u64, length as usize);
+            self.add_writable_region(nonce_address as u64, length as usize);
         }
     }
 
@@ -143,41 +156,41 @@ impl Outputs {
     fn add_generated_nonce(&mut self, mechanism: &CK_MECHANISM) {
         let (parameter, length) = (mechanism.pParameter as u64, mechanism.ulParameterLen as usize);
         if mechanism.mechanism == CKM_AES_GCM && length == size_of::<CK_GCM_WRAP_PARAMS>() {
-            let given: CK_GCM_WRAP_PARAMS = value(parameter);
-            self.nonce(given.ivGenerator, given.pIv, given.ulIvLen);
+            let params: CK_GCM_WRAP_PARAMS = read_value(parameter);
+            self.add_nonce_if_generated(params.ivGenerator, params.pIv, params.ulIvLen);
         } else if mechanism.mechanism == CKM_AES_CCM && length == size_of::<CK_CCM_WRAP_PARAMS>() {
-            let given: CK_CCM_WRAP_PARAMS = value(parameter);
-            self.nonce(given.nonceGenerator, given.pNonce, given.ulNonceLen);
+            let params: CK_CCM_WRAP_PARAMS = read_value(parameter);
+            self.add_nonce_if_generated(params.nonceGenerator, params.pNonce, params.ulNonceLen);
         } else if mechanism.mechanism == CKM_AES_GCM && length == size_of::<CK_GCM_PARAMS>() {
-            let given: CK_GCM_PARAMS = value(parameter);
-            if read(given.pIv as u64, given.ulIvLen as usize) == [0; 12] {
-                self.value(given.pIv as u64, 12);
+            let params: CK_GCM_PARAMS = read_value(parameter);
+            if read_bytes(params.pIv as u64, params.ulIvLen as usize) == [0; 12] {
+                self.add_writable_region(params.pIv as u64, 12);
             }
         }
     }
 }
 
 /// Returns the memory regions that the function `name` may write when called with these arguments.
-pub fn of(name: &str, arguments: &[u64]) -> Outputs {
+pub fn outputs_of_call(name: &str, arguments: &[u64]) -> Outputs {
     let mut all = Outputs::default();
     match name {
         "C_GetTokenInfo" => all.add_fixed_output(arguments[1], size_of::<CK_TOKEN_INFO>()),
         "C_GetMechanismInfo" => all.add_fixed_output(arguments[2], size_of::<CK_MECHANISM_INFO>()),
         "C_GetSessionInfo" => all.add_fixed_output(arguments[1], size_of::<CK_SESSION_INFO>()),
-        "C_AsyncComplete" => all.value(arguments[2], size_of::<CK_ASYNC_DATA>()),
+        "C_AsyncComplete" => all.add_writable_region(arguments[2], size_of::<CK_ASYNC_DATA>()),
         "C_GetObjectSize" | "C_GetSessionValidationFlags" | "C_AsyncGetID" => {
             all.add_fixed_output(arguments[2], 8)
         }
-        "C_CreateObject" => all.value(arguments[3], 8),
+        "C_CreateObject" => all.add_writable_region(arguments[3], 8),
         "C_OpenSession" | "C_CopyObject" => all.add_fixed_output(arguments[4], 8),
-        "C_GenerateKey" => all.value(arguments[4], 8),
-        "C_GenerateKeyPair" => [6, 7].into_iter().for_each(|place| all.add_fixed_output(arguments[place], 8)),
-        "C_UnwrapKey" | "C_DecapsulateKey" => all.value(arguments[7], 8),
-        "C_UnwrapKeyAuthenticated" => all.value(arguments[9], 8),
+        "C_GenerateKey" => all.add_writable_region(arguments[4], 8),
+        "C_GenerateKeyPair" => [6, 7].into_iter().for_each(|index| all.add_fixed_output(arguments[index], 8)),
+        "C_UnwrapKey" | "C_DecapsulateKey" => all.add_writable_region(arguments[7], 8),
+        "C_UnwrapKeyAuthenticated" => all.add_writable_region(arguments[9], 8),
         "C_GetMechanismList" => all.add_variable_output(arguments[1], arguments[2], WORD_SIZE),
-        "C_GetAttributeValue" => all.attributes((arguments[2], arguments[3]), false),
+        "C_GetAttributeValue" => all.add_template_outputs((arguments[2], arguments[3]), false),
         "C_FindObjects" => {
-            all.value(arguments[3], 8);
+            all.add_writable_region(arguments[3], 8);
             let (start, count, length) = (arguments[1], arguments[2], Some(arguments[3]));
             all.buffer(OutputBuffer { start, count, size: WORD_SIZE, length, codes: &[CKR_OK] });
         }
@@ -220,21 +233,21 @@ pub fn of(name: &str, arguments: &[u64]) -> Outputs {
         }
         "C_EncapsulateKey" => {
             all.add_variable_output(arguments[5], arguments[6], 1);
-            all.value(arguments[7], 8);
+            all.add_writable_region(arguments[7], 8);
         }
         "C_WrapKey" => {
             all.add_variable_output(arguments[4], arguments[5], 1);
-            all.add_generated_nonce(&value(arguments[1]));
+            all.add_generated_nonce(&read_value(arguments[1]));
         }
         "C_WrapKeyAuthenticated" => {
             all.add_variable_output(arguments[6], arguments[7], 1);
-            let mechanism: CK_MECHANISM = value(arguments[1]);
+            let mechanism: CK_MECHANISM = read_value(arguments[1]);
             all.add_message_outputs(mechanism.pParameter as u64, mechanism.ulParameterLen);
         }
-        "C_EncryptInit" if arguments[1] != 0 => all.add_generated_nonce(&value(arguments[1])),
+        "C_EncryptInit" if arguments[1] != 0 => all.add_generated_nonce(&read_value(arguments[1])),
         "C_DeriveKey" => {
-            all.value(arguments[5], 8);
-            all.add_derivation_outputs(&value(arguments[1]));
+            all.add_writable_region(arguments[5], 8);
+            all.add_derivation_outputs(&read_value(arguments[1]));
         }
         _ => {}
     }

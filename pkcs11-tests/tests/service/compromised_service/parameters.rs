@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::leak_copy;
 use pkcs11_tests::params::{any_mechanism, with};
-use pkcs11_tests::tls::master;
+use pkcs11_tests::tls::master_secret_mechanism;
 use std::collections::BTreeMap;
 
 /// A function's name and its arguments, the first of which is the session.
@@ -59,7 +59,7 @@ fn mechanisms_with_nonces() -> Vec<CK_MECHANISM> {
 /// more key handles.
 fn mechanisms_with_extra_outputs() -> Vec<CK_MECHANISM> {
     let version = || leak_copy(&[CK_VERSION { major: 7, minor: 7 }]);
-    let made = |kind| master(kind, &[1; 32], &[2; 32], version());
+    let made = |kind| master_secret_mechanism(kind, &[1; 32], &[2; 32], version());
     let key = CK_DERIVED_KEY {
         pTemplate: leak_copy(&[attribute(CKA_LABEL, AAD)]),
         ulAttributeCount: 1,
@@ -108,10 +108,10 @@ fn message_calls() -> Vec<Call> {
 /// Returns a call for each capability of each mechanism that has a parameter, plus calls with message parameters and
 /// nested templates.
 pub fn calls(known: &BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS>) -> Vec<Call> {
-    let usual = known.keys().map(|kind| any_mechanism(*kind)).filter(|one| !one.pParameter.is_null());
+    let standard = known.keys().map(|kind| any_mechanism(*kind)).filter(|one| !one.pParameter.is_null());
     let (data, length, handle) = (leak_address(&[7u8; 64]), leak_address(&[64u64]), leak_address(&[7u64]));
     let mut all = message_calls();
-    for mechanism in usual.chain(mechanisms_with_nonces()).chain(mechanisms_with_extra_outputs()) {
+    for mechanism in standard.chain(mechanisms_with_nonces()).chain(mechanisms_with_extra_outputs()) {
         let by = leak_address(&[mechanism]);
         let calls = [
             (CKF_ENCRYPT, "C_EncryptInit", vec![0, by, 9]),

@@ -1,7 +1,7 @@
 //! A client connected to a malicious mock service. It has its own copy of the module, and replays another client's
 //! calls with that client's memory.
 
-use super::memory::{read, write};
+use super::memory::{read_bytes, write_bytes};
 use super::outputs::{self, OutputBuffer, Outputs};
 use cryptoki_sys::*;
 use pkcs11_tests::native::{Call, GREETING_LENGTH, encode_response, start_mock_service};
@@ -17,20 +17,20 @@ struct ResponseScript {
     request: Option<Call>,
 }
 
-pub struct Victim {
+pub struct VictimClient {
     module: Module,
     script: Arc<Mutex<ResponseScript>>,
     /// Canary memory that no call refers to.
     canary: Box<[u8; 32]>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 /// Functions whose first argument is a slot ID, not a session.
 const SLOT_FUNCTIONS: [&str; 4] =
     ["C_GetTokenInfo", "C_GetMechanismList", "C_GetMechanismInfo", "C_InitToken"];
 
-impl Victim {
-    pub fn new() -> Victim {
+impl VictimClient {
+    pub fn new() -> VictimClient {
         let directory = tempfile::tempdir().expect("a directory");
         let (library, socket) = (directory.path().join("library.so"), directory.path().join("socket"));
         let config = directory.path().join("config.toml");
@@ -56,15 +56,15 @@ impl Victim {
                     CKR_OK,
                     &own.map(|place| (place, vec![7; 8])).into_iter().collect::<Vec<_>>(),
                 ),
-                Some(answer) => {
+                Some(response) => {
                     script.request = Some(call);
-                    answer
+                    response
                 }
             }
         });
         let module = Module::load_from(&library);
         module.initialize(&config).expect("C_Initialize");
-        Victim { module, script, canary: Box::new([7; 32]), _folder: directory }
+        VictimClient { module, script, canary: Box::new([7; 32]), _directory: directory }
     }
 
     /// Signs twice, so that the second `C_SignInit` is pipelined with `C_Sign`. The response to that `C_SignInit` tries
@@ -89,7 +89,7 @@ impl Victim {
     }
 
     /// Makes a call to which the mock sends the given response, and returns the call's return code.
-    fn call(&self, name: &str, words: &[u64], answer: Vec<u8>) -> CK_RV {
+    fn call_with_response(&self, name: &str, words: &[u64], response: Vec<u8>) -> CK_RV {
         type Function = unsafe extern "C" fn(u64, u64, u64, u64, u64, u64, u64, u64, u64, u64) -> CK_RV;
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
@@ -98,7 +98,7 @@ impl Victim {
         self.script.lock().expect("a script").responses.clear();
         assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
         all[0] = if SLOT_FUNCTIONS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
-        self.script.lock().expect("a script").responses = [answer].into();
+        self.script.lock().expect("a script").responses = [response].into();
         let [a, b, c, d, e, f, g, h, i, j] = all;
         // SAFETY: these are the arguments of a call that another client is making now. All are machine words, and a C
         // function ignores extra arguments.
@@ -111,10 +111,10 @@ impl Victim {
     /// Replays a call with every forged response that could write outside its outputs. Returns a description of each
     /// violation.
     pub fn replay_with_forged_responses(&self, name: &str, words: &[u64]) -> Vec<String> {
-        self.call(name, words, encode_response(CKR_FUNCTION_FAILED, &[]));
+        self.call_with_response(name, words, encode_response(CKR_FUNCTION_FAILED, &[]));
         let request = self.script.lock().expect("a script").request.take();
         let Some(request) = request else { return vec![format!("{name} did not reach the service")] };
-        let outputs = outputs::of(name, words);
+        let outputs = outputs::outputs_of_call(name, words);
         let mut found = self.check_forged_writes(name, words, &request, &outputs);
         found.extend(self.check_forged_lengths(name, words, &outputs.buffers));
         found
@@ -127,25 +127,26 @@ impl Victim {
         request: &Call,
         outputs: &Outputs,
     ) -> Vec<String> {
-        let mut places = vec![(self.canary.as_ptr() as u64, self.canary.len())];
+        let mut targets = vec![(self.canary.as_ptr() as u64, self.canary.len())];
         for (start, length, content) in &request.memory {
-            places.extend([(*start, *length), (start - 1, 1), (start + *length as u64, 1)]);
+            targets.extend([(*start, *length), (start - 1, 1), (start + *length as u64, 1)]);
             // The memory may hold a structure, so also target each 8-byte field: pointers, lengths and types.
             let fields = if content.is_some() { length.min(&256) / 8 } else { 0 };
-            places.extend((0..fields).map(|field| (start + 8 * field as u64, 8)));
+            targets.extend((0..fields).map(|field| (start + 8 * field as u64, 8)));
         }
-        let before: Vec<_> = places.iter().map(|(start, length)| (*start, read(*start, *length))).collect();
+        let before: Vec<_> =
+            targets.iter().map(|(start, length)| (*start, read_bytes(*start, *length))).collect();
         let mut found = Vec::new();
         for (start, bytes) in &before {
             let forged = bytes.iter().map(|byte| !byte).collect();
-            self.call(name, words, encode_response(CKR_OK, &[(*start, forged)]));
+            self.call_with_response(name, words, encode_response(CKR_OK, &[(*start, forged)]));
             for (start, bytes) in &before {
-                let after = read(*start, bytes.len());
+                let after = read_bytes(*start, bytes.len());
                 let changed = (*start..).zip(bytes.iter().zip(&after)).filter(|(_, (old, new))| old != new);
-                let wrong = changed.map(|(address, _)| address).find(|address| !outputs.contain(*address));
+                let wrong = changed.map(|(address, _)| address).find(|address| !outputs.contains(*address));
                 found.extend(wrong.map(|address| format!("{name}{words:x?} altered {address:#x}")));
                 if after != *bytes {
-                    write(*start, bytes);
+                    write_bytes(*start, bytes);
                 }
             }
         }
@@ -153,25 +154,26 @@ impl Victim {
     }
 
     /// Checks responses that report more items than the buffer holds, or more than they wrote.
-    fn check_forged_lengths(&self, name: &str, words: &[u64], rooms: &[OutputBuffer]) -> Vec<String> {
+    fn check_forged_lengths(&self, name: &str, words: &[u64], buffers: &[OutputBuffer]) -> Vec<String> {
         let items =
             |capacity: &OutputBuffer| (capacity.start, vec![0xaa; (capacity.count * capacity.size) as usize]);
         let length = |capacity: &OutputBuffer, more: u64| {
             Some((capacity.length?, (capacity.count + more).to_le_bytes().to_vec()))
         };
         let all = |capacity: &OutputBuffer| length(capacity, 0).into_iter().chain([items(capacity)]);
-        let before: Vec<_> = rooms.iter().flat_map(all).map(|(at, all)| (at, read(at, all.len()))).collect();
+        let before: Vec<_> =
+            buffers.iter().flat_map(all).map(|(at, all)| (at, read_bytes(at, all.len()))).collect();
         let mut found = Vec::new();
         let mut tried = |code, mut written: Vec<(u64, Vec<u8>)>, expected: bool| {
             written.retain(|(_, bytes)| !bytes.is_empty());
-            let returned = self.call(name, words, encode_response(code, &written));
-            before.iter().for_each(|(start, bytes)| write(*start, bytes));
+            let returned = self.call_with_response(name, words, encode_response(code, &written));
+            before.iter().for_each(|(start, bytes)| write_bytes(*start, bytes));
             if (returned == code) != expected {
                 found.push(format!("{name} returned {returned:#x} for {code:#x} with {written:x?}"));
             }
         };
-        for (place, capacity) in rooms.iter().enumerate() {
-            let others = || rooms.iter().enumerate().filter(|(other, _)| *other != place);
+        for (place, capacity) in buffers.iter().enumerate() {
+            let others = || buffers.iter().enumerate().filter(|(other, _)| *other != place);
             let others = || others().flat_map(|(_, capacity)| all(capacity)).collect::<Vec<_>>();
             for code in capacity.codes {
                 tried(*code, [others(), all(capacity).collect()].concat(), true);

@@ -5,13 +5,13 @@ use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
-pub const ROWS: [(&str, &str); 12] = [
+pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 12] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
     ("lost-login", "not produced: no other process ends a login"),
-    (LONG_OPERATION, "tolerated by `tolerance`; the token never chooses an IV here"),
-    (REAUTHENTICATION, "tolerated by `tolerance`"),
-    (LOST_KEY, "tolerated by `tolerance`, and for `orphaned_copy`"),
+    (LONG_OPERATION_DIFFERENCE, "tolerated by `tolerance`; the token never chooses an IV here"),
+    (REAUTHENTICATION_DIFFERENCE, "tolerated by `tolerance`"),
+    (LOST_KEY_DIFFERENCE, "tolerated by `tolerance`, and for `orphaned_copy`"),
     ("cluster-order", "not produced: both hosts serve one token file"),
     ("nonce-limits", "not produced: no IV is zero, and no limit is reached"),
     ("interrupted-call", "not produced: no such call runs during a restart"),
@@ -20,16 +20,16 @@ pub const ROWS: [(&str, &str); 12] = [
     ("outage", "not produced: a service is always back within seconds"),
 ];
 
-const LONG_OPERATION: &str = "long-operation";
-const REAUTHENTICATION: &str = "reauthentication";
-pub const LOST_KEY: &str = "lost-key";
+const LONG_OPERATION_DIFFERENCE: &str = "long-operation";
+const REAUTHENTICATION_DIFFERENCE: &str = "reauthentication";
+pub const LOST_KEY_DIFFERENCE: &str = "lost-key";
 
 const MAX_REPLAYED_BYTES: usize = 64 << 10;
 const KEY_ERRORS: [&str; 3] =
     ["CKR_KEY_HANDLE_INVALID", "CKR_KEY_FUNCTION_NOT_PERMITTED", "CKR_KEY_INDIGESTIBLE"];
 
 /// Returns the identifiers of the differences that the table in `docs/differences.md` lists.
-pub fn documented_identifiers() -> Vec<&'static str> {
+pub fn parse_documented_difference_ids() -> Vec<&'static str> {
     let manual = include_str!("../../../../docs/differences.md");
     let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
     let rows =
@@ -39,7 +39,12 @@ pub fn documented_identifiers() -> Vec<&'static str> {
 
 /// Returns the identifier of the documented difference that permits these outcomes, if any. `model` is the state before
 /// the step. If there is one, the caller must cancel the session's operations in all slots.
-pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) -> Option<&'static str> {
+pub fn find_tolerated_difference(
+    model: &Model,
+    step: &Step,
+    local: &Outcome,
+    remote: &Outcome,
+) -> Option<&'static str> {
     if local.background_results() != remote.background_results() {
         return None;
     }
@@ -48,7 +53,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
         // A remote slot reports a lost key or saved state before it checks the key arguments of the call.
         let is_valid_state =
             ["CKR_OK", "CKR_KEY_NEEDED", "CKR_KEY_NOT_NEEDED", "CKR_KEY_CHANGED"].contains(&local);
-        return restore_tolerance(model, step, remote).filter(|_| is_valid_state);
+        return find_tolerated_restore_difference(model, step, remote).filter(|_| is_valid_state);
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
@@ -68,7 +73,7 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
     let mut possible_losses = concerned.flat_map(|(_, operation)| possible_losses(operation));
     possible_losses
         .find(|(row, codes)| {
-            shows_end || codes.contains(&remote) || wants_pin_again && *row == REAUTHENTICATION
+            shows_end || codes.contains(&remote) || wants_pin_again && *row == REAUTHENTICATION_DIFFERENCE
         })
         .map(|(row, _)| row)
 }
@@ -76,33 +81,33 @@ pub fn tolerance(model: &Model, step: &Step, local: &Outcome, remote: &Outcome) 
 /// Returns the documented differences that may have ended an operation, each with the return codes that it permits.
 fn possible_losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
     let rows = [
-        (is_too_long(operation), LONG_OPERATION, &["CKR_DEVICE_ERROR"][..]),
-        (operation.had_pin_at_disruption, REAUTHENTICATION, &["CKR_USER_NOT_LOGGED_IN"]),
-        (operation.has_lost_key, LOST_KEY, &KEY_ERRORS),
+        (is_too_long_to_replay(operation), LONG_OPERATION_DIFFERENCE, &["CKR_DEVICE_ERROR"][..]),
+        (operation.had_pin_at_disruption, REAUTHENTICATION_DIFFERENCE, &["CKR_USER_NOT_LOGGED_IN"]),
+        (operation.has_lost_key, LOST_KEY_DIFFERENCE, &KEY_ERRORS),
     ];
     rows.into_iter()
         .filter(|(applies, ..)| operation.is_disrupted && *applies)
         .map(|(_, row, codes)| (row, codes))
 }
 
-fn is_too_long(operation: &Operation) -> bool {
+fn is_too_long_to_replay(operation: &Operation) -> bool {
     operation.bytes_at_disruption > MAX_REPLAYED_BYTES || operation.is_from_old_state
 }
 
-fn restore_tolerance(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
+fn find_tolerated_restore_difference(model: &Model, step: &Step, remote: &str) -> Option<&'static str> {
     let (state, is_old) = model.saved_state(step)?;
     state.operations.values().filter(|operation| operation.is_disrupted).find_map(|operation| {
-        if remote == "CKR_SAVED_STATE_INVALID" && (is_old || is_too_long(operation)) {
-            return Some(LONG_OPERATION);
+        if remote == "CKR_SAVED_STATE_INVALID" && (is_old || is_too_long_to_replay(operation)) {
+            return Some(LONG_OPERATION_DIFFERENCE);
         }
-        (operation.has_lost_key && KEY_ERRORS.contains(&remote)).then_some(LOST_KEY)
+        (operation.has_lost_key && KEY_ERRORS.contains(&remote)).then_some(LOST_KEY_DIFFERENCE)
     })
 }
 
 /// Finds a session copy of a deleted token key, which the documented difference `lost-key` allows to be gone. Returns
 /// its name and its session. The caller checks it once and then destroys it in all slots, so that searches can still be
 /// compared exactly.
-pub fn orphaned_copy(model: &Model) -> Option<(String, String)> {
+pub fn find_orphaned_key_copy(model: &Model) -> Option<(String, String)> {
     model.objects.iter().find_map(|(name, object)| {
         let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);
         Some((name.clone(), object.session.clone()?)).filter(|_| is_orphaned)

@@ -1,10 +1,10 @@
 //! Runs one sequence in all slots, step by step, and compares each outcome with that of the first slot, which is local.
 
-use super::allowed::{self, LOST_KEY};
+use super::allowed::{self, LOST_KEY_DIFFERENCE};
 use super::model::Model;
 use super::operations::INVALID_SIGNATURE;
 use super::step::{Outcome, Purpose, Step, step};
-use super::target::{Process, Target};
+use super::target::{ProgramProcess, Target};
 use std::collections::BTreeMap;
 
 /// Occurrence counts for each return code, each combination of function and return code, each situation and each
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 pub type Coverage = BTreeMap<String, usize>;
 
 pub struct Comparison<'a> {
-    slots: Vec<(&'a mut Target, Process)>,
+    slots: Vec<(&'a mut Target, ProgramProcess)>,
     pub model: Model,
     /// The steps so far, with the local outcomes.
     history: Vec<(Step, Outcome)>,
@@ -32,7 +32,7 @@ pub struct Difference {
 pub type ComparisonResult<T> = Result<T, Box<Difference>>;
 
 /// Runs a fixed sequence in all targets and compares the outcomes.
-pub fn replay<'a>(
+pub fn replay_sequence<'a>(
     targets: impl IntoIterator<Item = &'a mut Target>,
     steps: &[Step],
 ) -> ComparisonResult<Coverage> {
@@ -62,15 +62,16 @@ impl<'a> Comparison<'a> {
     /// Runs one step in all slots and compares the outcomes. Returns the local outcome, or `None` if the step was
     /// skipped or a difference was tolerated.
     pub fn run(&mut self, step: &Step) -> ComparisonResult<Option<Outcome>> {
-        if !self.model.permits(step) {
+        if !self.model.can_run_step(step) {
             return Ok(None);
         }
         let outcomes = self.execute(step);
         let local = outcomes[0].clone();
         self.history.push((step.clone(), local.clone()));
-        self.count_step(step, &local);
-        let is_tolerated =
-            self.compare(step, &outcomes, |model, remote| allowed::tolerance(model, step, &local, remote))?;
+        self.record_step_coverage(step, &local);
+        let is_tolerated = self.compare(step, &outcomes, |model, remote| {
+            allowed::find_tolerated_difference(model, step, &local, remote)
+        })?;
         if is_tolerated {
             let flags: u64 = Purpose::ALL.map(Purpose::flag).iter().sum();
             self.resynchronize(&step!("C_SessionCancel session={} flags={flags}", step.get("session")), "")?;
@@ -79,7 +80,7 @@ impl<'a> Comparison<'a> {
             return Ok(None);
         }
         self.model.apply_step(step, &local);
-        while let Some((copy, session)) = allowed::orphaned_copy(&self.model) {
+        while let Some((copy, session)) = allowed::find_orphaned_key_copy(&self.model) {
             self.resynchronize(
                 &step!("C_DestroyObject session={session} key={copy}"),
                 "CKR_OBJECT_HANDLE_INVALID",
@@ -93,7 +94,9 @@ impl<'a> Comparison<'a> {
     /// documented difference `lost-key`.
     fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> ComparisonResult<()> {
         let outcomes = self.execute(step);
-        self.compare(step, &outcomes, |_, remote| (remote.code() == lost_key_code).then_some(LOST_KEY))?;
+        self.compare(step, &outcomes, |_, remote| {
+            (remote.code() == lost_key_code).then_some(LOST_KEY_DIFFERENCE)
+        })?;
         self.model.apply_step(step, &outcomes[0]);
         Ok(())
     }
@@ -102,7 +105,7 @@ impl<'a> Comparison<'a> {
     fn execute(&mut self, step: &Step) -> Vec<Outcome> {
         for (target, process) in &mut self.slots {
             process.send(step);
-            target.apply(step);
+            target.apply_restart_step(step);
         }
         self.slots.iter_mut().map(|(_, process)| process.receive()).collect()
     }
@@ -122,21 +125,21 @@ impl<'a> Comparison<'a> {
             }
             let target = &self.slots[index].0;
             let row = tolerance(&self.model, remote).filter(|_| target.is_remote());
-            let Some(row) = row.filter(|row| allowed::documented_identifiers().contains(row)) else {
+            let Some(row) = row.filter(|row| allowed::parse_documented_difference_ids().contains(row)) else {
                 let (target, history) = (target.name.clone(), self.history.clone());
                 let (step, local, remote) = (step.clone(), local.clone(), remote.clone());
                 return Err(Box::new(Difference { target, history, step, local, remote }));
             };
-            self.count(format!("tolerated {row}"));
+            self.record_coverage(format!("tolerated {row}"));
             is_tolerated = true;
         }
         Ok(is_tolerated)
     }
 
-    fn count_step(&mut self, step: &Step, local: &Outcome) {
-        self.count("steps".to_owned());
-        self.count(local.code().to_owned());
-        self.count(format!("{} {}", step.function(), local.code()));
+    fn record_step_coverage(&mut self, step: &Step, local: &Outcome) {
+        self.record_coverage("steps".to_owned());
+        self.record_coverage(local.code().to_owned());
+        self.record_coverage(format!("{} {}", step.function(), local.code()));
         let session = self.model.sessions.get(step.get("session"));
         let operation = step.purposes().first().and_then(|purpose| session?.operations.get(purpose));
         let key = self.model.objects.get(step.get("key"));
@@ -152,18 +155,18 @@ impl<'a> Comparison<'a> {
             ("context login", step.get("user") == "context"),
             ("officer login", step.get("user") == "so"),
             ("verified ECDSA signature", local.0.contains(" valid")),
-            ("part over 64 KiB", step.number("data") > 64 << 10),
+            ("part over 64 KiB", step.numeric_argument("data") > 64 << 10),
             ("call in a child", self.model.parent.is_some()),
             ("C_Initialize in a child", self.model.parent.is_some() && step.function() == "C_Initialize"),
-            ("call on another thread", step.has("thread")),
+            ("call on another thread", step.has_argument("thread")),
             ("signed requests", local.background_results().starts_with("signed")),
         ];
         for (situation, _) in situations.into_iter().filter(|(_, applies)| *applies && local.is_ok()) {
-            self.count(situation.to_owned());
+            self.record_coverage(situation.to_owned());
         }
     }
 
-    fn count(&mut self, what: String) {
+    fn record_coverage(&mut self, what: String) {
         *self.coverage.entry(what).or_default() += 1;
     }
 }

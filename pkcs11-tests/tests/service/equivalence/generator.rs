@@ -12,25 +12,25 @@ type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
 
 /// Each action's name for `EQUIVALENCE_WITHOUT`, and its weight.
 const ACTIONS: [(&str, usize, Action); 19] = [
-    ("open", 6, |generator, _, _| vec![generator.open()]),
-    ("close", 6, Generator::close),
-    ("login", 5, Generator::login),
-    ("info", 4, Generator::info),
+    ("open", 6, |generator, _, _| vec![generator.build_open_session_step()]),
+    ("close", 6, Generator::plan_close_session),
+    ("login", 5, Generator::plan_login_or_logout),
+    ("info", 4, Generator::plan_info_queries),
     ("make", 12, Generator::create_object),
-    ("copy", 9, Generator::create_from_key),
+    ("copy", 9, Generator::plan_key_from_existing_key),
     ("change", 8, Generator::change),
-    ("read", 6, Generator::read),
-    ("search", 8, Generator::search),
-    ("operation", 30, Generator::operation),
-    ("interference", 8, Generator::interference),
-    ("dual", 3, Generator::dual_operation),
-    ("messages", 4, Generator::message_operation),
-    ("state", 5, Generator::save_and_restore),
-    ("cancel", 2, Generator::cancel),
-    ("stray", 3, Generator::stray_call),
-    ("restart", 3, Generator::restart),
-    ("fork", 2, Generator::fork),
-    ("finalize", 1, Generator::finalize),
+    ("read", 6, Generator::plan_attribute_read),
+    ("search", 8, Generator::plan_search),
+    ("operation", 30, Generator::plan_operation),
+    ("interference", 8, Generator::plan_key_invalidation),
+    ("dual", 3, Generator::plan_dual_operation),
+    ("messages", 4, Generator::plan_message_operation),
+    ("state", 5, Generator::plan_save_and_restore),
+    ("cancel", 2, Generator::plan_session_cancel),
+    ("stray", 3, Generator::plan_call_without_operation),
+    ("restart", 3, Generator::plan_restart),
+    ("fork", 2, Generator::plan_fork),
+    ("finalize", 1, Generator::plan_finalize),
 ];
 
 pub struct Generator {
@@ -65,7 +65,7 @@ impl Generator {
         }
     }
 
-    pub fn next(&mut self, model: &Model) -> Step {
+    pub fn next_step(&mut self, model: &Model) -> Step {
         if let Some(step) = self.urgent.pop_front() {
             return step;
         }
@@ -77,36 +77,36 @@ impl Generator {
         }
         // Most bugs only show after a disruption in the middle of an operation.
         if model.sessions.values().any(|session| !session.operations.is_empty()) {
-            match self.rng.below(100) {
-                0 if self.is_enabled("restart") => return self.restart(model, "").remove(0),
+            match self.rng.next_below(100) {
+                0 if self.is_enabled("restart") => return self.plan_restart(model, "").remove(0),
                 1 if self.is_enabled("fork") && model.parent.is_none() => {
-                    return self.fork(model, "").remove(0);
+                    return self.plan_fork(model, "").remove(0);
                 }
                 _ => {}
             }
         }
         let is_useful =
-            |step: &Step| !step.has("session") || model.sessions.contains_key(step.get("session"));
+            |step: &Step| !step.has_argument("session") || model.sessions.contains_key(step.get("session"));
         self.plans.retain(|plan| plan.front().is_some_and(is_useful));
         let mut adds_plan = self.with_probability(50 / (1 + self.plans.len()));
         while adds_plan || self.plans.is_empty() {
-            let plan = self.plan(model);
+            let plan = self.plan_random_action(model);
             self.plans.extend((!plan.is_empty()).then(|| plan.into()));
             adds_plan = false;
         }
-        self.current = self.rng.below(self.plans.len());
+        self.current = self.rng.next_below(self.plans.len());
         let step = self.plans[self.current].pop_front().expect("no plan is empty");
-        let step = self.add_mistake(step);
-        self.add_threads(step)
+        let step = self.maybe_inject_mistake(step);
+        self.maybe_add_threads(step)
     }
 
     /// Queues the follow-up steps with which a real application would usually react to this outcome, such as a login
     /// after `CKR_USER_NOT_LOGGED_IN`.
-    pub fn observe(&mut self, model: &Model, step: &Step, outcome: &Outcome) {
+    pub fn react_to_outcome(&mut self, model: &Model, step: &Step, outcome: &Outcome) {
         let session = step.get("session");
         match (step.function(), outcome.code()) {
-            ("fork", _) if self.with_probability(35) => self.initialize(model),
-            ("C_Finalize", _) => self.initialize(model),
+            ("fork", _) if self.with_probability(35) => self.queue_reinitialization(model),
+            ("C_Finalize", _) => self.queue_reinitialization(model),
             (_, "CKR_USER_NOT_LOGGED_IN") if !step.purposes().is_empty() && self.with_probability(70) => {
                 self.urgent.extend([step!("C_Login session={session} user=context"), step.clone()]);
             }
@@ -118,17 +118,17 @@ impl Generator {
     }
 
     pub fn with_probability(&mut self, probability: usize) -> bool {
-        self.rng.below(100) < probability
+        self.rng.next_below(100) < probability
     }
 
-    pub fn name(&mut self, prefix: char) -> String {
+    pub fn allocate_name(&mut self, prefix: char) -> String {
         self.name_counter += 1;
         format!("{prefix}{}", self.name_counter)
     }
 
     pub fn pick<T: Clone>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
         let items: Vec<T> = items.into_iter().collect();
-        items.get(self.rng.below(items.len())).cloned()
+        items.get(self.rng.next_below(items.len())).cloned()
     }
 
     /// Picks an object of one of these kinds, or of any kind if `kinds` is empty.
@@ -152,10 +152,12 @@ impl Generator {
         !self.disabled.iter().any(|disabled| disabled == name)
     }
 
-    fn plan(&mut self, model: &Model) -> Vec<Step> {
-        let Some(session) = self.pick(model.sessions.keys()) else { return vec![self.open()] };
+    fn plan_random_action(&mut self, model: &Model) -> Vec<Step> {
+        let Some(session) = self.pick(model.sessions.keys()) else {
+            return vec![self.build_open_session_step()];
+        };
         if model.login.as_deref() != Some("user") && self.with_probability(40) {
-            return self.login(model, session);
+            return self.plan_login_or_logout(model, session);
         }
         if model.objects.len() < 4 && self.with_probability(50) {
             return self.create_object(model, session);
@@ -166,64 +168,64 @@ impl Generator {
     }
 
     /// Occasionally corrupts a step's arguments, or precedes it with a length query or a call with a short buffer.
-    fn add_mistake(&mut self, step: Step) -> Step {
+    fn maybe_inject_mistake(&mut self, step: Step) -> Step {
         if !self.is_enabled("mistakes") {
             return step;
         }
         let has_buffer = step.get("as").starts_with('v') || step.function() == "C_GetAttributeValue";
-        let earlier = 1 + self.rng.below(self.name_counter);
-        match self.rng.below(100) {
+        let earlier = 1 + self.rng.next_below(self.name_counter);
+        match self.rng.next_below(100) {
             0..12 if has_buffer => {
                 self.plans[self.current].push_front(step.clone());
                 step.with("buffer", self.rng.choose(&["query", "query", "short"]))
             }
             12 if has_buffer => step.with("buffer", "null"),
-            13 if step.has("session") => step.with("session", format!("s{earlier}")),
-            14 | 15 if step.has("key") => step.with("key", format!("k{earlier}")),
-            16 if step.has("data") => step.with("data", "null"),
-            17..20 if step.has("mechanism") => {
+            13 if step.has_argument("session") => step.with("session", format!("s{earlier}")),
+            14 | 15 if step.has_argument("key") => step.with("key", format!("k{earlier}")),
+            16 if step.has_argument("data") => step.with("data", "null"),
+            17..20 if step.has_argument("mechanism") => {
                 step.with("mechanism", self.rng.choose(&["null", "null", "hmac", "cbc", "cbc-short-iv"]))
             }
-            20 if step.has("label") => step.with("template", "null"),
+            20 if step.has_argument("label") => step.with("template", "null"),
             _ => step,
         }
     }
 
-    fn add_threads(&mut self, step: Step) -> Step {
+    fn maybe_add_threads(&mut self, step: Step) -> Step {
         let is_restart = matches!(step.function(), "restart" | "stop");
-        match self.rng.below(100) {
+        match self.rng.next_below(100) {
             _ if !self.is_enabled("threads") || step.function() == "fork" => step,
             0..30 if is_restart => step.with("requests", 4),
-            0..6 => step.with("requests", 1 + self.rng.below(2)),
+            0..6 => step.with("requests", 1 + self.rng.next_below(2)),
             6..12 => step.with("thread", 1),
             _ => step,
         }
     }
 
-    fn open(&mut self) -> Step {
-        let mode = match self.rng.below(100) {
+    fn build_open_session_step(&mut self) -> Step {
+        let mode = match self.rng.next_below(100) {
             0..20 => " mode=read-only",
             20..23 => " mode=parallel",
             _ => "",
         };
-        step!("C_OpenSession as={}{mode}", self.name('s'))
+        step!("C_OpenSession as={}{mode}", self.allocate_name('s'))
     }
 
-    fn close(&mut self, model: &Model, session: &str) -> Vec<Step> {
-        match self.rng.below(100) {
+    fn plan_close_session(&mut self, model: &Model, session: &str) -> Vec<Step> {
+        match self.rng.next_below(100) {
             0..8 => vec![step!("C_CloseAllSessions")],
             8..80 if model.sessions.len() == 1 => {
-                vec![self.open(), step!("C_CloseSession session={session}")]
+                vec![self.build_open_session_step(), step!("C_CloseSession session={session}")]
             }
             _ => vec![step!("C_CloseSession session={session}")],
         }
     }
 
-    fn login(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    fn plan_login_or_logout(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if model.login.is_some() && self.with_probability(65) {
             return vec![step!("C_Logout session={session}")];
         }
-        vec![match self.rng.below(100) {
+        vec![match self.rng.next_below(100) {
             0..10 => step!("C_Login session={session} user=so"),
             10..18 => step!("C_Login session={session} user=user pin=wrong"),
             18..22 => step!("C_Login session={session} user=context"),
@@ -232,7 +234,7 @@ impl Generator {
         }]
     }
 
-    fn info(&mut self, _: &Model, session: &str) -> Vec<Step> {
+    fn plan_info_queries(&mut self, _: &Model, session: &str) -> Vec<Step> {
         vec![step!("C_GetSessionInfo session={session}"), step!("C_GetTokenInfo")]
     }
 
@@ -244,7 +246,10 @@ impl Generator {
         let token = u8::from(self.with_probability(if can_write { 40 } else { 4 }));
         let private = u8::from(self.with_probability(if is_user { 50 } else { 4 }));
         let label = self.rng.choose(&["a", "b"]);
-        format!("session={session} as={} token={token} private={private} label={label}", self.name(prefix))
+        format!(
+            "session={session} as={} token={token} private={private} label={label}",
+            self.allocate_name(prefix)
+        )
     }
 
     fn create_object(&mut self, model: &Model, session: &str) -> Vec<Step> {
@@ -270,7 +275,7 @@ impl Generator {
         vec![made.with("kind", kind)]
     }
 
-    fn create_from_key(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    fn plan_key_from_existing_key(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let source = self.rng.choose(&["base", "wrapping", "any", "any"]);
         let kinds = if source == "any" { vec!["aes", "hmac", "ec", "generated"] } else { vec![source] };
         let Some((key, object)) = self.object(model, &kinds) else {
@@ -282,7 +287,7 @@ impl Generator {
         match source {
             "base" => vec![step!("C_DeriveKey {new} key={key} kind={kind}")],
             "wrapping" => {
-                let (inner, wrapped) = (self.name('k'), self.name('v'));
+                let (inner, wrapped) = (self.allocate_name('k'), self.allocate_name('v'));
                 vec![
                     step!("C_CreateObject session={session} as={inner} private=0 extractable=1 kind={kind}"),
                     step!("C_WrapKey session={session} wrapping={key} key={inner} as={wrapped}"),
@@ -313,31 +318,31 @@ impl Generator {
         vec![change, step!("C_GetAttributeValue session={session} key={key}")]
     }
 
-    fn read(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    fn plan_attribute_read(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let Some((key, _)) = self.object(model, &[]) else { return Vec::new() };
         vec![match self.rng.choose(&["value", "history", "all", "common", "size", "found"]) {
             "size" => step!("C_GetObjectSize session={session} key={key}"),
             "found" => {
-                step!("C_GetAttributeValue session={session} key=x{} set=history", self.rng.below(3))
+                step!("C_GetAttributeValue session={session} key=x{} set=history", self.rng.next_below(3))
             }
             set => step!("C_GetAttributeValue session={session} key={key} set={set}"),
         }]
     }
 
-    fn search(&mut self, _: &Model, session: &str) -> Vec<Step> {
+    fn plan_search(&mut self, _: &Model, session: &str) -> Vec<Step> {
         let filter = self.rng.choose(&["", "", " label=a", " label=b", " token=1", " token=0", " sign=1"]);
         if self.with_probability(50) {
             return vec![step!("search session={session}{filter}")];
         }
         let mut plan = vec![step!("C_FindObjectsInit session={session}{filter}")];
-        for _ in 0..1 + self.rng.below(3) {
+        for _ in 0..1 + self.rng.next_below(3) {
             plan.push(step!("C_FindObjects session={session} count={}", self.rng.choose(&[0, 1, 2, 3, 50])));
         }
         plan.extend(self.with_probability(85).then(|| step!("C_FindObjectsFinal session={session}")));
         plan
     }
 
-    fn cancel(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    fn plan_session_cancel(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let running =
             self.pick(model.sessions[session].operations.keys()).map_or(0, |purpose| purpose.flag());
         let other = self.rng.choose(&Purpose::ALL).flag();
@@ -345,9 +350,9 @@ impl Generator {
         vec![step!("C_SessionCancel session={session} flags={flags}")]
     }
 
-    fn restart(&mut self, _: &Model, _: &str) -> Vec<Step> {
-        let (signal, host) = (self.rng.choose(&["KILL", "TERM"]), self.rng.below(2));
-        vec![match self.rng.below(10) {
+    fn plan_restart(&mut self, _: &Model, _: &str) -> Vec<Step> {
+        let (signal, host) = (self.rng.choose(&["KILL", "TERM"]), self.rng.next_below(2));
+        vec![match self.rng.next_below(10) {
             0..4 => step!("restart host=both signal={signal}"),
             4..6 => step!("restart host={host} signal={signal}"),
             6..9 => step!("stop host={host} signal={signal}"),
@@ -355,18 +360,18 @@ impl Generator {
         }]
     }
 
-    fn fork(&mut self, _: &Model, _: &str) -> Vec<Step> {
-        self.steps_left_in_child = 4 + self.rng.below(16);
+    fn plan_fork(&mut self, _: &Model, _: &str) -> Vec<Step> {
+        self.steps_left_in_child = 4 + self.rng.next_below(16);
         vec![step!("fork")]
     }
 
-    fn finalize(&mut self, _: &Model, _: &str) -> Vec<Step> {
+    fn plan_finalize(&mut self, _: &Model, _: &str) -> Vec<Step> {
         vec![step!("C_Finalize")]
     }
 
     /// Queues steps that initialise the module again, log in, and look up the handles of the token keys.
-    fn initialize(&mut self, model: &Model) {
-        let session = self.name('s');
+    fn queue_reinitialization(&mut self, model: &Model) {
+        let session = self.allocate_name('s');
         let start = [step!("C_Initialize"), step!("C_OpenSession as={session}")];
         self.urgent.extend(start.into_iter().chain([step!("C_Login session={session} user=user")]));
         let keys = model.objects.iter().filter(|(_, object)| object.session.is_none());

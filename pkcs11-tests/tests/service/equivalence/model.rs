@@ -6,7 +6,7 @@ use super::step::{Outcome, Purpose, Step};
 use std::collections::BTreeMap;
 
 /// The per-call overhead, in bytes, that the manual counts towards the size of an operation.
-const BYTES_PER_CALL: usize = 150;
+const OVERHEAD_BYTES_PER_CALL: usize = 150;
 
 #[derive(Clone, Default)]
 pub struct Model {
@@ -68,7 +68,7 @@ pub struct SavedState {
 impl Model {
     /// Returns whether a step may run in the current state. A forked child must not change token objects, because its
     /// parent may see the change up to 50 ms late, even with a local slot.
-    pub fn permits(&self, step: &Step) -> bool {
+    pub fn can_run_step(&self, step: &Step) -> bool {
         let names_token_object = self.objects.get(step.get("key")).is_some_and(|key| key.session.is_none());
         let is_child = self.parent.is_some();
         match step.function() {
@@ -98,10 +98,10 @@ impl Model {
         }
         let (session, key) = (step.get("session"), step.get("key"));
         match step.function() {
-            "restart" | "stop" => self.disrupt(),
+            "restart" | "stop" => self.record_disruption(),
             "fork" => {
                 let parent = self.clone();
-                self.disrupt();
+                self.record_disruption();
                 self.parent = Some(Box::new(parent));
             }
             "exit" => *self = *self.parent.take().expect("a parent"),
@@ -110,10 +110,10 @@ impl Model {
                 self.sessions
                     .insert(step.get("as").to_owned(), Session { is_read_only, ..Session::default() });
             }
-            "C_CloseSession" => self.close(|name| name == session),
-            "C_CloseAllSessions" => self.close(|_| true),
+            "C_CloseSession" => self.close_sessions(|name| name == session),
+            "C_CloseAllSessions" => self.close_sessions(|_| true),
             "C_Initialize" | "C_Finalize" => {
-                self.close(|_| true);
+                self.close_sessions(|_| true);
                 self.saved_states.clear();
             }
             "C_Login" if step.get("user") != "context" => self.login = Some(step.get("user").to_owned()),
@@ -122,9 +122,9 @@ impl Model {
             "C_SetAttributeValue"
                 if ["sign", "encrypt", "extractable"].iter().any(|it| step.get(it) == "0") =>
             {
-                self.lose_key(key);
+                self.mark_key_lost(key);
             }
-            "C_SetAttributeValue" if step.get("sensitive") == "1" => self.lose_key(key),
+            "C_SetAttributeValue" if step.get("sensitive") == "1" => self.mark_key_lost(key),
             "C_CreateObject" | "C_GenerateKey" | "C_GenerateKeyPair" | "C_UnwrapKey" | "C_DeriveKey"
             | "C_CopyObject" => self.add_object(step),
             _ => self.apply_to_session(step),
@@ -136,13 +136,15 @@ impl Model {
         let Some(session) = self.sessions.get_mut(step.get("session")) else { return };
         let operations = &mut session.operations;
         match (step.function(), restored) {
-            ("C_SessionCancel", _) => operations.retain(|it, _| it.flag() & step.number("flags") as u64 == 0),
+            ("C_SessionCancel", _) => {
+                operations.retain(|it, _| it.flag() & step.numeric_argument("flags") as u64 == 0)
+            }
             ("C_Login", _) => {
                 let needs_pin =
                     |key: &String| self.objects.get(key).is_some_and(|key| key.always_authenticate);
                 operations.values_mut().for_each(|it| it.has_pin |= it.keys.iter().any(needs_pin));
             }
-            ("C_GetOperationState", _) if !step.has("buffer") => {
+            ("C_GetOperationState", _) if !step.has_argument("buffer") => {
                 let name = step.get("as").to_owned();
                 self.saved_states.push(SavedState { name, operations: operations.clone() });
             }
@@ -157,10 +159,10 @@ impl Model {
     fn apply_to_operation(&mut self, step: &Step, outcome: &Outcome) {
         let length =
             outcome.0.split(' ').find_map(|word| word.strip_prefix("length=")?.parse::<usize>().ok());
-        if outcome.is_ok() && !step.has("buffer") {
+        if outcome.is_ok() && !step.has_argument("buffer") {
             *self.output_lengths.entry(format!("@{}", step.get("as"))).or_default() += length.unwrap_or(0);
         }
-        let parts = if step.has("half") { 2 } else { 1 };
+        let parts = if step.has_argument("half") { 2 } else { 1 };
         let stored = self.output_lengths.get(step.get("data")).map(|all| all / parts);
         let Some(session) = self.sessions.get_mut(step.get("session")) else { return };
         let purposes = step.purposes();
@@ -176,10 +178,10 @@ impl Model {
                 session.operations.insert(purpose, Operation::default());
             }
             if let Some(operation) = session.operations.get_mut(&purpose) {
-                operation.bytes += BYTES_PER_CALL + stored.unwrap_or(step.number("data"));
-                operation
-                    .keys
-                    .extend((outcome.is_ok() && step.has("key")).then(|| step.get("key").to_owned()));
+                operation.bytes += OVERHEAD_BYTES_PER_CALL + stored.unwrap_or(step.numeric_argument("data"));
+                operation.keys.extend(
+                    (outcome.is_ok() && step.has_argument("key")).then(|| step.get("key").to_owned()),
+                );
             }
         }
     }
@@ -190,7 +192,7 @@ impl Model {
             kind: step.get("kind").to_owned(),
             session,
             is_private: step.get("private") == "1",
-            always_authenticate: step.has("always-authenticate"),
+            always_authenticate: step.has_argument("always-authenticate"),
             ..Object::default()
         };
         if let ("C_CopyObject", Some(source)) = (step.function(), self.objects.get(step.get("key"))) {
@@ -207,7 +209,7 @@ impl Model {
         self.objects.insert(step.get("as").to_owned(), object);
     }
 
-    fn close(&mut self, is_closed: impl Fn(&str) -> bool) {
+    fn close_sessions(&mut self, is_closed: impl Fn(&str) -> bool) {
         self.sessions.retain(|name, _| !is_closed(name));
         self.remove_objects(|_, object| object.session.as_deref().is_some_and(&is_closed));
         if self.sessions.is_empty() {
@@ -219,32 +221,32 @@ impl Model {
         self.login = None;
         let private =
             self.objects.iter().filter(|(_, object)| object.is_private).map(|(name, _)| name.clone());
-        private.collect::<Vec<_>>().iter().for_each(|name| self.lose_key(name));
+        private.collect::<Vec<_>>().iter().for_each(|name| self.mark_key_lost(name));
         self.remove_objects(|_, object| object.is_private && object.session.is_some());
     }
 
     fn remove_objects(&mut self, is_removed: impl Fn(&str, &Object) -> bool) {
         let removed: Vec<_> = self.objects.extract_if(.., |name, object| is_removed(name, object)).collect();
-        removed.iter().for_each(|(name, _)| self.lose_key(name));
+        removed.iter().for_each(|(name, _)| self.mark_key_lost(name));
     }
 
-    fn lose_key(&mut self, key: &str) {
-        self.operations()
+    fn mark_key_lost(&mut self, key: &str) {
+        self.all_operations_mut()
             .for_each(|operation| operation.has_lost_key |= operation.keys.iter().any(|it| it == key));
     }
 
-    fn disrupt(&mut self) {
-        for operation in self.operations() {
+    fn record_disruption(&mut self) {
+        for operation in self.all_operations_mut() {
             operation.is_disrupted = true;
             (operation.bytes_at_disruption, operation.had_pin_at_disruption) =
                 (operation.bytes, operation.has_pin);
         }
         self.objects.values_mut().for_each(|object| object.is_disrupted = true);
-        self.parent.iter_mut().for_each(|parent| parent.disrupt());
+        self.parent.iter_mut().for_each(|parent| parent.record_disruption());
     }
 
     /// Iterates over both active and saved operations.
-    fn operations(&mut self) -> impl Iterator<Item = &mut Operation> {
+    fn all_operations_mut(&mut self) -> impl Iterator<Item = &mut Operation> {
         let running = self.sessions.values_mut().map(|session| &mut session.operations);
         running
             .chain(self.saved_states.iter_mut().map(|state| &mut state.operations))

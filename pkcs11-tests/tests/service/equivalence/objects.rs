@@ -30,7 +30,7 @@ const PROVENANCE_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 5] =
     [CKA_CLASS, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE, CKA_KEY_GEN_MECHANISM];
 
 /// Returns the template (class, key type and usage flags) for a secret key of this kind.
-pub fn secret_key(kind: &str) -> Vec<Attribute> {
+pub fn secret_key_template(kind: &str) -> Vec<Attribute> {
     let (key_type, usage): (_, &[_]) = match kind {
         "hmac" => (CKK_GENERIC_SECRET, &[CKA_SIGN, CKA_VERIFY]),
         "base" => (CKK_GENERIC_SECRET, &[CKA_DERIVE]),
@@ -42,48 +42,48 @@ pub fn secret_key(kind: &str) -> Vec<Attribute> {
 }
 
 /// Returns the attributes among a step's arguments. A new key gets its name as `CKA_ID`, for `lookup`.
-fn attributes(step: &Step) -> Vec<Attribute> {
-    let given = ATTRIBUTES.iter().filter_map(|&(name, kind)| match step.get(name) {
+fn parse_step_attributes(step: &Step) -> Vec<Attribute> {
+    let template_attributes = ATTRIBUTES.iter().filter_map(|&(name, kind)| match step.get(name) {
         "" => None,
         "0" => Some(no(kind)),
         "1" => Some(yes(kind)),
         text => Some(bytes(kind, text.as_bytes())),
     });
-    let is_key = step.has("as") && step.get("kind") != "data";
-    given.chain(is_key.then(|| bytes(CKA_ID, step.get("as").as_bytes()))).collect()
+    let is_key = step.has_argument("as") && step.get("kind") != "data";
+    template_attributes.chain(is_key.then(|| bytes(CKA_ID, step.get("as").as_bytes()))).collect()
 }
 
-fn code_of<T>(result: Result<T>) -> CK_RV {
+fn to_return_code<T>(result: Result<T>) -> CK_RV {
     result.err().unwrap_or(CKR_OK)
 }
 
 impl Program {
-    pub fn object_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
+    pub fn execute_object_step(&mut self, step: &Step) -> Option<(CK_RV, String)> {
         let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
-        let given = attributes(step);
-        let mut list = template(&given);
+        let template_attributes = parse_step_attributes(step);
+        let mut list = template(&template_attributes);
         let start = if step.get("template") == "null" { null_mut() } else { list.as_mut_ptr() };
         let count = list.len() as CK_ULONG;
         let code = match step.function() {
-            "C_DestroyObject" => code_of(module.destroy(session, key)),
+            "C_DestroyObject" => to_return_code(module.destroy(session, key)),
             "C_SetAttributeValue" => call!(module, C_SetAttributeValue, session, key, start, count),
             "C_GetAttributeValue" => return Some(self.read_attributes(session, key, step)),
             "C_GetObjectSize" => call!(module, C_GetObjectSize, session, key, &mut 0),
             "C_FindObjectsInit" => call!(module, C_FindObjectsInit, session, start, count),
             "C_FindObjectsFinal" => call!(module, C_FindObjectsFinal, session),
             "C_FindObjects" => {
-                let (mut found, mut count) = (vec![0; step.number("count")], 0);
+                let (mut found, mut count) = (vec![0; step.numeric_argument("count")], 0);
                 let capacity = found.len() as CK_ULONG;
                 let code = call!(module, C_FindObjects, session, found.as_mut_ptr(), capacity, &mut count);
-                return Some((code, self.names(&found[..count as usize])));
+                return Some((code, self.format_object_names(&found[..count as usize])));
             }
             // A complete search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.
-            "search" => match module.find(session, &given) {
-                Ok(found) => return Some((CKR_OK, self.names(&found))),
+            "search" => match module.find(session, &template_attributes) {
+                Ok(found) => return Some((CKR_OK, self.format_object_names(&found))),
                 Err(code) => code,
             },
             // Looks up the handle of a token key again after `C_Initialize` has invalidated the old handle.
-            "lookup" => match module.find(session, &given) {
+            "lookup" => match module.find(session, &template_attributes) {
                 Ok(found) => {
                     self.handles.extend(found.first().map(|handle| (step.get("as").to_owned(), *handle)));
                     return Some((CKR_OK, format!("found={}", found.len())));
@@ -91,8 +91,8 @@ impl Program {
                 Err(code) => code,
             },
             _ => {
-                let made = self.create_object(step, &given)?;
-                code_of(made.map(|handle| self.handles.insert(step.get("as").to_owned(), handle)))
+                let made = self.create_object(step, &template_attributes)?;
+                to_return_code(made.map(|handle| self.handles.insert(step.get("as").to_owned(), handle)))
             }
         };
         Some((code, String::new()))
@@ -100,13 +100,18 @@ impl Program {
 
     /// Executes a step that creates an object. Keys that are created, unwrapped or derived have the same value in each
     /// slot. Generated keys do not.
-    fn create_object(&mut self, step: &Step, given: &[Attribute]) -> Option<Result<CK_OBJECT_HANDLE>> {
+    fn create_object(
+        &mut self,
+        step: &Step,
+        template_attributes: &[Attribute],
+    ) -> Option<Result<CK_OBJECT_HANDLE>> {
         let (module, session, key) = (self.module, self.handle(step, "session"), self.handle(step, "key"));
-        let secret = |more: &[Attribute]| [&secret_key(step.get("kind")), given, more].concat();
+        let secret =
+            |more: &[Attribute]| [&secret_key_template(step.get("kind")), template_attributes, more].concat();
         let (value, length) = (bytes(CKA_VALUE, &Sha256::digest(step.get("as"))), number(CKA_VALUE_LEN, 32));
         Some(match step.function() {
             "C_CreateObject" if step.get("kind") == "data" => {
-                module.create(session, &[given, &[number(CKA_CLASS, CKO_DATA), value]].concat())
+                module.create(session, &[template_attributes, &[number(CKA_CLASS, CKO_DATA), value]].concat())
             }
             "C_CreateObject" => module.create(session, &secret(&[value])),
             "C_GenerateKey" => module.generate(session, CKM_AES_KEY_GEN, &secret(&[length])),
@@ -116,14 +121,14 @@ impl Program {
                 session,
                 mechanism(CKM_AES_KEY_WRAP),
                 key,
-                &self.input(step, "data"),
+                &self.resolve_input_bytes(step, "data"),
                 &secret(&[]),
             ),
             "C_CopyObject" => {
                 if let Some(public) = self.public_keys.get(step.get("key")).copied() {
                     self.public_keys.insert(step.get("as").to_owned(), public);
                 }
-                let (mut list, mut copy) = (template(given), 0);
+                let (mut list, mut copy) = (template(template_attributes), 0);
                 let count = list.len() as CK_ULONG;
                 check(call!(module, C_CopyObject, session, key, list.as_mut_ptr(), count, &mut copy))
                     .map(|()| copy)
@@ -136,9 +141,10 @@ impl Program {
     fn generate_pair(&mut self, session: CK_SESSION_HANDLE, step: &Step) -> Result<CK_OBJECT_HANDLE> {
         let name = format!("{}.public", step.get("as"));
         let mut public =
-            attributes(&step.without("always-authenticate").without("private").with("as", &name));
+            parse_step_attributes(&step.without("always-authenticate").without("private").with("as", &name));
         public.push(bytes(CKA_EC_PARAMS, P256));
-        let pair = self.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &attributes(step))?;
+        let pair =
+            self.module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &parse_step_attributes(step))?;
         self.handles.insert(name, pair.public);
         let point = self.module.attribute(session, pair.public, CKA_EC_POINT)?;
         let public = VerifyingKey::from_sec1_bytes(&point[2..]).expect("a point in an OCTET STRING");
@@ -177,7 +183,7 @@ impl Program {
 
     /// Returns the names of the objects found. Those that no step created, such as profiles, become `x0`, `x1` and so
     /// on.
-    fn names(&mut self, found: &[CK_OBJECT_HANDLE]) -> String {
+    fn format_object_names(&mut self, found: &[CK_OBJECT_HANDLE]) -> String {
         let mut name_of = |handle: &CK_OBJECT_HANDLE| {
             let known =
                 self.handles.iter().filter(|(name, known)| *known == handle && !name.starts_with('s'));

@@ -13,7 +13,7 @@ use std::ptr::{from_mut, null_mut};
 
 /// An ECDSA operation, with the data that it has accepted.
 #[derive(Clone)]
-pub struct Signing {
+pub struct EcdsaOperation {
     key: String,
     data: Vec<u8>,
 }
@@ -28,7 +28,7 @@ pub fn fingerprint(value: &[u8]) -> String {
     }
 }
 
-fn named_mechanism(name: &str) -> Option<CK_MECHANISM> {
+fn parse_mechanism_name(name: &str) -> Option<CK_MECHANISM> {
     Some(match name {
         "null" => return None,
         "sha256" => mechanism(CKM_SHA256),
@@ -46,7 +46,7 @@ fn named_mechanism(name: &str) -> Option<CK_MECHANISM> {
 }
 
 /// The buffers of one call.
-struct Buffers {
+struct CallBuffers {
     data: Vec<u8>,
     signature: Vec<u8>,
     output: Vec<u8>,
@@ -69,28 +69,29 @@ macro_rules! call_named {
 impl Program {
     /// Returns the input bytes for a step's argument. A number gives that many bytes of a fixed pattern. `@name` gives
     /// an earlier output, or its first or second half with `half=1` or `half=2`.
-    pub fn input(&self, step: &Step, argument: &str) -> Vec<u8> {
+    pub fn resolve_input_bytes(&self, step: &Step, argument: &str) -> Vec<u8> {
         let Some(name) = step.get(argument).strip_prefix('@') else {
-            let length = if step.get(argument) == "null" { 5 } else { step.number(argument) };
+            let length = if step.get(argument) == "null" { 5 } else { step.numeric_argument(argument) };
             let pattern: Vec<u8> = (0..length.min(251)).map(|index| (index * 7 + length) as u8).collect();
             return pattern.repeat(length / 251 + 1)[..length].to_vec();
         };
         let all = self.outputs.get(name).map_or(&[][..], Vec::as_slice);
         let (first, second) = all.split_at(all.len() / 2);
-        [all, first, second][step.number("half")].to_vec()
+        [all, first, second][step.numeric_argument("half")].to_vec()
     }
 
-    pub fn operation_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
+    pub fn execute_crypto_step(&mut self, step: &Step) -> Option<(CK_RV, String)> {
         if step.function() == "probe" {
-            return Some(self.probe(step));
+            return Some(self.probe_generated_key(step));
         }
-        let (data, signature) = (self.input(step, "data"), self.input(step, "signature"));
+        let (data, signature) =
+            (self.resolve_input_bytes(step, "data"), self.resolve_input_bytes(step, "signature"));
         // GCM returns all plaintext with the last call.
         let capacity = if step.function().contains("Decrypt") { 1 << 18 } else { data.len() + 4096 };
         let length = if step.get("buffer") == "short" { 1 } else { capacity as CK_ULONG };
-        let tag = self.input(step, "tag").try_into().unwrap_or_default();
-        let mut buffers = Buffers { data, signature, output: vec![0; capacity], length, tag };
-        let code = self.call(step, &mut buffers)?;
+        let tag = self.resolve_input_bytes(step, "tag").try_into().unwrap_or_default();
+        let mut buffers = CallBuffers { data, signature, output: vec![0; capacity], length, tag };
+        let code = self.call_crypto_function(step, &mut buffers)?;
         let has_output = code == CKR_OK && buffers.length != length && step.get("buffer") != "query";
         let output = has_output.then(|| &buffers.output[..buffers.length as usize]);
         let mut details =
@@ -108,16 +109,17 @@ impl Program {
         Some((code, details.join(" ")))
     }
 
-    fn call(&self, step: &Step, buffers: &mut Buffers) -> Option<CK_RV> {
+    fn call_crypto_function(&self, step: &Step, buffers: &mut CallBuffers) -> Option<CK_RV> {
         let (session, key) = (self.handle(step, "session"), self.handle(step, "key"));
-        let mut chosen = step.has("mechanism").then(|| named_mechanism(step.get("mechanism"))).flatten();
+        let mut chosen =
+            step.has_argument("mechanism").then(|| parse_mechanism_name(step.get("mechanism"))).flatten();
         let chosen = chosen.as_mut().map_or(null_mut(), from_mut);
         let data = if step.get("data") == "null" { null_mut() } else { buffers.data.as_mut_ptr() };
         let output = if step.get("buffer") == "query" { null_mut() } else { buffers.output.as_mut_ptr() };
         let length = if step.get("buffer") == "null" { null_mut() } else { from_mut(&mut buffers.length) };
         let (size, signature) = (buffers.data.len() as CK_ULONG, buffers.signature.as_mut_ptr());
         let signature_size = buffers.signature.len() as CK_ULONG;
-        let mut iv = [step.number("iv") as u8 | 0x80; 12];
+        let mut iv = [step.numeric_argument("iv") as u8 | 0x80; 12];
         let mut gcm = CK_GCM_MESSAGE_PARAMS {
             pIv: iv.as_mut_ptr(),
             ulIvLen: 12,
@@ -127,8 +129,8 @@ impl Program {
             ulTagBits: 128,
         };
         let (gcm, gcm_size) = (from_mut(&mut gcm).cast(), size_of::<CK_GCM_MESSAGE_PARAMS>() as CK_ULONG);
-        let flags = if step.has("last") { CKF_END_OF_MESSAGE } else { 0 };
-        let last_length = if step.has("last") { length } else { null_mut() };
+        let flags = if step.has_argument("last") { CKF_END_OF_MESSAGE } else { 0 };
+        let last_length = if step.has_argument("last") { length } else { null_mut() };
         let wrapping = self.handle(step, "wrapping");
         call_named! { self.module, step.function(),
             [C_DigestInit] (session, chosen)
@@ -161,7 +163,7 @@ impl Program {
         let key = step.get("key").to_owned();
         match step.function() {
             "C_SignInit" | "C_MessageSignInit" if step.get("mechanism") == "ecdsa" => {
-                self.signing.insert(own, Signing { key, data: Vec::new() });
+                self.signing.insert(own, EcdsaOperation { key, data: Vec::new() });
             }
             "C_SignInit" | "C_MessageSignInit" => drop(self.signing.remove(&own)),
             "C_GetOperationState" => {
@@ -171,11 +173,13 @@ impl Program {
             "C_SetOperationState" => {
                 self.signing.remove(&own);
                 let saved = self.signing.get(&(step.get("data").to_owned(), false))?.clone();
-                self.signing.insert(own, Signing { key, ..saved });
+                self.signing.insert(own, EcdsaOperation { key, ..saved });
             }
             "C_SignMessageBegin" => self.signing.get_mut(&own)?.data.clear(),
             "C_SignUpdate" => self.signing.get_mut(&own)?.data.extend(data),
-            "C_SignMessageNext" if !step.has("last") => self.signing.get_mut(&own)?.data.extend(data),
+            "C_SignMessageNext" if !step.has_argument("last") => {
+                self.signing.get_mut(&own)?.data.extend(data)
+            }
             "C_SignEncryptUpdate" if output.is_some() => self.signing.get_mut(&own)?.data.extend(data),
             function @ ("C_Sign" | "C_SignFinal" | "C_SignMessage" | "C_SignMessageNext") => {
                 let (signing, signature) = (self.signing.get(&own)?, output?);
@@ -193,11 +197,11 @@ impl Program {
 
     /// Encrypts fixed data with a generated key. Generated keys differ between slots, so this reports the index of the
     /// ciphertext among the distinct ones seen so far. A key and its copies must always give the same index.
-    fn probe(&mut self, step: &Step) -> (CK_RV, String) {
+    fn probe_generated_key(&mut self, step: &Step) -> (CK_RV, String) {
         let (session, key) = (step.get("session"), step.get("key"));
         self.outputs.remove("probe");
         for call in ["C_EncryptInit mechanism=cbc", "C_Encrypt data=8 as=probe"] {
-            match self.operation_call(&step!("{call} session={session} key={key}")) {
+            match self.execute_crypto_step(&step!("{call} session={session} key={key}")) {
                 Some((CKR_OK, _)) | None => {}
                 Some(failure) => return failure,
             }

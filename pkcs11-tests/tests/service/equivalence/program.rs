@@ -1,9 +1,9 @@
 //! The program under test: a process that loads the module, executes each step that it receives, and reports the
 //! outcome. It knows nothing about the kind of its slot. This file has sessions, logins, threads and forks.
 
-use super::operations::Signing;
+use super::operations::EcdsaOperation;
 use super::requests;
-use super::step::{Step, code_name};
+use super::step::{Step, format_return_code};
 use cryptoki_sys::*;
 use p256::ecdsa::VerifyingKey;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call};
@@ -29,15 +29,17 @@ pub struct Program {
     pub public_keys: HashMap<String, VerifyingKey>,
     /// The ECDSA operations, indexed by the name of the session or saved state, and by whether the operation is
     /// message-based.
-    pub signing: HashMap<(String, bool), Signing>,
+    pub signing: HashMap<(String, bool), EcdsaOperation>,
     /// The distinct results of `probe` so far.
     pub probes: Vec<Vec<u8>>,
 }
 
 /// Resets the token that `token_config` names, then executes the steps from standard input, which is a socket.
-pub fn run(token_config: &Path, config: &Path) {
+pub fn run_program(token_config: &Path, config: &Path) {
     let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().expect("standard input"));
-    let reply = |outcome: &str| (&socket).write_all(format!("{outcome}\n").as_bytes()).expect("send the outcome to the test process");
+    let reply = |outcome: &str| {
+        (&socket).write_all(format!("{outcome}\n").as_bytes()).expect("send the outcome to the test process")
+    };
     let module = Box::leak(Box::new(Module::load()));
     requests::reset_token(module, token_config);
     module.initialize(config).expect("C_Initialize");
@@ -91,15 +93,15 @@ impl Program {
 
     /// Returns the handle that a step's argument refers to, or `CK_INVALID_HANDLE` if the step has no such argument.
     pub fn handle(&self, step: &Step, argument: &str) -> CK_ULONG {
-        let undefined = if step.has(argument) { INVALID_HANDLE } else { CK_INVALID_HANDLE };
+        let undefined = if step.has_argument(argument) { INVALID_HANDLE } else { CK_INVALID_HANDLE };
         self.handles.get(step.get(argument)).copied().unwrap_or(undefined)
     }
 
     /// Executes a step, with its threading options. `thread=1` executes it on a new thread. `requests=N` makes two
     /// other threads serve N requests each: concurrently with the step, unless the order would affect an outcome.
     fn execute_with_threads(&mut self, step: &Step) -> String {
-        let (module, count) = (self.module, step.number("requests"));
-        if step.has("thread") {
+        let (module, count) = (self.module, step.numeric_argument("requests"));
+        if step.has_argument("thread") {
             let step = step.without("thread");
             return std::thread::scope(|scope| scope.spawn(|| self.execute_with_threads(&step)).join())
                 .expect("a thread");
@@ -108,9 +110,9 @@ impl Program {
             return self.execute(step);
         }
         let (results, outcome) = if self.depends_on_other_threads(step) {
-            (requests::serve(module, count, || ()).0, self.execute(step))
+            (requests::run_with_background_requests(module, count, || ()).0, self.execute(step))
         } else {
-            requests::serve(module, count, || self.execute(step))
+            requests::run_with_background_requests(module, count, || self.execute(step))
         };
         format!("{outcome} | {results}")
     }
@@ -120,20 +122,20 @@ impl Program {
             "C_Login" | "C_Logout" | "C_CloseAllSessions" | "C_GetTokenInfo" => true,
             "C_Initialize" | "C_Finalize" => true,
             "C_CloseSession" => self.open_sessions.len() <= 1,
-            "C_FindObjectsInit" | "search" => !step.has("label"),
+            "C_FindObjectsInit" | "search" => !step.has_argument("label"),
             _ => false,
         }
     }
 
     pub fn execute(&mut self, step: &Step) -> String {
-        let (code, details) = (self.session_call(step))
-            .or_else(|| self.object_call(step))
-            .or_else(|| self.operation_call(step))
+        let (code, details) = (self.execute_session_step(step))
+            .or_else(|| self.execute_object_step(step))
+            .or_else(|| self.execute_crypto_step(step))
             .unwrap_or_else(|| panic!("unknown step: {step}"));
-        format!("{} {details}", code_name(code)).trim_end().to_owned()
+        format!("{} {details}", format_return_code(code)).trim_end().to_owned()
     }
 
-    fn session_call(&mut self, step: &Step) -> Option<(CK_RV, String)> {
+    fn execute_session_step(&mut self, step: &Step) -> Option<(CK_RV, String)> {
         let (module, session) = (self.module, self.handle(step, "session"));
         let code = match step.function() {
             // These steps need no action here: the parent test process stops and starts the services.
@@ -155,7 +157,9 @@ impl Program {
             }
             "C_Login" => self.login(session, step),
             "C_Logout" => call!(module, C_Logout, session),
-            "C_SessionCancel" => call!(module, C_SessionCancel, session, step.number("flags") as CK_FLAGS),
+            "C_SessionCancel" => {
+                call!(module, C_SessionCancel, session, step.numeric_argument("flags") as CK_FLAGS)
+            }
             "C_GetSessionInfo" => {
                 let mut info = CK_SESSION_INFO::default();
                 let code = call!(module, C_GetSessionInfo, session, &mut info);

@@ -1,8 +1,8 @@
 //! Background load for the program under test: threads that open one session for each request, and the token setup that
 //! they need.
 
-use super::objects::secret_key;
-use super::step::code_name;
+use super::objects::secret_key_template;
+use super::step::format_return_code;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::params::mechanism;
@@ -29,19 +29,25 @@ pub fn reset_token(module: &Module, config: &Path) {
         }
     }
     let more = [bytes(CKA_VALUE, &[7; 32]), bytes(CKA_LABEL, KEY_LABEL), yes(CKA_TOKEN), yes(CKA_PRIVATE)];
-    module.create(session, &[secret_key("hmac"), more.to_vec()].concat()).expect("the key for requests");
+    module
+        .create(session, &[secret_key_template("hmac"), more.to_vec()].concat())
+        .expect("the key for requests");
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
 }
 
 /// Calls `meanwhile` while two threads serve `count` requests each. Returns the distinct results of the requests.
-pub fn serve<T>(module: &Module, count: usize, meanwhile: impl FnOnce() -> T) -> (String, T) {
+pub fn run_with_background_requests<T>(
+    module: &Module,
+    count: usize,
+    meanwhile: impl FnOnce() -> T,
+) -> (String, T) {
     let start = Barrier::new(3);
-    let work = || {
+    let worker = || {
         start.wait();
-        (0..count).map(|_| request(module).unwrap_or_else(code_name)).collect::<Vec<_>>()
+        (0..count).map(|_| handle_one_request(module).unwrap_or_else(format_return_code)).collect::<Vec<_>>()
     };
     std::thread::scope(|scope| {
-        let threads = [scope.spawn(work), scope.spawn(work)];
+        let threads = [scope.spawn(worker), scope.spawn(worker)];
         start.wait();
         let result = meanwhile();
         let results: BTreeSet<_> =
@@ -50,7 +56,7 @@ pub fn serve<T>(module: &Module, count: usize, meanwhile: impl FnOnce() -> T) ->
     })
 }
 
-fn request(module: &Module) -> Result<String> {
+fn handle_one_request(module: &Module) -> Result<String> {
     let session = module.session(RW)?;
     let result = sign_with_both_keys(module, session);
     check(call!(module, C_CloseSession, session)).and(result)
@@ -59,17 +65,17 @@ fn request(module: &Module) -> Result<String> {
 fn sign_with_both_keys(module: &Module, session: CK_SESSION_HANDLE) -> Result<String> {
     let template = [number(CKA_VALUE_LEN, 32), yes(CKA_SIGN), yes(CKA_VERIFY)];
     let own = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &template)?;
-    let mut mac = sign(module, session, own)?;
+    let mut mac = compute_hmac(module, session, own)?;
     let Some(&key) = module.find(session, &[bytes(CKA_LABEL, KEY_LABEL)])?.first() else {
         return Ok("no key".to_owned());
     };
-    let signature = sign(module, session, key)?;
+    let signature = compute_hmac(module, session, key)?;
     check(call!(module, C_VerifyInit, session, &mut mechanism(CKM_SHA256_HMAC), own))?;
     check(call!(module, C_Verify, session, [1; 8].as_mut_ptr(), 8, mac.as_mut_ptr(), 32))?;
     Ok(format!("signed {}", super::operations::fingerprint(&signature)))
 }
 
-fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 32]> {
+fn compute_hmac(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<[u8; 32]> {
     let (mut mac, mut length) = ([0; 32], 32);
     check(call!(module, C_SignInit, session, &mut mechanism(CKM_SHA256_HMAC), key))?;
     check(call!(module, C_Sign, session, [1; 8].as_mut_ptr(), 8, mac.as_mut_ptr(), &mut length))?;

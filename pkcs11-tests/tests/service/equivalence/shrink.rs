@@ -1,6 +1,6 @@
 //! Reduces a failing sequence by delta debugging, and prints it.
 
-use super::comparison::{Difference, replay};
+use super::comparison::{Difference, replay_sequence};
 use super::step::{Outcome, Step};
 use super::target::Target;
 use std::fmt;
@@ -19,9 +19,9 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
         }
         let pair =
             targets.iter_mut().enumerate().filter(|(index, it)| *index == 0 || it.name == shortest.target);
-        let found = replay(pair.map(|(_, target)| target), steps).err();
+        let found = replay_sequence(pair.map(|(_, target)| target), steps).err();
         found
-            .filter(|found| found.signature() == shortest.signature())
+            .filter(|found| found.deduplication_key() == shortest.deduplication_key())
             .map(|found| *shortest = *found)
             .is_some()
     };
@@ -31,7 +31,7 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
         |step| (!matches!(step.function(), "restart" | "stop" | "start")).then(|| step.clone()),
         |step| (!matches!(step.function(), "fork" | "exit")).then(|| step.clone()),
         // A client picks its preferred host at random, so restarting both hosts makes a failure reproducible.
-        |step| Some(if step.has("host") { step.with("host", "both") } else { step.clone() }),
+        |step| Some(if step.has_argument("host") { step.with("host", "both") } else { step.clone() }),
         |step| step.purposes().is_empty().then(|| step.clone()),
     ];
     for simplify in simplifications {
@@ -45,7 +45,9 @@ pub fn shrink(targets: &mut [Target], mut shortest: Difference, limit: Duration)
     // Next, try to remove the steps that should have had no effect: failed calls and queries.
     let has_no_effect: [fn(&Step, &Outcome) -> bool; 2] = [
         |_, outcome| !outcome.is_ok(),
-        |step, _| step.function().starts_with("C_Get") && !step.has("as") || step.has("buffer"),
+        |step, _| {
+            step.function().starts_with("C_Get") && !step.has_argument("as") || step.has_argument("buffer")
+        },
     ];
     for is_removable in has_no_effect {
         let (last, earlier) = shortest.history.split_last().expect("a step that differed");
@@ -84,7 +86,7 @@ impl Difference {
     }
 
     /// Returns a key for deduplication: two differences with the same signature are probably the same bug.
-    pub fn signature(&self) -> String {
+    pub fn deduplication_key(&self) -> String {
         if self.local.background_results() != self.remote.background_results() {
             return "the requests of other threads".to_owned();
         }

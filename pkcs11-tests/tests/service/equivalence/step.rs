@@ -62,12 +62,12 @@ impl Step {
         self.0.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
 
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_argument(&self, name: &str) -> bool {
         !self.get(name).is_empty()
     }
 
     /// Returns the value of the named argument as a number, or 0 if it is missing or not numeric.
-    pub fn number(&self, name: &str) -> usize {
+    pub fn numeric_argument(&self, name: &str) -> usize {
         self.get(name).parse().unwrap_or(0)
     }
 
@@ -131,7 +131,7 @@ impl Outcome {
     }
 }
 
-pub fn code_name(code: CK_RV) -> String {
+pub fn format_return_code(code: CK_RV) -> String {
     macro_rules! names {
         ($($name:ident)*) => {
             match code {

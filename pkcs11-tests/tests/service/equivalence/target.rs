@@ -74,25 +74,25 @@ impl Target {
     }
 
     /// Starts all services, and a program that finds the token in its initial state.
-    pub fn start_program(&mut self) -> Process {
+    pub fn start_program(&mut self) -> ProgramProcess {
         self.start_services();
-        let (ours, theirs) = UnixStream::pair().expect("a socket pair");
-        ours.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
+        let (test_end, child_end) = UnixStream::pair().expect("a socket pair");
+        test_end.set_read_timeout(Some(STEP_TIMEOUT)).expect("a timeout");
         let child = role::command("program_under_test")
             .env("EQUIVALENCE_TOKEN_CONFIG", &self.token_config)
             .env("EQUIVALENCE_PROGRAM_CONFIG", &self.program_config)
-            .stdin(OwnedFd::from(theirs))
+            .stdin(OwnedFd::from(child_end))
             .stdout(Stdio::null())
             .process_group(0)
             .spawn()
             .expect("a program");
-        Process { child, socket: BufReader::new(ours) }
+        ProgramProcess { child, socket: BufReader::new(test_end) }
     }
 
     /// Executes a `restart`, `stop` or `start` step on the hosts that it selects (`host=0`, `1` or `both`). A stopped
     /// host stays down until the next such step, so one host is always running. A Unix socket target has only one
     /// service, which is restarted immediately.
-    pub fn apply(&mut self, step: &Step) {
+    pub fn apply_restart_step(&mut self, step: &Step) {
         if !matches!(step.function(), "restart" | "stop" | "start") {
             return;
         }
@@ -104,7 +104,7 @@ impl Target {
             Services::Hosts(hosts) if step.get("host") == "both" => {
                 hosts.iter_mut().map(|host| &mut host.service).collect()
             }
-            Services::Hosts(hosts) => vec![&mut hosts[step.number("host")].service],
+            Services::Hosts(hosts) => vec![&mut hosts[step.numeric_argument("host")].service],
         };
         let are_all_down = services.len() == 2 || step.function() == "restart";
         for service in services.into_iter().filter_map(Option::take) {
@@ -136,12 +136,12 @@ impl Target {
 }
 
 /// A child process that runs the program under test. Dropping this kills the process and any child that it forked.
-pub struct Process {
+pub struct ProgramProcess {
     child: Child,
     socket: BufReader<UnixStream>,
 }
 
-impl Process {
+impl ProgramProcess {
     pub fn send(&mut self, step: &Step) {
         // If the program has crashed, `receive` reports it.
         let _ = self.socket.get_mut().write_all(format!("{step}\n").as_bytes());
@@ -157,7 +157,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ProgramProcess {
     fn drop(&mut self) {
         // SAFETY: signals the process group of our own child, which has not been waited for.
         unsafe { libc::kill(-(self.child.id() as i32), libc::SIGKILL) };

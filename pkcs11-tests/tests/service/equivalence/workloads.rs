@@ -32,33 +32,34 @@ impl Workload {
 
     /// Builds the step that finishes the operation. For a signature, this is `C_SignFinal` if `suffix` is `Final`, and
     /// `C_Sign` if it is empty.
-    fn last(&self, session: &str, suffix: &str) -> Step {
+    fn build_final_step(&self, session: &str, suffix: &str) -> Step {
         let result = if self.purpose == Purpose::Verify { "signature=@" } else { "as=" };
         step!("C_{:?}{suffix} session={session} {result}{}", self.purpose, self.output)
     }
 
-    fn in_parts(&self, session: &str) -> Vec<Step> {
-        [vec![self.init(session)], self.updates(session), vec![self.last(session, "Final")]].concat()
+    fn build_multipart_steps(&self, session: &str) -> Vec<Step> {
+        [vec![self.init(session)], self.updates(session), vec![self.build_final_step(session, "Final")]]
+            .concat()
     }
 }
 
 impl Generator {
     /// Plans an operation. It often repeats the session's previous Init call, which the client serves from its cache
     /// without a request.
-    pub fn operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.with_probability(15)) {
             return vec![step!("probe session={session} key={key}"); 2];
         }
         let is_usable =
             |workload: &Workload| workload.key.is_empty() || model.objects.contains_key(&workload.key);
         let last = self.last_workloads.get(session).cloned();
-        let chosen = match self.rng.below(100) {
+        let chosen = match self.rng.next_below(100) {
             0..35 if last.as_ref().is_some_and(is_usable) => last,
             35..38 if last.is_some() => last,
-            38..65 if self.reversible.iter().any(is_usable) => self.reverse(is_usable),
+            38..65 if self.reversible.iter().any(is_usable) => self.choose_inverse_workload(is_usable),
             _ => {
                 let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Encrypt, Purpose::Digest]);
-                self.workload(model, purpose)
+                self.choose_workload(model, purpose)
             }
         };
         let Some(mut workload) =
@@ -69,9 +70,9 @@ impl Generator {
         let mut plan = Vec::new();
         for _ in 0..self.rng.choose(&[1, 1, 2]) {
             if workload.purpose != Purpose::Verify {
-                workload.output = self.name('v');
+                workload.output = self.allocate_name('v');
             }
-            plan.extend(self.steps_of(&workload, model, session));
+            plan.extend(self.plan_workload_steps(&workload, model, session));
         }
         if matches!(workload.purpose, Purpose::Sign | Purpose::Encrypt) {
             self.reversible.push(workload.clone());
@@ -82,9 +83,10 @@ impl Generator {
 
     /// Plans an operation twice, and makes its key unusable before or during the second run. A result that the client
     /// returned optimistically, before contacting the service, is then wrong.
-    pub fn interference(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_key_invalidation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
-        let Some(workload) = self.workload(model, purpose).filter(|_| !self.is_planned(session, purpose))
+        let Some(workload) =
+            self.choose_workload(model, purpose).filter(|_| !self.is_planned(session, purpose))
         else {
             return Vec::new();
         };
@@ -92,7 +94,7 @@ impl Generator {
         let other = self.pick(model.sessions.keys()).map_or(session, String::as_str);
         let set = |usage| step!("C_SetAttributeValue session={other} key={key} sign={usage} encrypt={usage}");
         let set = |usage| set(usage).without(if purpose == Purpose::Sign { "encrypt" } else { "sign" });
-        let mut events = match (self.rng.below(5), owner) {
+        let mut events = match (self.rng.next_below(5), owner) {
             (0, _) => vec![step!("C_DestroyObject session={other} key={key}")],
             (1, _) => vec![step!("C_Logout session={other}"), step!("C_Login session={other} user=user")],
             (2 | 3, Some(owner)) if owner != session && self.is_enabled("close") => {
@@ -101,29 +103,29 @@ impl Generator {
             _ => vec![set(0), set(1)],
         };
         if self.is_enabled("restart") && self.with_probability(15) {
-            events.insert(self.rng.below(events.len() + 1), step!("restart host=both signal=KILL"));
+            events.insert(self.rng.next_below(events.len() + 1), step!("restart host=both signal=KILL"));
         }
-        let mut second = workload.in_parts(session);
+        let mut second = workload.build_multipart_steps(session);
         let mut position = 0;
         for event in events {
-            position += self.rng.below(second.len() - position);
+            position += self.rng.next_below(second.len() - position);
             second.insert(position, event);
             position += 1;
         }
-        [self.steps_of(&workload, model, session), second].concat()
+        [self.plan_workload_steps(&workload, model, session), second].concat()
     }
 
-    fn steps_of(&mut self, workload: &Workload, model: &Model, session: &str) -> Vec<Step> {
+    fn plan_workload_steps(&mut self, workload: &Workload, model: &Model, session: &str) -> Vec<Step> {
         let mut steps = match &workload.parts[..] {
             [part] if self.with_probability(75) => {
-                vec![workload.init(session), workload.last(session, "").with("data", part)]
+                vec![workload.init(session), workload.build_final_step(session, "").with("data", part)]
             }
-            _ => workload.in_parts(session),
+            _ => workload.build_multipart_steps(session),
         };
         if workload.purpose == Purpose::Digest
             && let Some((key, _)) = self.object(model, &["aes", "hmac"]).filter(|_| self.with_probability(35))
         {
-            steps = workload.in_parts(session);
+            steps = workload.build_multipart_steps(session);
             steps.insert(1, step!("C_DigestKey session={session} key={key}"));
         }
         self.add_context_login(&mut steps, model, session);
@@ -136,66 +138,66 @@ impl Generator {
         if model.objects.get(steps[0].get("key")).is_some_and(|key| key.always_authenticate)
             && self.with_probability(60)
         {
-            let position = if self.with_probability(70) { 1 } else { self.rng.below(steps.len() + 1) };
+            let position = if self.with_probability(70) { 1 } else { self.rng.next_below(steps.len() + 1) };
             let pin = if self.with_probability(10) { " pin=wrong" } else { "" };
             steps.insert(position, step!("C_Login session={session} user=context{pin}"));
         }
     }
 
-    fn part(&mut self) -> String {
+    fn choose_part_length(&mut self) -> String {
         if self.with_probability(4) { 70_000 } else { self.rng.choose(&[0, 5, 16, 16, 33, 100, 1000]) }
             .to_string()
     }
 
     /// Chooses a random digest, signature or encryption workload.
-    fn workload(&mut self, model: &Model, purpose: Purpose) -> Option<Workload> {
+    fn choose_workload(&mut self, model: &Model, purpose: Purpose) -> Option<Workload> {
         let (key, mechanism) = match purpose {
             Purpose::Digest => (String::new(), "sha256"),
             Purpose::Encrypt => {
                 let mechanism = self.rng.choose(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
                 (self.object(model, &["aes"])?.0.clone(), mechanism)
             }
-            _ => match self.signing_key(model)? {
+            _ => match self.pick_signing_key(model)? {
                 (key, object) if object.kind == "aes" => (key.clone(), "cmac"),
                 (key, object) if object.kind == "hmac" => (key.clone(), "hmac"),
                 (key, _) => (key.clone(), "ecdsa"),
             },
         };
-        let parts = (0..self.rng.choose(&[1, 1, 2, 3])).map(|_| self.part()).collect();
-        Some(Workload { purpose, mechanism, key, parts, output: self.name('v') })
+        let parts = (0..self.rng.choose(&[1, 1, 2, 3])).map(|_| self.choose_part_length()).collect();
+        Some(Workload { purpose, mechanism, key, parts, output: self.allocate_name('v') })
     }
 
     /// Picks a signing key. Keys with `CKA_ALWAYS_AUTHENTICATE` are preferred, because their operations have the most
     /// states.
-    fn signing_key<'a>(&mut self, model: &'a Model) -> Option<(&'a String, &'a Object)> {
+    fn pick_signing_key<'a>(&mut self, model: &'a Model) -> Option<(&'a String, &'a Object)> {
         let preferred = self.pick(model.objects.iter().filter(|(_, key)| key.always_authenticate));
         preferred.filter(|_| self.with_probability(30)).or_else(|| self.object(model, &["aes", "hmac", "ec"]))
     }
 
     /// Chooses a workload that verifies a recent signature or decrypts a recent ciphertext.
-    fn reverse(&mut self, is_usable: impl Fn(&Workload) -> bool) -> Option<Workload> {
+    fn choose_inverse_workload(&mut self, is_usable: impl Fn(&Workload) -> bool) -> Option<Workload> {
         let recent: Vec<_> =
             self.reversible.iter().rev().filter(|done| is_usable(done)).take(4).cloned().collect();
         let done = self.pick(recent)?;
-        Some(self.reverse_of(done))
+        Some(self.build_inverse_workload(done))
     }
 
-    fn reverse_of(&mut self, done: Workload) -> Workload {
+    fn build_inverse_workload(&mut self, done: Workload) -> Workload {
         if done.purpose == Purpose::Sign {
             let key = if done.mechanism == "ecdsa" { format!("{}.public", done.key) } else { done.key };
             return Workload { purpose: Purpose::Verify, key, ..done };
         }
         let halves: &[_] = if self.with_probability(50) { &[""] } else { &[" half=1", " half=2"] };
         let parts = halves.iter().map(|half| format!("@{}{half}", done.output)).collect();
-        Workload { purpose: Purpose::Decrypt, parts, output: self.name('v'), ..done }
+        Workload { purpose: Purpose::Decrypt, parts, output: self.allocate_name('v'), ..done }
     }
 
     /// Plans a dual-function operation: encrypt while digesting or signing, and then decrypt while digesting or
     /// verifying.
-    pub fn dual_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_dual_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Digest, Purpose::Sign]);
         let Some((mut other, mut cipher)) =
-            self.workload(model, purpose).zip(self.workload(model, Purpose::Encrypt))
+            self.choose_workload(model, purpose).zip(self.choose_workload(model, Purpose::Encrypt))
         else {
             return Vec::new();
         };
@@ -207,32 +209,39 @@ impl Generator {
             plan.extend([other.init(session), cipher.init(session)]);
             let update = |part| step!("{function} session={session} data={part} as={}", cipher.output);
             plan.extend(cipher.parts.iter().map(update));
-            plan.extend([cipher.last(session, "Final"), other.last(session, "Final")]);
-            cipher = self.reverse_of(cipher);
+            plan.extend([
+                cipher.build_final_step(session, "Final"),
+                other.build_final_step(session, "Final"),
+            ]);
+            cipher = self.build_inverse_workload(cipher);
             if purpose == Purpose::Sign {
-                other = self.reverse_of(other);
+                other = self.build_inverse_workload(other);
             }
         }
         plan
     }
 
     /// Signs or encrypts one message whole and one in parts, and then verifies or decrypts the first.
-    pub fn message_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_message_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Encrypt]);
-        let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
+        let Some(workload) = self.choose_workload(model, purpose) else { return Vec::new() };
         let mechanism = if purpose == Purpose::Sign { workload.mechanism } else { "gcm-messages" };
-        let (key, first, second, data) =
-            (workload.key.clone(), workload.output.clone(), self.name('v'), self.part());
+        let (key, first, second, data) = (
+            workload.key.clone(),
+            workload.output.clone(),
+            self.allocate_name('v'),
+            self.choose_part_length(),
+        );
         let mut plan = vec![
             step!("C_Message{purpose:?}Init mechanism={mechanism} key={key}"),
             step!("C_{purpose:?}Message iv=1 data={data} as={first}"),
             step!("C_{purpose:?}MessageBegin iv=2"),
-            step!("C_{purpose:?}MessageNext iv=2 data={} as={second}", self.part()),
+            step!("C_{purpose:?}MessageNext iv=2 data={} as={second}", self.choose_part_length()),
             step!("C_{purpose:?}MessageNext iv=2 data=16 last=1 as={second}"),
             step!("C_Message{purpose:?}Final"),
         ];
         self.add_context_login(&mut plan, model, session);
-        let Workload { purpose: reverse, key, output, .. } = self.reverse_of(workload);
+        let Workload { purpose: reverse, key, output, .. } = self.build_inverse_workload(workload);
         plan.push(step!("C_Message{reverse:?}Init mechanism={mechanism} key={key}"));
         if purpose == Purpose::Sign {
             plan.push(step!("C_VerifyMessage data={data} signature=@{first}"));
@@ -248,7 +257,7 @@ impl Generator {
     }
 
     /// Saves an operation halfway and finishes it twice, or restores an earlier state.
-    pub fn save_and_restore(&mut self, model: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_save_and_restore(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if let Some(state) = self.pick(&model.saved_states).filter(|_| self.with_probability(40)) {
             let mut plan = vec![step!("C_SetOperationState session={session} data=@{}", state.name)];
             for (purpose, operation) in &state.operations {
@@ -256,24 +265,24 @@ impl Generator {
                     plan[0] = plan[0].with("key", key);
                 }
                 if matches!(purpose, Purpose::Digest | Purpose::Sign) {
-                    plan.push(step!("C_{purpose:?}Final session={session} as={}", self.name('v')));
+                    plan.push(step!("C_{purpose:?}Final session={session} as={}", self.allocate_name('v')));
                 }
             }
             return plan;
         }
         let purpose = self.rng.choose(&[Purpose::Digest, Purpose::Sign]);
-        let Some(workload) = self.workload(model, purpose) else { return Vec::new() };
+        let Some(workload) = self.choose_workload(model, purpose) else { return Vec::new() };
         let (state, other) =
-            (self.name('v'), self.pick(model.sessions.keys()).map_or(session, String::as_str));
-        let mut plan = workload.in_parts(session);
+            (self.allocate_name('v'), self.pick(model.sessions.keys()).map_or(session, String::as_str));
+        let mut plan = workload.build_multipart_steps(session);
         plan.insert(2, step!("C_GetOperationState session={session} as={state}"));
         plan.push(step!("C_SetOperationState session={other} data=@{state} key={}", workload.key));
-        plan.extend(workload.in_parts(other).into_iter().skip(1));
+        plan.extend(workload.build_multipart_steps(other).into_iter().skip(1));
         plan
     }
 
     /// Plans a call for an operation that is probably not active.
-    pub fn stray_call(&mut self, _: &Model, session: &str) -> Vec<Step> {
+    pub fn plan_call_without_operation(&mut self, _: &Model, session: &str) -> Vec<Step> {
         let call = self.rng.choose(&[
             "C_SignUpdate data=5",
             "C_DigestUpdate data=5",
@@ -295,6 +304,6 @@ impl Generator {
             "C_FindObjectsFinal",
             "C_Login user=context",
         ]);
-        vec![step!("{call} session={session} as={}", self.name('v'))]
+        vec![step!("{call} session={session} as={}", self.allocate_name('v'))]
     }
 }

@@ -7,17 +7,17 @@ use pkcs11_tests::native::{Call, GREETING_LENGTH, Reader, decode_response};
 /// handshake.
 pub type Exchange = (Vec<u8>, Vec<u8>);
 
-pub fn text(pairs: &[Exchange]) -> String {
+pub fn format_conversation(pairs: &[Exchange]) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let pair = |(message, answer): &Exchange| {
+    let pair = |(message, response): &Exchange| {
         let name =
             if message.len() == GREETING_LENGTH { "the greetings".into() } else { Call::read(message).name };
-        format!("{name}\n> {}\n< {}\n", hex(message), hex(answer))
+        format!("{name}\n> {}\n< {}\n", hex(message), hex(response))
     };
     pairs.iter().map(pair).collect()
 }
 
-pub fn parse(text: &str) -> Vec<Exchange> {
+pub fn parse_conversation(text: &str) -> Vec<Exchange> {
     let bytes = |hex: &str| -> Vec<u8> {
         let byte = |start| u8::from_str_radix(&hex[start..start + 2], 16).expect("hex");
         (0..hex.len()).step_by(2).map(byte).collect()
@@ -28,7 +28,7 @@ pub fn parse(text: &str) -> Vec<Exchange> {
 
 /// Returns two argument indexes for a function: that of its input object handle, and that of the pointer through which
 /// it returns new handles.
-fn handle_arguments(name: &str) -> (Option<usize>, Option<usize>) {
+fn handle_argument_indexes(name: &str) -> (Option<usize>, Option<usize>) {
     match name {
         "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => (Some(2), None),
         "C_GetAttributeValue" | "C_DestroyObject" => (Some(1), None),
@@ -53,15 +53,15 @@ impl HandleMap {
     }
 
     /// Returns the request with its recorded handles replaced by the live ones.
-    pub fn translate(&self, message: &[u8]) -> Vec<u8> {
+    pub fn translate_request_handles(&self, message: &[u8]) -> Vec<u8> {
         let (call, mut message) = (Call::read(message), message.to_vec());
         let has_session = !matches!(&call.name[..], "C_InitToken" | "C_OpenSession");
         let session = has_session.then_some((0, true));
-        for (place, is_session) in
-            session.into_iter().chain(handle_arguments(&call.name).0.map(|place| (place, false)))
+        for (index, is_session) in
+            session.into_iter().chain(handle_argument_indexes(&call.name).0.map(|index| (index, false)))
         {
-            let start = 4 + call.name.len() + 4 + 8 * place;
-            let live_handle = self.live_handle(is_session, call.words[place]);
+            let start = 4 + call.name.len() + 4 + 8 * index;
+            let live_handle = self.live_handle(is_session, call.words[index]);
             message[start..start + 8].copy_from_slice(&live_handle.to_le_bytes());
         }
         message
@@ -69,18 +69,20 @@ impl HandleMap {
 
     /// Asserts that the recorded response and the live response are equal except for their handles, and records the
     /// mapping between those handles.
-    pub fn compare(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
+    pub fn assert_responses_match(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
         let call = Call::read(message);
         let ((old_code, old), (code, new)) = (decode_response(old), decode_response(new));
         assert_eq!((code, new.len()), (old_code, old.len()), "{call:?}");
-        let place = handle_arguments(&call.name).1.map(|place| call.words[place]);
+        let output_address =
+            handle_argument_indexes(&call.name).1.map(|output_address| call.words[output_address]);
         for ((old_address, old), (address, new)) in old.iter().zip(&new) {
             assert_eq!((address, new.len()), (old_address, old.len()), "{call:?}");
-            if Some(*address) != place {
+            if Some(*address) != output_address {
                 assert_eq!(new, old, "{call:?}");
                 continue;
             }
-            let words = |bytes: &[u8]| bytes.chunks(8).map(|word| Reader(word).word()).collect::<Vec<_>>();
+            let words =
+                |bytes: &[u8]| bytes.chunks(8).map(|word| Reader(word).read_u64()).collect::<Vec<_>>();
             let is_session = call.name == "C_OpenSession";
             self.0.extend(words(old).into_iter().zip(words(new)).map(|(old, new)| (is_session, old, new)));
         }

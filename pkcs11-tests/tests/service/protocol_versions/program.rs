@@ -16,57 +16,58 @@ struct FixedAddressArena {
 impl FixedAddressArena {
     fn new() -> FixedAddressArena {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
-        let (place, access) =
+        let (address, access) =
             (std::ptr::without_provenance_mut(ARENA_ADDRESS), libc::PROT_READ | libc::PROT_WRITE);
         // SAFETY: this creates a new anonymous mapping, and `MAP_FIXED_NOREPLACE` keeps it from replacing an existing
         // one.
-        let start = unsafe { libc::mmap(place, ARENA_LENGTH, access, flags, -1, 0) };
+        let start = unsafe { libc::mmap(address, ARENA_LENGTH, access, flags, -1, 0) };
         assert_eq!(start.addr(), ARENA_ADDRESS, "the arena's fixed address range is already in use");
         FixedAddressArena { used: 0 }
     }
 
     /// Copies the values into a fresh part of the mapping, which is never reused.
-    fn put<T: Copy>(&mut self, values: &[T]) -> &'static mut [T] {
+    fn allocate_copy<T: Copy>(&mut self, values: &[T]) -> &'static mut [T] {
         let start = ARENA_ADDRESS + self.used;
         self.used = (self.used + size_of_val(values)).next_multiple_of(16);
         assert!(self.used <= ARENA_LENGTH);
         // SAFETY: this part of the mapping is aligned and long enough, and no other reference to it exists.
-        let place = unsafe {
+        let slice = unsafe {
             std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut::<T>(start), values.len())
         };
-        place.copy_from_slice(values);
-        place
+        slice.copy_from_slice(values);
+        slice
     }
 
     /// Allocates a `CK_ULONG` with this value.
     fn number(&mut self, number: CK_ULONG) -> &'static mut CK_ULONG {
-        &mut self.put(&[number])[0]
+        &mut self.allocate_copy(&[number])[0]
     }
 
     fn template(&mut self, attributes: &[(CK_ATTRIBUTE_TYPE, &[u8])]) -> (*mut CK_ATTRIBUTE, CK_ULONG) {
         let attribute = |(kind, value): &(CK_ATTRIBUTE_TYPE, &[u8])| CK_ATTRIBUTE {
             type_: *kind,
-            pValue: self.put(value).as_mut_ptr().cast(),
+            pValue: self.allocate_copy(value).as_mut_ptr().cast(),
             ulValueLen: value.len() as CK_ULONG,
         };
         let entries: Vec<CK_ATTRIBUTE> = attributes.iter().map(attribute).collect();
-        (self.put(&entries).as_mut_ptr(), entries.len() as CK_ULONG)
+        (self.allocate_copy(&entries).as_mut_ptr(), entries.len() as CK_ULONG)
     }
 
     fn mechanism(&mut self, mechanism: CK_MECHANISM_TYPE, parameter: &[u8]) -> *mut CK_MECHANISM {
-        let place = self.put(parameter);
-        let (start, length) = (place.as_mut_ptr().cast(), parameter.len() as CK_ULONG);
+        let copy = self.allocate_copy(parameter);
+        let (start, length) = (copy.as_mut_ptr().cast(), parameter.len() as CK_ULONG);
         let start = if parameter.is_empty() { null_mut() } else { start };
-        self.put(&[CK_MECHANISM { mechanism, pParameter: start, ulParameterLen: length }]).as_mut_ptr()
+        self.allocate_copy(&[CK_MECHANISM { mechanism, pParameter: start, ulParameterLen: length }])
+            .as_mut_ptr()
     }
 }
 
-const YES: &[u8] = &[CK_TRUE];
-const NO: &[u8] = &[CK_FALSE];
+const TRUE_VALUE: &[u8] = &[CK_TRUE];
+const FALSE_VALUE: &[u8] = &[CK_FALSE];
 
 /// The HMAC key of the first test case in RFC 4231.
 const HMAC_KEY: &[u8] = &[0x0b; 20];
-const HMAC: [u8; 32] = [
+const EXPECTED_HMAC: [u8; 32] = [
     0xb0, 0x34, 0x4c, 0x61, 0xd8, 0xdb, 0x38, 0x53, 0x5c, 0xa8, 0xaf, 0xce, 0xaf, 0x0b, 0xf1, 0x2b, 0x88,
     0x1d, 0xc2, 0x00, 0xc9, 0x83, 0x3d, 0xa7, 0x26, 0xe9, 0x37, 0x6c, 0x2e, 0x32, 0xcf, 0xf7,
 ];
@@ -93,10 +94,11 @@ pub fn run_scenario(module: &Module) -> String {
 }
 
 fn initialize_token_and_login(module: &Module, memory: &mut FixedAddressArena) -> CK_SESSION_HANDLE {
-    let pin =
-        |memory: &mut FixedAddressArena, pin: &[u8]| (memory.put(pin).as_mut_ptr(), pin.len() as CK_ULONG);
+    let pin = |memory: &mut FixedAddressArena, pin: &[u8]| {
+        (memory.allocate_copy(pin).as_mut_ptr(), pin.len() as CK_ULONG)
+    };
     let ((so, so_length), (user, length)) = (pin(memory, SO_PIN), pin(memory, PIN));
-    let label = memory.put(&[b' '; 32]).as_mut_ptr();
+    let label = memory.allocate_copy(&[b' '; 32]).as_mut_ptr();
     assert_eq!(call!(module, C_InitToken, 0, so, so_length, label), CKR_OK);
     let session = memory.number(0);
     assert_eq!(call!(module, C_OpenSession, 0, RW, null_mut(), None, session), CKR_OK);
@@ -107,10 +109,10 @@ fn initialize_token_and_login(module: &Module, memory: &mut FixedAddressArena) -
     assert_eq!(call!(module, C_Login, session, CKU_USER, so, so_length), CKR_PIN_INCORRECT);
     assert_eq!(call!(module, C_Login, session, CKU_USER, user, length), CKR_OK);
     assert_eq!(call!(module, C_Login, session, CKU_USER, user, length), CKR_USER_ALREADY_LOGGED_IN);
-    let info = memory.put(&[CK_SESSION_INFO { slotID: 9, state: 9, flags: 9, ulDeviceError: 9 }]);
+    let info = memory.allocate_copy(&[CK_SESSION_INFO { slotID: 9, state: 9, flags: 9, ulDeviceError: 9 }]);
     assert_eq!(call!(module, C_GetSessionInfo, session, info.as_mut_ptr()), CKR_OK);
     assert_eq!((info[0].slotID, info[0].state), (0, CKS_RW_USER_FUNCTIONS));
-    let random = memory.put(&[0u8; 32]);
+    let random = memory.allocate_copy(&[0u8; 32]);
     assert_eq!(call!(module, C_GenerateRandom, session, random.as_mut_ptr(), 32), CKR_OK);
     assert_ne!(random, [0; 32]);
     session
@@ -130,10 +132,10 @@ fn import_secret_key(
         (CKA_KEY_TYPE, &kind),
         (CKA_LABEL, label),
         (CKA_VALUE, value),
-        (CKA_TOKEN, NO),
-        (CKA_SENSITIVE, YES),
+        (CKA_TOKEN, FALSE_VALUE),
+        (CKA_SENSITIVE, TRUE_VALUE),
     ];
-    attributes.extend(uses.iter().map(|name| (*name, YES)));
+    attributes.extend(uses.iter().map(|name| (*name, TRUE_VALUE)));
     let ((template, count), key) = (memory.template(&attributes), memory.number(0));
     assert_eq!(call!(module, C_CreateObject, session, template, count, key), CKR_OK);
     *key
@@ -144,14 +146,14 @@ fn exercise_objects(module: &Module, memory: &mut FixedAddressArena, session: CK
         import_secret_key(module, memory, session, (CKK_GENERIC_SECRET, b"made", &[1; 16]), &[CKA_SIGN]);
     let length = (32 as CK_ULONG).to_ne_bytes();
     let (template, count) =
-        memory.template(&[(CKA_VALUE_LEN, &length), (CKA_LABEL, b"new"), (CKA_ENCRYPT, YES)]);
+        memory.template(&[(CKA_VALUE_LEN, &length), (CKA_LABEL, b"new"), (CKA_ENCRYPT, TRUE_VALUE)]);
     let (mechanism, key) = (memory.mechanism(CKM_AES_KEY_GEN, &[]), memory.number(0));
     assert_eq!(call!(module, C_GenerateKey, session, mechanism, template, count, key), CKR_OK);
     let new = *key;
 
     let (template, count) = memory.template(&[(CKA_LABEL, b"new")]);
     assert_eq!(call!(module, C_FindObjectsInit, session, template, count), CKR_OK);
-    let (found, count) = (memory.put(&[0 as CK_ULONG; 4]), memory.number(9));
+    let (found, count) = (memory.allocate_copy(&[0 as CK_ULONG; 4]), memory.number(9));
     assert_eq!(call!(module, C_FindObjects, session, found.as_mut_ptr(), 4, count), CKR_OK);
     assert_eq!((*count, found[0]), (1, new));
     assert_eq!(call!(module, C_FindObjectsFinal, session), CKR_OK);
@@ -171,9 +173,9 @@ fn exercise_objects(module: &Module, memory: &mut FixedAddressArena, session: CK
 fn exercise_signatures(module: &Module, memory: &mut FixedAddressArena, session: CK_SESSION_HANDLE) {
     let uses = [CKA_SIGN, CKA_VERIFY];
     let key = import_secret_key(module, memory, session, (CKK_GENERIC_SECRET, b"mac", HMAC_KEY), &uses);
-    let data = memory.put(b"Hi There").as_mut_ptr();
+    let data = memory.allocate_copy(b"Hi There").as_mut_ptr();
     let mechanism = memory.mechanism(CKM_SHA256_HMAC, &[]);
-    let (mac, length) = (memory.put(&[0u8; 32]), memory.number(0));
+    let (mac, length) = (memory.allocate_copy(&[0u8; 32]), memory.number(0));
     assert_eq!(
         call!(module, C_Sign, session, data, 8, mac.as_mut_ptr(), length),
         CKR_OPERATION_NOT_INITIALIZED
@@ -190,7 +192,7 @@ fn exercise_signatures(module: &Module, memory: &mut FixedAddressArena, session:
         assert_eq!(call!(module, C_Sign, session, data, 8, mac.as_mut_ptr(), length), CKR_BUFFER_TOO_SMALL);
         *length = 32;
         assert_eq!(call!(module, C_Sign, session, data, 8, mac.as_mut_ptr(), length), CKR_OK);
-        assert_eq!(mac, HMAC);
+        assert_eq!(mac, EXPECTED_HMAC);
     }
     for code in [CKR_OK, CKR_SIGNATURE_INVALID] {
         assert_eq!(call!(module, C_VerifyInit, session, mechanism, key), CKR_OK);
@@ -204,7 +206,8 @@ fn exercise_encryption(module: &Module, memory: &mut FixedAddressArena, session:
     let key =
         import_secret_key(module, memory, session, (CKK_AES, b"aes", &[7; 32]), &[CKA_ENCRYPT, CKA_DECRYPT]);
     let mechanism = memory.mechanism(CKM_AES_CBC_PAD, &[3; 16]);
-    let (text, sealed, length) = (memory.put(&[5u8; 40]), memory.put(&[0u8; 48]), memory.number(48));
+    let (text, sealed, length) =
+        (memory.allocate_copy(&[5u8; 40]), memory.allocate_copy(&[0u8; 48]), memory.number(48));
     let (plain, to) = (text.as_mut_ptr(), sealed.as_mut_ptr());
     assert_eq!(call!(module, C_EncryptInit, session, mechanism, key), CKR_OK);
     assert_eq!(call!(module, C_EncryptInit, session, mechanism, key), CKR_OPERATION_ACTIVE);
@@ -213,7 +216,7 @@ fn exercise_encryption(module: &Module, memory: &mut FixedAddressArena, session:
     *length = 48 - *length;
     assert_eq!(call!(module, C_EncryptFinal, session, sealed[written..].as_mut_ptr(), length), CKR_OK);
     assert_eq!(written + *length as usize, 48);
-    let opened = memory.put(&[0u8; 48]);
+    let opened = memory.allocate_copy(&[0u8; 48]);
     *length = 48;
     assert_eq!(call!(module, C_DecryptInit, session, mechanism, key), CKR_OK);
     assert_eq!(call!(module, C_Decrypt, session, to, 48, opened.as_mut_ptr(), length), CKR_OK);

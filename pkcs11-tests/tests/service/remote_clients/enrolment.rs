@@ -4,7 +4,7 @@ use super::{Deployment, identity_path};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use pkcs11_tests::cli::{assert_contains, run_expecting_failure, run_for_json, strongroom};
-use pkcs11_tests::network::{RecordingProxy, address, invite};
+use pkcs11_tests::network::{RecordingProxy, address, create_enrolment_string};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write;
@@ -23,7 +23,7 @@ fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn json_data(output: &Output) -> Value {
+fn parse_json_data(output: &Output) -> Value {
     serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
 }
 
@@ -33,7 +33,7 @@ fn wrap_lines(text: &str, width: usize, separator: &str) -> String {
 
 /// Returns the variants of an enrolment line that copying and pasting can produce: wrapped, quoted, re-encoded and so
 /// on. `command` is the text that precedes the line in the host's output.
-fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
+fn generate_pasted_variants(command: &str, line: &str) -> Vec<Vec<u8>> {
     let whole = format!("{command} {line}");
     let texts = [
         line.to_owned(),
@@ -63,30 +63,34 @@ fn pasted_forms(command: &str, line: &str) -> Vec<Vec<u8>> {
 
 /// Returns a configuration path that cannot be written. With this path, a valid enrolment line fails before any
 /// connection is made.
-fn unwritable_config(site: &Deployment) -> PathBuf {
+fn unwritable_config_path(site: &Deployment) -> PathBuf {
     site.config.join("config.toml")
 }
 
 #[test]
-fn pasted_lines_keep_all_their_hosts() {
+fn pasted_enrolment_lines_keep_all_host_addresses() {
     let site = Deployment::new(1);
     // The second host is down.
     let hosts = [&*site.hosts[0].address, &address()];
-    for form in 0..pasted_forms("", "").len() {
+    for form in 0..generate_pasted_variants("", "").len() {
         let name = format!("web{form}");
-        let text =
-            pasted_forms("strongroom enroll", &invite(&site.config, &name, &hosts, &[])).swap_remove(form);
+        let text = generate_pasted_variants(
+            "strongroom enroll",
+            &create_enrolment_string(&site.config, &name, &hosts, &[]),
+        )
+        .swap_remove(form);
         let output = run_with_stdin(&site.machine_config(&name), &["enroll", "-", "--json"], &text);
-        assert_eq!(json_data(&output)["hosts"], json!(hosts), "form {form}: {output:?}");
+        assert_eq!(parse_json_data(&output)["hosts"], json!(hosts), "form {form}: {output:?}");
         assert_eq!(stderr_text(&output), "", "form {form}");
     }
-    let line = invite(&site.config, "words", &hosts, &[]).replace(',', ", ").replace("/0/", " /0/");
+    let line =
+        create_enrolment_string(&site.config, "words", &hosts, &[]).replace(',', ", ").replace("/0/", " /0/");
     let words: Vec<&str> = ["enroll", "strongroom", "enroll"].into_iter().chain(line.split(' ')).collect();
     assert_eq!(run_for_json(&site.machine_config("words"), &words)["hosts"], json!(hosts));
 }
 
 #[test]
-fn lines_without_a_checksum_are_read_in_all_forms() {
+fn enrolment_lines_without_a_checksum_parse_in_all_pasted_variants() {
     let site = Deployment::new(1);
     let line = site.invite("web1");
     let mut secret = BASE64_URL_SAFE_NO_PAD.decode(&line[line.len() - 64..]).expect("base64");
@@ -99,7 +103,9 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
         &run_expecting_failure(&site.machine_config("web1"), &["enroll", &old(live, &down[0])]),
         "already used",
     );
-    for (form, text) in pasted_forms("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate() {
+    for (form, text) in
+        generate_pasted_variants("strongroom enroll", &old(&down[0], &down[1])).iter().enumerate()
+    {
         let output = stderr_text(&run_with_stdin(&site.machine_config("web1"), &["enroll", "-"], text));
         let is_uncertain = output.contains(&format!("No host responds at {},", down[0]));
         assert!(
@@ -109,7 +115,7 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
     }
     let unreadable_host = old(&format!("{live}x"), &format!(" {live}"));
     assert_contains(
-        &run_expecting_failure(&unwritable_config(&site), &["enroll", &unreadable_host]),
+        &run_expecting_failure(&unwritable_config_path(&site), &["enroll", &unreadable_host]),
         "it was truncated",
     );
 }
@@ -117,9 +123,9 @@ fn lines_without_a_checksum_are_read_in_all_forms() {
 #[test]
 fn truncations_and_typos_are_detected_before_connecting() {
     let site = Deployment::new(0);
-    let line = invite(&site.config, "web1", &[&address(), &address()], &[]);
+    let line = create_enrolment_string(&site.config, "web1", &[&address(), &address()], &[]);
     let output = |text: &str| {
-        stderr_text(&run_with_stdin(&unwritable_config(&site), &["enroll", "-"], text.as_bytes()))
+        stderr_text(&run_with_stdin(&unwritable_config_path(&site), &["enroll", "-"], text.as_bytes()))
     };
     // Released clients accept only this exact line format, so it must not change.
     assert_eq!(line.split('/').skip(1).map(str::len).collect::<Vec<_>>(), [1, 64]);
@@ -143,7 +149,10 @@ fn truncations_and_typos_are_detected_before_connecting() {
     }
     assert_contains(&output(line.split_once(',').expect("two hosts").1), "only 1 of the 2 hosts");
     assert_contains(
-        &output(&format!("{line}\n{}\nRegards", invite(&site.config, "web2", &[&address()], &[]))),
+        &output(&format!(
+            "{line}\n{}\nRegards",
+            create_enrolment_string(&site.config, "web2", &[&address()], &[])
+        )),
         "several",
     );
     assert_contains(&output(""), "is empty");
@@ -154,7 +163,7 @@ fn edited_addresses_must_be_reachable_or_given_with_hosts_option() {
     let site = Deployment::new(1);
     let (real, nat, down) = (&*site.hosts[0].address, RecordingProxy::in_front_of(&site.hosts[0]), address());
     let printed = [address(), address()];
-    let line = |name| invite(&site.config, name, &[&printed[0], &printed[1]], &[]);
+    let line = |name| create_enrolment_string(&site.config, name, &[&printed[0], &printed[1]], &[]);
     let edited = line("web1").replace(&printed[0], &nat.address);
     assert_contains(
         &run_expecting_failure(&site.machine_config("web1"), &["enroll", &edited]),
@@ -165,7 +174,7 @@ fn edited_addresses_must_be_reachable_or_given_with_hosts_option() {
         &["enroll", "--json", &edited.replace(&printed[1], real)],
         b"",
     );
-    assert_eq!(json_data(&output)["hosts"], json!([nat.address, real]));
+    assert_eq!(parse_json_data(&output)["hosts"], json!([nat.address, real]));
     assert_contains(&stderr_text(&output), "checksum");
     let named = run_for_json(
         &site.machine_config("web2"),
@@ -184,8 +193,8 @@ fn trust_line_is_accepted_only_if_intact() {
     let without_checksum = format!("keys:{key},{}", BASE64_URL_SAFE_NO_PAD.encode([7; 32]));
     let trust = |text: &[u8]| run_with_stdin(&client, &["enroll", "--force", "--json", "--trust", "-"], text);
     for (line, count) in [(&without_checksum, 2), (&line, 1)] {
-        for (form, text) in pasted_forms("strongroom enroll --trust", line).iter().enumerate() {
-            assert_eq!(json_data(&trust(text))["hosts"], count, "form {form} of {line}");
+        for (form, text) in generate_pasted_variants("strongroom enroll --trust", line).iter().enumerate() {
+            assert_eq!(parse_json_data(&trust(text))["hosts"], count, "form {form} of {line}");
         }
     }
     let before = fs::read(identity_path(&client)).expect("the client's key file");
@@ -201,16 +210,17 @@ fn trust_line_is_accepted_only_if_intact() {
 }
 
 #[test]
-fn no_enrolment_overwrites_a_key() {
+fn enrolment_never_overwrites_an_existing_client_key() {
     let site = Deployment::new(1);
     let shared = site.machine_config("machine");
     let own = |name: &str| shared.with_file_name(format!("{name}.toml"));
     // Enrol concurrently: three configurations in one directory, and three slots in one configuration.
     let taps = [(); 3].map(|()| RecordingProxy::in_front_of(&site.hosts[0]));
     let apart = ["a", "b", "c"].map(|name| (own(name), site.invite(name)));
-    let together =
-        [0, 1, 2].map(|n| (shared.clone(), invite(&site.config, &format!("s{n}"), &[&taps[n].address], &[])));
-    let answers: Vec<Value> = std::thread::scope(|scope| {
+    let together = [0, 1, 2].map(|n| {
+        (shared.clone(), create_enrolment_string(&site.config, &format!("s{n}"), &[&taps[n].address], &[]))
+    });
+    let results: Vec<Value> = std::thread::scope(|scope| {
         let threads = apart
             .iter()
             .chain(&together)
@@ -218,15 +228,15 @@ fn no_enrolment_overwrites_a_key() {
         threads.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("an enrolment")).collect()
     });
     let key = |path: &Value| fs::read(path.as_str().expect("a path")).expect("a key");
-    let keys: std::collections::BTreeSet<_> = answers.iter().map(|answer| key(&answer["identity"])).collect();
+    let keys: std::collections::BTreeSet<_> = results.iter().map(|result| key(&result["identity"])).collect();
     assert_eq!(keys.len(), 6);
     for slot in ["0", "1", "2"] {
         run_for_json(&shared, &["serve", "status", "--slot", slot]);
     }
 
-    let first = key(&answers[0]["identity"]);
+    let first = key(&results[0]["identity"]);
     let again = run_for_json(&own("a"), &["enroll", &site.invite("again")]);
-    assert_eq!(again["identity"], answers[0]["identity"]);
+    assert_eq!(again["identity"], results[0]["identity"]);
     assert!(key(&again["previous_identity"]) == first && key(&again["identity"]) != first);
 }
 

@@ -1,14 +1,14 @@
 //! Tests that restore a backup taken before or after a key rotation, an account lock, or an officer's change of
 //! CKA_TRUSTED.
 
-use super::{run_ok, strongroom};
+use super::{run_cli, run_ok};
 use pkcs11_tests::cli::combined_output;
 use pkcs11_tests::{PIN, cheap_config, create_crypto_user};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
 #[derive(Clone, Copy, Debug)]
-enum Restore {
+enum RestoreKind {
     Token,
     User,
     DeletedUser,
@@ -18,8 +18,13 @@ enum Restore {
     DeletedVersion,
 }
 
-const ALL: [Restore; 5] =
-    [Restore::Token, Restore::User, Restore::DeletedUser, Restore::DeletedKey, Restore::DeletedVersion];
+const ALL_RESTORE_KINDS: [RestoreKind; 5] = [
+    RestoreKind::Token,
+    RestoreKind::User,
+    RestoreKind::DeletedUser,
+    RestoreKind::DeletedKey,
+    RestoreKind::DeletedVersion,
+];
 
 /// A token with the default user, operated through the CLI. In a command line, `@NAME` stands for a file in the token's
 /// directory.
@@ -51,14 +56,14 @@ impl Host {
     }
 
     /// Runs a command that must fail, and returns its output.
-    fn fails(&self, line: &str) -> String {
-        let output = self.with_args(line, |words| strongroom(&self.config, words));
+    fn run_expecting_failure(&self, line: &str) -> String {
+        let output = self.with_args(line, |words| run_cli(&self.config, words));
         assert_eq!(output.status.code(), Some(1), "{line}: {}", combined_output(&output));
         combined_output(&output)
     }
 
-    fn json(&self, line: &str) -> Value {
-        let output = self.with_args(&format!("{line} --json"), |words| strongroom(&self.config, words));
+    fn run_for_json(&self, line: &str) -> Value {
+        let output = self.with_args(&format!("{line} --json"), |words| run_cli(&self.config, words));
         assert!(output.status.success(), "{line}: {}", combined_output(&output));
         serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["data"].take()
     }
@@ -69,15 +74,15 @@ impl Host {
 
     /// Deletes what this kind of restore needs to be missing, and returns the restore command line. `id` identifies a
     /// version of the key `k`.
-    fn prepare(&self, kind: Restore, backup: &str, id: &str) -> String {
+    fn prepare_restore(&self, kind: RestoreKind, backup: &str, id: &str) -> String {
         let (before, options) = match kind {
-            Restore::Token => (None, "--force".to_owned()),
-            Restore::User => (None, "--force --only-user user".to_owned()),
-            Restore::DeletedUser => {
+            RestoreKind::Token => (None, "--force".to_owned()),
+            RestoreKind::User => (None, "--force --only-user user".to_owned()),
+            RestoreKind::DeletedUser => {
                 (Some("user delete user --destroy-objects"), "--only-user user".to_owned())
             }
-            Restore::DeletedKey => (Some("key delete k --yes"), format!("--only-key {id}")),
-            Restore::DeletedVersion => {
+            RestoreKind::DeletedKey => (Some("key delete k --yes"), format!("--only-key {id}")),
+            RestoreKind::DeletedVersion => {
                 (Some("key delete k --only --yes"), format!("--force --only-key {id}"))
             }
         };
@@ -86,18 +91,18 @@ impl Host {
     }
 
     fn versions(&self, key: &str) -> Vec<Value> {
-        self.json(&format!("key versions {key}"))["versions"].as_array().expect("versions").clone()
+        self.run_for_json(&format!("key versions {key}"))["versions"].as_array().expect("versions").clone()
     }
 
     /// Returns the ID of the key version with this label.
-    fn id(&self, key: &str) -> String {
+    fn version_id(&self, key: &str) -> String {
         let version = self.versions(key).into_iter().find(|version| version["label"] == key);
         version.expect("a version")["id"].as_str().expect("an id").to_owned()
     }
 
     /// Returns the keys and certificates labelled `k`, and the keys labelled `k.next`.
     fn current_objects(&self) -> Vec<String> {
-        let (keys, certificates) = (self.json("key list"), self.json("certificate list"));
+        let (keys, certificates) = (self.run_for_json("key list"), self.run_for_json("certificate list"));
         let all = [&keys["keys"], &certificates["certificates"]].map(|list| list.as_array().expect("a list"));
         let is_current =
             |one: &&Value| one["label"] == "k" || one["label"] == "k.next" && one["class"].is_string();
@@ -120,18 +125,18 @@ fn a_key_pair_returns_to_its_state_in_the_backup() {
     let host = Host::new();
     host.run("key create k");
     host.certify("k");
-    let (first, unrotated) = (host.id("k"), host.current_objects());
+    let (first, unrotated) = (host.version_id("k"), host.current_objects());
     host.back_up("unrotated");
-    for kind in ALL {
+    for kind in ALL_RESTORE_KINDS {
         host.run("key rotate k");
         let (pending, backup) = (host.current_objects(), format!("{kind:?}"));
         host.back_up(&backup);
         host.certify("k.next");
-        host.run(&host.prepare(kind, &backup, &first));
+        host.run(&host.prepare_restore(kind, &backup, &first));
         assert_eq!(host.current_objects(), pending, "{kind:?}");
 
         host.run("key rotate k --finish");
-        let restored = host.json(&host.prepare(kind, "unrotated", &first));
+        let restored = host.run_for_json(&host.prepare_restore(kind, "unrotated", &first));
         assert_eq!(host.current_objects(), unrotated, "{kind:?}");
         let key = &restored["keys"][0];
         assert_eq!(
@@ -148,24 +153,25 @@ fn restore_reverts_secret_key_and_lists_dropped_versions() {
     let host = Host::new();
     host.run("key create k --type AES-256");
     host.run("crypto encrypt k --data first --out @first");
-    let first = host.id("k");
+    let first = host.version_id("k");
     host.back_up("unrotated");
-    for kind in ALL {
+    for kind in ALL_RESTORE_KINDS {
         host.run("key rotate k");
-        let (pending, second, backup) = (host.current_objects(), host.id("k.next"), format!("{kind:?}"));
+        let (pending, second, backup) =
+            (host.current_objects(), host.version_id("k.next"), format!("{kind:?}"));
         host.back_up(&backup);
         host.run("key rotate k --finish");
         host.run(&format!("crypto encrypt k --data second --out @{backup}.sealed"));
-        host.run(&host.prepare(kind, &backup, &second));
+        host.run(&host.prepare_restore(kind, &backup, &second));
         assert_eq!(host.current_objects(), pending, "{kind:?}");
         assert_eq!(host.run(&format!("crypto decrypt k.next @{backup}.sealed")), "second", "{kind:?}");
 
         host.run("key rotate k --finish");
-        let restored = host.json(&host.prepare(kind, "unrotated", &first));
+        let restored = host.run_for_json(&host.prepare_restore(kind, "unrotated", &first));
         let dropped =
-            if matches!(kind, Restore::Token | Restore::User) { json!([second]) } else { json!([]) };
+            if matches!(kind, RestoreKind::Token | RestoreKind::User) { json!([second]) } else { json!([]) };
         assert_eq!(restored["dropped"], dropped, "{kind:?}");
-        assert_eq!(host.id("k"), first, "{kind:?}");
+        assert_eq!(host.version_id("k"), first, "{kind:?}");
         assert_eq!(host.run("crypto decrypt k @first"), "first", "{kind:?}");
         host.run("crypto encrypt k --data x");
     }
@@ -177,11 +183,12 @@ fn a_pending_version_that_is_restored_alone_stays_pending() {
         let host = Host::new();
         host.run(&format!("key create k --type {kind}"));
         host.run("key rotate k");
-        let (active, pending) = (host.id("k"), host.id("k.next"));
+        let (active, pending) = (host.version_id("k"), host.version_id("k.next"));
         let (versions, objects) = (host.versions("k"), host.current_objects());
         host.back_up("pending");
-        let restore =
-            |options: &str| host.json(&format!("backup restore @pending --recovery-key @recovery {options}"));
+        let restore = |options: &str| {
+            host.run_for_json(&format!("backup restore @pending --recovery-key @recovery {options}"))
+        };
         for (deletes, options) in [
             (true, format!("--only-key {pending}")),
             (true, format!("--only-version {pending}")),
@@ -230,24 +237,24 @@ fn compromised_key_is_restored_as_suspended() {
     let host = Host::new();
     host.run("key create k");
     host.run("key rotate k");
-    let stolen = [host.id("k"), host.id("k.next")];
+    let stolen = [host.version_id("k"), host.version_id("k.next")];
     host.back_up("before");
-    for kind in ALL {
+    for kind in ALL_RESTORE_KINDS {
         host.run("key rotate k --retire-now");
         host.run("key resume k");
         host.run("crypto sign k --data x");
-        let restored = host.json(&host.prepare(kind, "before", &stolen[0]));
+        let restored = host.run_for_json(&host.prepare_restore(kind, "before", &stolen[0]));
         assert_eq!(restored["keys"][0]["suspended"], json!(stolen), "{kind:?}");
-        let refusal = host.fails("crypto sign k --data x");
+        let refusal = host.run_expecting_failure("crypto sign k --data x");
         let before_resume = refusal.split("key resume").next().expect("a message");
         assert!(
             before_resume.contains("stolen") && before_resume.contains("--retire-now"),
             "{kind:?}: {refusal}"
         );
-        assert!(host.fails("crypto sign k.next --data x").contains("suspended"), "{kind:?}");
+        assert!(host.run_expecting_failure("crypto sign k.next --data x").contains("suspended"), "{kind:?}");
     }
     host.run("key rotate k --retire-now");
-    let output = host.run(&host.prepare(Restore::Token, "before", ""));
+    let output = host.run(&host.prepare_restore(RestoreKind::Token, "before", ""));
     assert!(output.contains(&format!("suspended {}", stolen[0])) && output.contains("\"k\""), "{output}");
 }
 
@@ -255,23 +262,23 @@ fn compromised_key_is_restored_as_suspended() {
 fn compromised_version_is_remembered_across_restores() {
     let host = Host::new();
     host.run("key create k --type AES-256");
-    let first = host.id("k");
+    let first = host.version_id("k");
     host.back_up("first");
     host.run("key rotate k");
     host.run("key rotate k --finish");
-    let second = host.id("k");
+    let second = host.version_id("k");
     host.back_up("second");
     host.run("key rotate k --retire-now");
-    let third = host.id("k");
+    let third = host.version_id("k");
     host.run("crypto encrypt k --data third --out @sealed");
     host.back_up("third");
     for (backup, active) in [("first", &first), ("second", &second)] {
-        let restored = host.json(&host.prepare(Restore::Token, backup, ""));
+        let restored = host.run_for_json(&host.prepare_restore(RestoreKind::Token, backup, ""));
         assert_eq!(restored["keys"][0]["suspended"], json!([active]));
     }
     // Restoring a newer version from a later backup makes it active.
     host.run(&format!("backup restore @third --recovery-key @recovery --only-key {third}"));
-    assert_eq!(host.id("k"), third);
+    assert_eq!(host.version_id("k"), third);
     assert_eq!(host.run("crypto decrypt k @sealed"), "third");
 }
 
@@ -279,35 +286,35 @@ fn compromised_version_is_remembered_across_restores() {
 fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
     let host = Host::new();
     host.run("key create k --type AES-256");
-    let first = host.id("k");
+    let first = host.version_id("k");
     host.back_up("first");
     host.run("key rotate k");
     host.run("key rotate k --finish");
-    let second = host.id("k");
+    let second = host.version_id("k");
     host.back_up("second");
     host.run("key rotate k");
     host.run("key rotate k --finish");
     host.run(&format!("backup restore @second --recovery-key @recovery --force --only-key {second}"));
-    host.run(&host.prepare(Restore::DeletedVersion, "first", &first));
+    host.run(&host.prepare_restore(RestoreKind::DeletedVersion, "first", &first));
     let states: Vec<_> =
         host.versions("k").iter().map(|one| format!("{} {}", one["label"], one["state"])).collect();
     assert_eq!(states, [r#""k" "in use""#, r#""k.v2" "replaced""#]);
 }
 
 #[test]
-fn a_key_of_aws_kms_that_was_rotated_routinely_is_not_suspended() {
+fn routinely_rotated_kms_key_is_not_suspended_by_restore() {
     let host = Host::new();
     host.run("kms create-store pay --region eu-central-1 --out @pay.json");
     host.run("kms add-key pay k");
-    let key = host.json("key list")["keys"]
+    let key = host.run_for_json("key list")["keys"]
         .as_array()
         .expect("keys")
         .iter()
         .find_map(|key| (key["type"] == "aes").then(|| key["id"].as_str().expect("an id").to_owned()));
     let id = key.expect("the store's key");
     host.back_up("before");
-    assert_eq!(host.json(&format!("key rotate {id}"))["waits"], false);
-    let restored = host.json(&host.prepare(Restore::User, "before", ""));
+    assert_eq!(host.run_for_json(&format!("key rotate {id}"))["waits"], false);
+    let restored = host.run_for_json(&host.prepare_restore(RestoreKind::User, "before", ""));
     assert_eq!((&restored["keys"][0]["active"], &restored["keys"][0]["suspended"]), (&json!(id), &json!([])));
     host.run(&format!("crypto encrypt {id} --data x"));
 }
@@ -322,17 +329,17 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
         if kind == "P-256" {
             host.certify("k");
         }
-        host.fails("key rotate k.v2");
+        host.run_expecting_failure("key rotate k.v2");
         host.run("key delete k --only --yes");
-        host.fails("key rotate k.v1");
+        host.run_expecting_failure("key rotate k.v1");
         host.back_up("without");
-        let output = host.run(&host.prepare(Restore::Token, "without", ""));
+        let output = host.run(&host.prepare_restore(RestoreKind::Token, "without", ""));
         assert!(output.contains("has no active version"), "{output}");
 
-        let rotated = host.json("key rotate k.v2");
+        let rotated = host.run_for_json("key rotate k.v2");
         assert_eq!((&rotated["key"], &rotated["version"]), (&json!("k"), &json!(4)), "{kind}");
         host.run(&format!("crypto {operation} k --data x"));
-        host.fails(&format!("crypto {operation} k.v2 --data x"));
+        host.run_expecting_failure(&format!("crypto {operation} k.v2 --data x"));
         // The deleted version's public key and certificate no longer have the label `k`.
         assert_eq!(host.current_objects().len(), if kind == "P-256" { 2 } else { 1 });
     }
@@ -345,7 +352,7 @@ fn rotating_version_retired_while_pending_keeps_key_label_and_id() {
     host.run("key rotate k");
     host.run("key rotate k --retire-now");
     host.run("key delete k --only --with-public --yes");
-    let rotated = host.json("key rotate k.next.v2");
+    let rotated = host.run_for_json("key rotate k.next.v2");
     assert_eq!((&rotated["key"], &rotated["key_id"]), (&json!("k"), &json!("0102")));
     assert_eq!(host.current_objects().len(), 2);
 }
@@ -361,7 +368,7 @@ fn certificate_loses_key_label_when_its_version_is_pending_again() {
     host.certify("k.next");
     host.run("key rotate k");
     host.certify("k.next");
-    host.run(&host.prepare(Restore::User, "pending", ""));
+    host.run(&host.prepare_restore(RestoreKind::User, "pending", ""));
     assert_eq!(host.current_objects(), pending);
 }
 
@@ -369,27 +376,28 @@ fn certificate_loses_key_label_when_its_version_is_pending_again() {
 fn locks_and_revoked_trust_survive_restore() {
     let host = Host::new();
     host.run("key create k --type RSA-2048");
-    let keys = host.json("key list");
+    let keys = host.run_for_json("key list");
     let public = keys["keys"].as_array().expect("keys").iter().find(|key| key["class"] == "public");
     let public = public.expect("a public key")["id"].as_str().expect("an id");
     let trust =
         |value: bool| host.run(&format!("key set-attribute k --class public --name trusted --value {value}"));
-    let trusted = || host.json("key list --filter attr.trusted=true")["keys"].as_array().expect("keys").len();
+    let trusted =
+        || host.run_for_json("key list --filter attr.trusted=true")["keys"].as_array().expect("keys").len();
     trust(true);
     host.back_up("before");
-    for kind in [Restore::Token, Restore::User] {
+    for kind in [RestoreKind::Token, RestoreKind::User] {
         trust(true);
         assert_eq!(trusted(), 1);
         trust(false);
         host.run("user lock user");
-        let restored = host.json(&host.prepare(kind, "before", ""));
+        let restored = host.run_for_json(&host.prepare_restore(kind, "before", ""));
         assert_eq!(
             (&restored["locked"], &restored["untrusted"]),
             (&json!(["user"]), &json!([public])),
             "{kind:?}"
         );
-        assert!(host.fails("crypto sign k --data x").contains("locked"), "{kind:?}");
-        let output = host.run(&host.prepare(kind, "before", ""));
+        assert!(host.run_expecting_failure("crypto sign k --data x").contains("locked"), "{kind:?}");
+        let output = host.run(&host.prepare_restore(kind, "before", ""));
         assert!(output.contains("user unlock user") && output.contains(public), "{kind:?}: {output}");
         host.run("user unlock user");
         assert_eq!(trusted(), 0, "{kind:?}");
@@ -403,14 +411,14 @@ fn a_restore_that_would_leave_only_locked_officers_is_refused() {
     std::fs::write(host.folder.path().join("password"), pkcs11_tests::SO_PIN).expect("a file");
     host.run("user create second --role CO --password-file @password");
     host.run("--user second user lock so");
-    let restore = format!("--user second {}", host.prepare(Restore::Token, "before", ""));
-    assert!(host.fails(&restore).contains("user unlock so"));
+    let restore = format!("--user second {}", host.prepare_restore(RestoreKind::Token, "before", ""));
+    assert!(host.run_expecting_failure(&restore).contains("user unlock so"));
     host.run("--user second user unlock so");
     host.run(&restore);
 }
 
 #[test]
-fn the_audit_log_has_the_new_value_of_a_restriction() {
+fn audit_log_records_the_new_value_of_a_key_restriction() {
     let host = Host::new();
     host.run("key create k");
     for (command, attribute, value) in [

@@ -26,15 +26,15 @@ pub struct SealFixture {
 
 impl SealFixture {
     pub fn new(seal: &str) -> SealFixture {
-        let place = SealFixture::empty(seal);
+        let fixture = SealFixture::empty(seal);
         let module = Module::load();
-        module.initialize(&place.config).expect("C_Initialize");
+        module.initialize(&fixture.config).expect("C_Initialize");
         module.create_token();
         let session = module.user();
         let key = [yes(CKA_TOKEN), yes(CKA_SIGN), bytes(CKA_LABEL, b"key"), number(CKA_VALUE_LEN, 32)];
         module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &key).expect("key");
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
-        place
+        fixture
     }
 
     pub fn empty(seal: &str) -> SealFixture {
@@ -92,12 +92,15 @@ impl SealFixture {
     }
 
     /// Returns the number and state of each seal.
-    pub fn seals(&self, config: &Path) -> Vec<(u64, String)> {
+    pub fn list_seal_states(&self, config: &Path) -> Vec<(u64, String)> {
         let text = stdout_of_success(&self.command(config, &["seal", "status", "--json"]).run());
-        let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        let seals = answer["data"]["seals"].as_array().expect("an array");
+        let result: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        let list_seal_states = result["data"]["seals"].as_array().expect("an array");
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
-        seals.iter().map(|seal| (seal["number"].as_u64().expect("a number"), text(&seal["state"]))).collect()
+        list_seal_states
+            .iter()
+            .map(|seal| (seal["number"].as_u64().expect("a number"), text(&seal["state"])))
+            .collect()
     }
 
     /// Opens the token through the module in a child process. Returns the reported result and the module's log.
@@ -114,13 +117,13 @@ impl SealFixture {
     }
 
     pub fn assert_opens(&self, config: &Path, credentials: Option<&Path>) {
-        let (answer, words) = self.open_in_child_process(config, credentials);
-        assert_eq!(answer, "signs", "{}: {words}", config.display());
+        let (result, words) = self.open_in_child_process(config, credentials);
+        assert_eq!(result, "signs", "{}: {words}", config.display());
     }
 
-    pub fn assert_does_not_open(&self, config: &Path, credentials: Option<&Path>, why: &str) {
-        let (answer, words) = self.open_in_child_process(config, credentials);
-        assert_eq!(answer, format!("{CKR_TOKEN_NOT_RECOGNIZED:#x}"), "{words}");
-        assert!(words.contains(why), "{why:?} is not in {words}");
+    pub fn assert_does_not_open(&self, config: &Path, credentials: Option<&Path>, expected_message: &str) {
+        let (result, words) = self.open_in_child_process(config, credentials);
+        assert_eq!(result, format!("{CKR_TOKEN_NOT_RECOGNIZED:#x}"), "{words}");
+        assert!(words.contains(expected_message), "{expected_message:?} is not in {words}");
     }
 }

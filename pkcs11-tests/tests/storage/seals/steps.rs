@@ -11,21 +11,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Runs `strongroom` with the fault injection library `c/steps.c` preloaded.
 fn run_with_fault_injection(
-    place: &SealFixture,
+    fixture: &SealFixture,
     steps: &Path,
     words: &[&str],
     mode: &str,
     step: usize,
 ) -> Output {
-    let mut command = place.command(&place.config, words);
-    command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", place.directory.path());
+    let mut command = fixture.command(&fixture.config, words);
+    command.env("LD_PRELOAD", steps).env("STEPS_FOLDER", fixture.directory.path());
     command.env("STEPS_MODE", mode).env("STEPS_AT", step.to_string());
-    command.env("STEPS_LOG", place.directory.path().with_extension("steps"));
+    command.env("STEPS_LOG", fixture.directory.path().with_extension("steps"));
     command.run()
 }
 
-fn take_step_log(place: &SealFixture) -> Vec<String> {
-    let path = place.directory.path().with_extension("steps");
+fn take_step_log(fixture: &SealFixture) -> Vec<String> {
+    let path = fixture.directory.path().with_extension("steps");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let _ = std::fs::remove_file(path);
     text.lines().map(str::to_owned).collect()
@@ -41,23 +41,23 @@ fn check_recovery_from_fault(
     step: usize,
     name: &str,
 ) {
-    let place = base.copy();
-    let output = run_with_fault_injection(&place, steps, words, mode, step);
-    let _ = take_step_log(&place);
+    let fixture = base.copy();
+    let output = run_with_fault_injection(&fixture, steps, words, mode, step);
+    let _ = take_step_log(&fixture);
     let what =
         format!("{words:?} {mode} at step {step}, {name}: {}", String::from_utf8_lossy(&output.stderr));
     if mode != "full" {
         assert_eq!(output.status.signal(), Some(libc::SIGKILL), "{what}");
     }
-    let verify = place.command(&place.config, &["verify"]).run();
+    let verify = fixture.command(&fixture.config, &["verify"]).run();
     assert!(verify.status.success(), "{what}: {}", String::from_utf8_lossy(&verify.stderr));
-    let states = place.seals(&place.config);
+    let states = fixture.list_seal_states(&fixture.config);
     let used = states.iter().filter(|(_, state)| state == "in use").count();
     let left = states.iter().filter(|(_, state)| state == "left over").count();
     assert!(used == 1 && used + left == states.len() && left <= 1, "{what}: {states:?}");
-    let again = place.command(&place.config, &["seal", "rotate"]).run();
+    let again = fixture.command(&fixture.config, &["seal", "rotate"]).run();
     assert!(again.status.success(), "{what}: {}", String::from_utf8_lossy(&again.stderr));
-    let after = place.seals(&place.config);
+    let after = fixture.list_seal_states(&fixture.config);
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
@@ -100,7 +100,7 @@ fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
 
 #[test]
 fn key_file_rotation_survives_a_fault_at_every_step() {
-    let _one = MODULE_LOCK.lock();
+    let _guard = MODULE_LOCK.lock();
     let fault_count =
         inject_faults("key_file = \"token.seal\"", &["seal", "rotate"], &["kill", "torn", "full"]);
     assert!(fault_count > 15, "only {fault_count} faults were injected");
@@ -108,7 +108,7 @@ fn key_file_rotation_survives_a_fault_at_every_step() {
 
 #[test]
 fn passphrase_rotation_survives_a_kill_at_every_step() {
-    let _one = MODULE_LOCK.lock();
+    let _guard = MODULE_LOCK.lock();
     let words = ["seal", "rotate", "--new-passphrase-file", "new-words"];
     let fault_count = inject_faults("passphrase_file = \"words\"", &words, &["kill"]);
     assert!(fault_count > 4, "only {fault_count} faults were injected");

@@ -29,7 +29,7 @@ const HASHES: &[(&str, CK_MECHANISM_TYPE, [CK_MECHANISM_TYPE; 2])] = &[
 ];
 
 /// A test's key type, and the mechanisms that sign messages and precomputed digests with it.
-struct Family {
+struct SignatureFamily {
     key_type: CK_KEY_TYPE,
     set: CK_ULONG,
     pure: CK_MECHANISM_TYPE,
@@ -38,7 +38,7 @@ struct Family {
     column: usize,
 }
 
-fn family(test: &Test) -> Family {
+fn family(test: &Test) -> SignatureFamily {
     let set = match test.text("parameterSet") {
         "ML-DSA-44" => CKP_ML_DSA_44,
         "ML-DSA-65" => CKP_ML_DSA_65,
@@ -52,9 +52,15 @@ fn family(test: &Test) -> Family {
         other => panic!("{other}"),
     };
     if test.text("parameterSet").starts_with("ML-DSA") {
-        Family { key_type: CKK_ML_DSA, set, pure: CKM_ML_DSA, of_digest: CKM_HASH_ML_DSA, column: 0 }
+        SignatureFamily { key_type: CKK_ML_DSA, set, pure: CKM_ML_DSA, of_digest: CKM_HASH_ML_DSA, column: 0 }
     } else {
-        Family { key_type: CKK_SLH_DSA, set, pure: CKM_SLH_DSA, of_digest: CKM_HASH_SLH_DSA, column: 1 }
+        SignatureFamily {
+            key_type: CKK_SLH_DSA,
+            set,
+            pure: CKM_SLH_DSA,
+            of_digest: CKM_HASH_SLH_DSA,
+            column: 1,
+        }
     }
 }
 
@@ -62,36 +68,41 @@ fn family(test: &Test) -> Family {
 fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
     let (family, message, context) = (family(test), test.bytes("message"), test.bytes("context"));
     let (hedge, length) = (CKH_DETERMINISTIC_REQUIRED, context.len() as CK_ULONG);
-    let given = CK_SIGN_ADDITIONAL_CONTEXT {
+    let parameter = CK_SIGN_ADDITIONAL_CONTEXT {
         hedgeVariant: hedge,
         pContext: leak_copy(&context),
         ulContextLen: length,
     };
     if test.is_true("externalMu") {
-        return vec![(with(ML_DSA_MU, given), test.bytes("mu"))];
+        return vec![(with(ML_DSA_MU, parameter), test.bytes("mu"))];
     }
     if test.text("preHash") == "pure" {
-        return vec![(with(family.pure, given), message)];
+        return vec![(with(family.pure, parameter), message)];
     }
     let name = test.text("hashAlg");
     let (_, hash, hashed) = HASHES.iter().find(|hash| hash.0 == name).unwrap_or_else(|| panic!("{name}"));
-    let mut ways = Vec::new();
+    let mut mechanisms = Vec::new();
     if *hash != NONE {
-        let given = CK_HASH_SIGN_ADDITIONAL_CONTEXT {
+        let parameter = CK_HASH_SIGN_ADDITIONAL_CONTEXT {
             hedgeVariant: hedge,
-            pContext: given.pContext,
+            pContext: parameter.pContext,
             ulContextLen: length,
             hash: *hash,
         };
-        ways.push((with(family.of_digest, given), digest(*hash, &message)));
+        mechanisms.push((with(family.of_digest, parameter), digest(*hash, &message)));
     }
     if hashed[family.column] != NONE {
-        ways.push((with(hashed[family.column], given), message));
+        mechanisms.push((with(hashed[family.column], parameter), message));
     }
-    ways
+    mechanisms
 }
 
-fn key(test: &Test, class: CK_OBJECT_CLASS, value: &[u8], usage: CK_ATTRIBUTE_TYPE) -> [Attribute; 5] {
+fn build_key_template(
+    test: &Test,
+    class: CK_OBJECT_CLASS,
+    value: &[u8],
+    usage: CK_ATTRIBUTE_TYPE,
+) -> [Attribute; 5] {
     let family = family(test);
     [
         number(CKA_CLASS, class),
@@ -102,7 +113,7 @@ fn key(test: &Test, class: CK_OBJECT_CLASS, value: &[u8], usage: CK_ATTRIBUTE_TY
     ]
 }
 
-pub fn ml_dsa(count: &mut VectorCounts) {
+pub fn run_ml_dsa_vectors(count: &mut VectorCounts) {
     for test in &read("ml-dsa.json", "sigGen") {
         check_signing(test);
         check_verification(count, test, &test.bytes("pk"), TestResult::Valid);
@@ -112,7 +123,7 @@ pub fn ml_dsa(count: &mut VectorCounts) {
     }
 }
 
-pub fn slh_dsa(count: &mut VectorCounts) {
+pub fn run_slh_dsa_vectors(count: &mut VectorCounts) {
     for test in &read("slh-dsa.json", "sigGen") {
         // The other parameter sets take a minute to sign in an unoptimised build.
         if test.is_true("deterministic") && test.text("parameterSet").ends_with('f') {
@@ -131,14 +142,14 @@ fn result(test: &Test) -> TestResult {
 }
 
 fn check_signing(test: &Test) {
-    let private = key(test, CKO_PRIVATE_KEY, &test.bytes("sk"), CKA_SIGN);
+    let private = build_key_template(test, CKO_PRIVATE_KEY, &test.bytes("sk"), CKA_SIGN);
     for (mechanism, data) in applicable_mechanisms(test) {
         assert_eq!(sign(&private, mechanism, &data), Ok(test.bytes("signature")), "{}", test.description());
     }
 }
 
 fn check_verification(count: &mut VectorCounts, test: &Test, public: &[u8], result: TestResult) {
-    let public = key(test, CKO_PUBLIC_KEY, public, CKA_VERIFY);
+    let public = build_key_template(test, CKO_PUBLIC_KEY, public, CKA_VERIFY);
     for (mechanism, data) in applicable_mechanisms(test) {
         let outcome = verify(&public, mechanism, &data, &test.bytes("signature"));
         assert!(

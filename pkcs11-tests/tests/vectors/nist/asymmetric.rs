@@ -41,15 +41,15 @@ fn rsa_key_and_signature(vector: &Vector) -> ([Attribute; 5], Vec<u8>) {
     (public, vector.padded("S", modulus.len()).expect("a signature"))
 }
 
-fn rsa(vector: &Vector, with: CK_MECHANISM) -> bool {
+fn verify_rsa_vector(vector: &Vector, with: CK_MECHANISM) -> bool {
     let (public, signature) = rsa_key_and_signature(vector);
     check_outcome(vector, verify(&public, with, &vector.bytes("Msg"), &signature))
 }
 
-pub fn rsa_pkcs1(vector: &Vector) -> bool {
+pub fn run_rsa_pkcs1_vector(vector: &Vector) -> bool {
     let hash = hash(vector.text("SHAAlg"));
     check_recovery(vector, hash.digest);
-    rsa(vector, parameterless_mechanism(hash.pkcs1))
+    verify_rsa_vector(vector, parameterless_mechanism(hash.pkcs1))
 }
 
 /// Checks C_VerifyRecover: a valid signature yields data that ends with the message's hash, and an invalid one yields
@@ -81,15 +81,15 @@ fn check_recovery(vector: &Vector, kind: CK_MECHANISM_TYPE) {
     }
 }
 
-pub fn rsa_pss(vector: &Vector) -> bool {
+pub fn run_rsa_pss_vector(vector: &Vector) -> bool {
     let hash = hash(vector.text("SHAAlg"));
     let salt = vector.bytes("SaltVal").len() as CK_ULONG;
     let parameter = CK_RSA_PKCS_PSS_PARAMS { hashAlg: hash.digest, mgf: hash.mgf, sLen: salt };
-    rsa(vector, with(hash.pss, parameter))
+    verify_rsa_vector(vector, with(hash.pss, parameter))
 }
 
 /// Returns the `CKA_EC_PARAMS` and the coordinate length in bytes of the curve that the section header names.
-fn curve(sections: &str) -> (&'static [u8], usize) {
+fn parse_curve(sections: &str) -> (&'static [u8], usize) {
     let first = sections.lines().next().unwrap_or_default();
     if first.starts_with("P-224") || first.starts_with("EB ") {
         (b"\x06\x05\x2b\x81\x04\x00\x21", 28)
@@ -116,7 +116,7 @@ fn der_octet_string(content: &[u8]) -> Vec<u8> {
     [head, content.to_vec()].concat()
 }
 
-pub fn ec_public(params: &[u8], point: &[u8]) -> [Attribute; 5] {
+pub fn ec_public_template(params: &[u8], point: &[u8]) -> [Attribute; 5] {
     [
         number(CKA_CLASS, CKO_PUBLIC_KEY),
         number(CKA_KEY_TYPE, CKK_EC),
@@ -126,12 +126,12 @@ pub fn ec_public(params: &[u8], point: &[u8]) -> [Attribute; 5] {
     ]
 }
 
-pub fn ecdsa(vector: &Vector) -> bool {
-    let (params, length) = curve(&vector.sections);
+pub fn run_ecdsa_vector(vector: &Vector) -> bool {
+    let (params, length) = parse_curve(&vector.sections);
     let hash = hash(vector.sections.trim().split(',').nth(1).expect("a hash"));
     let point = point(vector, "Qx", "Qy", length).expect("a point");
     let (r, s) = (vector.padded("R", length).expect("r"), vector.padded("S", length).expect("s"));
-    let (key, text, signature) = (ec_public(params, &point), vector.bytes("Msg"), [r, s].concat());
+    let (key, text, signature) = (ec_public_template(params, &point), vector.bytes("Msg"), [r, s].concat());
     check_outcome(
         vector,
         verify(&key, parameterless_mechanism(CKM_ECDSA), &digest(hash.digest, &text), &signature),
@@ -140,21 +140,21 @@ pub fn ecdsa(vector: &Vector) -> bool {
 }
 
 /// A public key that is off the curve or out of range is refused.
-pub fn public_key(vector: &Vector) -> bool {
-    let (params, length) = curve(&vector.sections);
+pub fn run_public_key_vector(vector: &Vector) -> bool {
+    let (params, length) = parse_curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
     // A coordinate may be too large for the curve's coordinate length. It is then passed unpadded, with its extra
     // bytes.
     let point = point(vector, "Qx", "Qy", length)
         .unwrap_or_else(|| [vec![4], vector.unsigned("Qx"), vector.unsigned("Qy")].concat());
-    let made = module.create(session, &ec_public(params, &point)).map(drop);
+    let made = module.create(session, &ec_public_template(params, &point)).map(drop);
     let expected = if vector.must_fail { Err(CKR_ATTRIBUTE_VALUE_INVALID) } else { Ok(()) };
     assert_eq!(made, expected, "{}", vector.location);
     check(call!(module, C_CloseSession, session)).expect("close");
     true
 }
 
-pub fn ec_private(params: &[u8], d: &[u8]) -> [Attribute; 6] {
+pub fn ec_private_template(params: &[u8], d: &[u8]) -> [Attribute; 6] {
     [
         number(CKA_CLASS, CKO_PRIVATE_KEY),
         number(CKA_KEY_TYPE, CKK_EC),
@@ -166,13 +166,13 @@ pub fn ec_private(params: &[u8], d: &[u8]) -> [Attribute; 6] {
 }
 
 /// Checks that the vector's public key can be derived from its private key, and verifies that key's signatures.
-pub fn key_pair(vector: &Vector) -> bool {
-    let (params, length) = curve(&vector.sections);
+pub fn run_key_pair_vector(vector: &Vector) -> bool {
+    let (params, length) = parse_curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
     let point = point(vector, "Qx", "Qy", length).expect("a point");
     let d = vector.padded("d", length).expect("d");
     let private = module
-        .create(session, &ec_private(params, &d))
+        .create(session, &ec_private_template(params, &d))
         .unwrap_or_else(|e| panic!("{}: {e:#x}", vector.location));
     let public = module
         .derive(session, parameterless_mechanism(CKM_PUB_KEY_FROM_PRIV_KEY), private, &[])
@@ -189,7 +189,7 @@ pub fn key_pair(vector: &Vector) -> bool {
     assert_eq!(code, CKR_OK, "{}", vector.location);
     let signature = &signature[..size as usize];
     assert_eq!(
-        verify(&ec_public(params, &point), parameterless_mechanism(CKM_ECDSA), &digest, signature),
+        verify(&ec_public_template(params, &point), parameterless_mechanism(CKM_ECDSA), &digest, signature),
         Ok(()),
         "{}",
         vector.location
@@ -200,11 +200,11 @@ pub fn key_pair(vector: &Vector) -> bool {
 
 /// Static unified model, shared secret only. In some vectors, the public and private key of the implementation under
 /// test (IUT) do not match. The module gets only the private key, so those vectors are skipped.
-pub fn ecdh(vector: &Vector) -> bool {
-    let (params, length) = curve(&vector.sections);
+pub fn run_ecdh_vector(vector: &Vector) -> bool {
+    let (params, length) = parse_curve(&vector.sections);
     let reason = vector.text("Result");
     let peer = point(vector, "QsCAVSx", "QsCAVSy", length);
-    let private = ec_private(params, &vector.padded("dsIUT", length).expect("d"));
+    let private = ec_private_template(params, &vector.padded("dsIUT", length).expect("d"));
     let agree =
         |kind| derive(agreement(kind, CKD_NULL, b"", peer.as_deref().unwrap_or_default()), &private, length);
     let outcome = agree(CKM_ECDH1_DERIVE);

@@ -6,7 +6,7 @@ use super::file::Vector;
 use crate::published::calls::{derive, secret_key_template};
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{self, PrfDataField};
-use pkcs11_tests::derivation::{counter, data, derived_length, iteration_variable, sp800_108};
+use pkcs11_tests::derivation::{byte_array_field, counter, dkm_length_field, iteration_variable, sp800_108};
 use pkcs11_tests::keys::Attribute;
 
 fn prf(name: &str) -> CK_SP800_108_PRF_TYPE {
@@ -26,18 +26,20 @@ fn base_key_template(prf: CK_SP800_108_PRF_TYPE, value: &[u8]) -> Vec<Attribute>
 }
 
 /// Derives with the standard's mechanism and with AWS CloudHSM's.
-pub fn counter_mode(vector: &Vector) -> bool {
-    let says = |name| vector.sections.lines().find_map(|line| line.strip_prefix(name)).expect("a section");
-    let prf = prf(says("PRF="));
-    let bits = says("RLEN=").trim_end_matches("_BITS").parse().expect("a number");
+pub fn run_counter_mode_vector(vector: &Vector) -> bool {
+    let section_value =
+        |name| vector.sections.lines().find_map(|line| line.strip_prefix(name)).expect("a section");
+    let prf = prf(section_value("PRF="));
+    let bits = section_value("RLEN=").trim_end_matches("_BITS").parse().expect("a number");
     let bytes = |name| vector.bytes(name);
-    let (before, after) = match says("CTRLOCATION=") {
+    let (before, after) = match section_value("CTRLOCATION=") {
         "BEFORE_FIXED" => (Vec::new(), bytes("FixedInputData")),
         "AFTER_FIXED" => (bytes("FixedInputData"), Vec::new()),
         "MIDDLE_FIXED" => (bytes("DataBeforeCtrData"), bytes("DataAfterCtrData")),
         other => panic!("{}: counter {other}", vector.location),
     };
-    let fields = [data(&before), counter(CK_SP800_108_ITERATION_VARIABLE, bits), data(&after)];
+    let fields =
+        [byte_array_field(&before), counter(CK_SP800_108_ITERATION_VARIABLE, bits), byte_array_field(&after)];
     let standard = sp800_108(CKM_SP800_108_COUNTER_KDF, prf, &fields, b"");
     let fields = [
         (3, PrfDataField::Bytes(&before)),
@@ -52,13 +54,16 @@ pub fn counter_mode(vector: &Vector) -> bool {
 }
 
 /// Runs a NIST vector for feedback or double-pipeline mode with HMAC-SHA-256. Only feedback-mode vectors have an IV.
-pub fn chained(vector: &Vector) -> bool {
+pub fn run_chained_mode_vector(vector: &Vector) -> bool {
     let (kind, initial) = match vector.has("IV") {
         true => (CKM_SP800_108_FEEDBACK_KDF, vector.bytes("IV")),
         false => (CKM_SP800_108_DOUBLE_PIPELINE_KDF, Vec::new()),
     };
-    let fields =
-        [iteration_variable(), counter(CK_SP800_108_COUNTER, 32), data(&vector.bytes("FixedInputData"))];
+    let fields = [
+        iteration_variable(),
+        counter(CK_SP800_108_COUNTER, 32),
+        byte_array_field(&vector.bytes("FixedInputData")),
+    ];
     let (base, output) = (secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("KI")), vector.bytes("KO"));
     let derived = derive(sp800_108(kind, CKM_SHA256_HMAC, &fields, &initial), &base, output.len());
     assert_eq!(derived, Ok(output), "{}", vector.location);
@@ -73,8 +78,10 @@ fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let named = parts.next().expect("a PRF").trim_end_matches(')');
     let prf = prf(&format!("{named})"));
     let mut bits = || parts.next().map_or(32, |bits| bits.parse().expect("bits"));
-    let (counter, length) =
-        (counter(CK_SP800_108_COUNTER, bits()), derived_length(CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS, bits()));
+    let (counter, length) = (
+        counter(CK_SP800_108_COUNTER, bits()),
+        dkm_length_field(CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS, bits()),
+    );
     let (value, salt, output) = (vector.bytes("Secret"), vector.bytes("Salt"), vector.bytes("Output"));
     // In feedback mode, a salt that is long enough begins with the initial value.
     let block = match prf {
@@ -86,7 +93,7 @@ fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     };
     let initial = if kind == CKM_SP800_108_FEEDBACK_KDF && salt.len() >= block { block } else { 0 };
     let (initial, context) = salt.split_at(initial);
-    let fixed = data(&[&vector.bytes("Label")[..], &[0], context].concat());
+    let fixed = byte_array_field(&[&vector.bytes("Label")[..], &[0], context].concat());
     let with = sp800_108(kind, prf, &[iteration_variable(), counter, fixed, length], initial);
     assert_eq!(
         derive(with, &base_key_template(prf, &value), output.len()),
@@ -97,10 +104,10 @@ fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     true
 }
 
-pub fn feedback_mode(vector: &Vector) -> bool {
+pub fn run_feedback_mode_vector(vector: &Vector) -> bool {
     run_botan_vector(vector, CKM_SP800_108_FEEDBACK_KDF)
 }
 
-pub fn double_pipeline_mode(vector: &Vector) -> bool {
+pub fn run_double_pipeline_vector(vector: &Vector) -> bool {
     run_botan_vector(vector, CKM_SP800_108_DOUBLE_PIPELINE_KDF)
 }

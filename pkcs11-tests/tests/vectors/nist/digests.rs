@@ -29,9 +29,11 @@ pub fn digest(vector: &Vector) -> bool {
     let (hash, expected) = (hash(vector), vector.bytes("MD"));
     let mut message = vector.bytes("Msg");
     message.truncate(vector.number("Len") / 8);
-    let mut ways = vec![(parameterless_mechanism(hash.digest), parameterless_mechanism(hash.key_derivation))];
-    ways.extend(truncation_bits(hash).map(|t| (with(CKM_SHA512_T, t), with(CKM_SHA512_T_KEY_DERIVATION, t))));
-    for (digest, key_derivation) in ways {
+    let mut mechanisms =
+        vec![(parameterless_mechanism(hash.digest), parameterless_mechanism(hash.key_derivation))];
+    mechanisms
+        .extend(truncation_bits(hash).map(|t| (with(CKM_SHA512_T, t), with(CKM_SHA512_T_KEY_DERIVATION, t))));
+    for (digest, key_derivation) in mechanisms {
         assert_eq!(digest_with(digest, &message), expected, "{}", vector.location);
         // A key cannot be empty.
         if !message.is_empty() {
@@ -43,7 +45,7 @@ pub fn digest(vector: &Vector) -> bool {
     true
 }
 
-pub fn shake(vector: &Vector) -> bool {
+pub fn run_shake_vector(vector: &Vector) -> bool {
     let kind = match vector.file() {
         "SHAKE128VariableOut" => CKM_SHAKE_128_KEY_DERIVATION,
         _ => CKM_SHAKE_256_KEY_DERIVATION,
@@ -54,31 +56,31 @@ pub fn shake(vector: &Vector) -> bool {
     true
 }
 
-pub fn hmac(vector: &Vector) -> bool {
+pub fn run_hmac_vector(vector: &Vector) -> bool {
     let (hash, key) = (hash(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
-    let ways =
+    let mechanisms =
         [(parameterless_mechanism(hash.hmac), usize::MAX), (with(hash.hmac_general, 5 as CK_ULONG), 5)];
-    check_macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
+    check_macs(vector, &key, mechanisms, &vector.bytes("Msg"), &vector.bytes("MAC"))
 }
 
-pub fn xcbc(vector: &Vector) -> bool {
+pub fn run_xcbc_vector(vector: &Vector) -> bool {
     let key = secret_key_template(CKK_AES, &vector.bytes("Key"));
-    let ways =
+    let mechanisms =
         [(parameterless_mechanism(CKM_AES_XCBC_MAC), 16), (parameterless_mechanism(CKM_AES_XCBC_MAC_96), 12)];
-    check_macs(vector, &key, ways, &vector.bytes("Msg"), &vector.bytes("MAC"))
+    check_macs(vector, &key, mechanisms, &vector.bytes("Msg"), &vector.bytes("MAC"))
 }
 
-pub fn cmac(vector: &Vector) -> bool {
+pub fn run_cmac_vector(vector: &Vector) -> bool {
     let (key_type, value) = symmetric::key(vector);
     let (whole, cut) = match key_type {
         CKK_AES => (CKM_AES_CMAC, CKM_AES_CMAC_GENERAL),
         _ => (CKM_DES3_CMAC, CKM_DES3_CMAC_GENERAL),
     };
-    let ways = [(parameterless_mechanism(whole), usize::MAX), (with(cut, 5 as CK_ULONG), 5)];
+    let mechanisms = [(parameterless_mechanism(whole), usize::MAX), (with(cut, 5 as CK_ULONG), 5)];
     check_macs(
         vector,
         &secret_key_template(key_type, &value),
-        ways,
+        mechanisms,
         &vector.bytes("MESSAGE"),
         &vector.bytes("OUTPUT"),
     )
@@ -88,11 +90,11 @@ pub fn cmac(vector: &Vector) -> bool {
 fn check_macs(
     vector: &Vector,
     key: &[Attribute],
-    ways: [(CK_MECHANISM, usize); 2],
+    mechanisms: [(CK_MECHANISM, usize); 2],
     message: &[u8],
     whole: &[u8],
 ) -> bool {
-    for (with, length) in ways {
+    for (with, length) in mechanisms {
         let mut mac = whole[..length.min(whole.len())].to_vec();
         assert_eq!(sign(key, with, message).as_ref(), Ok(&mac), "{}", vector.location);
         assert_eq!(verify(key, with, message, &mac), Ok(()), "{}", vector.location);

@@ -31,13 +31,16 @@ fn check_derived_key(
             module.create(session, &value).expect("another key")
         };
         let with = with(&other);
-        record_pass(with.mechanism, module.derived_value(session, with, key, expected.len() as CK_ULONG))
+        record_pass(
+            with.mechanism,
+            module.derive_secret_value(session, with, key, expected.len() as CK_ULONG),
+        )
     });
     assert_eq!(made, Ok(expected), "{}", vector.location);
 }
 
 /// IKEv1, with signatures or a pre-shared key.
-pub fn ikev1(vector: &Vector) -> bool {
+pub fn run_ikev1_vector(vector: &Vector) -> bool {
     let ((prf, _), shared) = (prf(vector), vector.has("pre-shared-key"));
     let (nonces, cookies) =
         (["Ni", "Nr"].map(|name| vector.bytes(name)), ["CKY_I", "CKY_R"].map(|name| vector.bytes(name)));
@@ -54,7 +57,7 @@ pub fn ikev1(vector: &Vector) -> bool {
     true
 }
 
-pub fn ikev2(vector: &Vector) -> bool {
+pub fn run_ikev2_vector(vector: &Vector) -> bool {
     let ((prf, length), bytes) = (prf(vector), |name| vector.bytes(name));
     let (initiator, responder) = (bytes("Ni"), bytes("Nr"));
     let nonces = [&initiator[..], &responder];

@@ -16,7 +16,12 @@ fn mechanism<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
 }
 
 /// One-shot encryption or decryption with a key of the mechanism's type.
-fn crypt(encrypt: bool, mechanism: CK_MECHANISM, value: &[u8], input: &[u8]) -> Result<Vec<u8>> {
+fn encrypt_or_decrypt_with_key(
+    encrypt: bool,
+    mechanism: CK_MECHANISM,
+    value: &[u8],
+    input: &[u8],
+) -> Result<Vec<u8>> {
     let key_type = match mechanism.mechanism {
         CKM_AES_XTS => CKK_AES_XTS,
         CKM_CHACHA20 => CKK_CHACHA20,
@@ -29,15 +34,15 @@ pub fn block(vector: &Vector) -> bool {
     run_block(vector, if vector.has("IV") { CKM_AES_CBC } else { CKM_AES_ECB })
 }
 
-pub fn cfb128(vector: &Vector) -> bool {
+pub fn run_cfb128_vector(vector: &Vector) -> bool {
     run_block(vector, CKM_AES_CFB128)
 }
 
-pub fn cfb8(vector: &Vector) -> bool {
+pub fn run_cfb8_vector(vector: &Vector) -> bool {
     run_block(vector, CKM_AES_CFB8)
 }
 
-pub fn ofb(vector: &Vector) -> bool {
+pub fn run_ofb_vector(vector: &Vector) -> bool {
     run_block(vector, CKM_AES_OFB)
 }
 
@@ -47,7 +52,7 @@ fn run_block(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
         if vector.has("IV") { vector.bytes("IV").try_into().expect("an IV") } else { [0; 16] };
     let mut run = |encrypt, input: &[u8]| {
         let with = if vector.has("IV") { mechanism(kind, &mut iv) } else { mechanism(kind, &mut ()) };
-        crypt(encrypt, with, &value, input)
+        encrypt_or_decrypt_with_key(encrypt, with, &value, input)
     };
     assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
     assert_eq!(run(false, &sealed).as_ref(), Ok(&plain), "{}", vector.location);
@@ -73,7 +78,7 @@ fn encrypt_data_mechanism(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) ->
 
 /// These vectors are bit strings of any length. The module works on whole bytes, so the excess bits of the last byte
 /// are ignored.
-pub fn cfb1(vector: &Vector) -> bool {
+pub fn run_cfb1_vector(vector: &Vector) -> bool {
     let value = vector.bytes("KEY");
     let with = with(CKM_AES_CFB1, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));
     let (plain, sealed) = (vector.text("PLAINTEXT"), vector.text("CIPHERTEXT"));
@@ -83,8 +88,8 @@ pub fn cfb1(vector: &Vector) -> bool {
             u8::from_str_radix(&text, 2).expect("bits")
         };
         let packed: Vec<u8> = input.as_bytes().chunks(8).map(byte).collect();
-        let made =
-            crypt(encrypt, with, &value, &packed).unwrap_or_else(|e| panic!("{}: {e:#x}", vector.location));
+        let made = encrypt_or_decrypt_with_key(encrypt, with, &value, &packed)
+            .unwrap_or_else(|e| panic!("{}: {e:#x}", vector.location));
         let bits: String = made.iter().map(|byte| format!("{byte:08b}")).collect();
         assert_eq!(bits[..expected.len()], *expected, "{}", vector.location);
     }
@@ -92,31 +97,33 @@ pub fn cfb1(vector: &Vector) -> bool {
 }
 
 /// Ciphertext stealing, variant CBC-CS1.
-pub fn cts(vector: &Vector) -> bool {
+pub fn run_cts_vector(vector: &Vector) -> bool {
     let (value, plain) = (vector.bytes("Key"), vector.bytes("Plaintext"));
     let with = with(CKM_AES_CTS, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));
-    let made = crypt(true, with, &value, &plain);
+    let made = encrypt_or_decrypt_with_key(true, with, &value, &plain);
     if vector.must_fail {
         assert_eq!(made, Err(CKR_DATA_LEN_RANGE), "{}", vector.location);
         return true;
     }
     let sealed = vector.bytes("Ciphertext");
     assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.location);
-    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
+    assert_eq!(encrypt_or_decrypt_with_key(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
     true
 }
 
 /// Runs an XTS vector. Only data units that are a whole number of bytes are tested.
-pub fn xts(vector: &Vector) -> bool {
+pub fn run_xts_vector(vector: &Vector) -> bool {
     let (value, plain, sealed) = (vector.bytes("Key"), vector.bytes("PT"), vector.bytes("CT"));
     let mut unit: [u8; 16] = vector.bytes("i").try_into().expect("a data unit's number");
-    let mut run = |encrypt, input: &[u8]| crypt(encrypt, mechanism(CKM_AES_XTS, &mut unit), &value, input);
+    let mut run = |encrypt, input: &[u8]| {
+        encrypt_or_decrypt_with_key(encrypt, mechanism(CKM_AES_XTS, &mut unit), &value, input)
+    };
     assert_eq!(run(true, &plain), Ok(sealed.clone()), "{}", vector.location);
     assert_eq!(run(false, &sealed), Ok(plain), "{}", vector.location);
     true
 }
 
-pub fn chacha20(vector: &Vector) -> bool {
+pub fn run_chacha20_vector(vector: &Vector) -> bool {
     let (value, plain, sealed) = (vector.bytes("KEY"), vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
     let (mut nonce, block) = (vector.bytes("NONCE"), vector.number("INITIAL_BLOCK_COUNTER") as u32);
     let mut block = block.to_le_bytes();
@@ -126,12 +133,12 @@ pub fn chacha20(vector: &Vector) -> bool {
         pNonce: nonce.as_mut_ptr(),
         ulNonceBits: 96,
     };
-    let made = crypt(true, mechanism(CKM_CHACHA20, &mut parameter), &value, &plain);
+    let made = encrypt_or_decrypt_with_key(true, mechanism(CKM_CHACHA20, &mut parameter), &value, &plain);
     assert_eq!(made, Ok(sealed), "{}", vector.location);
     true
 }
 
-pub fn gcm(vector: &Vector) -> bool {
+pub fn run_gcm_vector(vector: &Vector) -> bool {
     let (value, mut iv, mut aad) = (vector.bytes("Key"), vector.bytes("IV"), vector.bytes("AAD"));
     let sealed = [vector.bytes("CT"), vector.bytes("Tag")].concat();
     let mut parameter = CK_GCM_PARAMS {
@@ -142,22 +149,22 @@ pub fn gcm(vector: &Vector) -> bool {
         ulAADLen: aad.len() as CK_ULONG,
         ulTagBits: vector.section_number("Taglen") as CK_ULONG,
     };
-    let opened = crypt(false, mechanism(CKM_AES_GCM, &mut parameter), &value, &sealed);
+    let opened = encrypt_or_decrypt_with_key(false, mechanism(CKM_AES_GCM, &mut parameter), &value, &sealed);
     if vector.must_fail {
         assert_eq!(opened, Err(CKR_ENCRYPTED_DATA_INVALID), "{}", vector.location);
         return true;
     }
     let plain = vector.bytes("PT");
     assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.location);
-    let made = crypt(true, mechanism(CKM_AES_GCM, &mut parameter), &value, &plain);
+    let made = encrypt_or_decrypt_with_key(true, mechanism(CKM_AES_GCM, &mut parameter), &value, &plain);
     assert_eq!(made, Ok(sealed), "{}", vector.location);
     true
 }
 
-pub fn key_wrap(vector: &Vector) -> bool {
+pub fn run_key_wrap_vector(vector: &Vector) -> bool {
     let kind = if vector.location.contains("KWP_") { CKM_AES_KEY_WRAP_KWP } else { CKM_AES_KEY_WRAP };
     let (value, sealed) = (vector.bytes("K"), vector.bytes("C"));
-    let opened = crypt(false, mechanism(kind, &mut ()), &value, &sealed);
+    let opened = encrypt_or_decrypt_with_key(false, mechanism(kind, &mut ()), &value, &sealed);
     if vector.must_fail {
         assert!(opened.is_err(), "{}", vector.location);
         return true;
@@ -165,7 +172,7 @@ pub fn key_wrap(vector: &Vector) -> bool {
     let plain = vector.bytes("P");
     assert_eq!(opened.as_ref(), Ok(&plain), "{}", vector.location);
     assert_eq!(
-        crypt(true, mechanism(kind, &mut ()), &value, &plain).as_ref(),
+        encrypt_or_decrypt_with_key(true, mechanism(kind, &mut ()), &value, &plain).as_ref(),
         Ok(&sealed),
         "{}",
         vector.location
@@ -176,9 +183,9 @@ pub fn key_wrap(vector: &Vector) -> bool {
         // ciphertext for the unpadded text.
         let text = &plain[..plain.len() - filled];
         for kind in [CKM_AES_KEY_WRAP_PKCS7, CLOUDHSM_WRAP_PKCS5_PAD] {
-            let made = crypt(true, mechanism(kind, &mut ()), &value, text);
+            let made = encrypt_or_decrypt_with_key(true, mechanism(kind, &mut ()), &value, text);
             assert_eq!(made.as_ref(), Ok(&sealed), "{}", vector.location);
-            let opened = crypt(false, mechanism(kind, &mut ()), &value, &sealed);
+            let opened = encrypt_or_decrypt_with_key(false, mechanism(kind, &mut ()), &value, &sealed);
             assert_eq!(opened.as_deref(), Ok(text), "{}", vector.location);
         }
     }
@@ -193,7 +200,7 @@ pub fn key(vector: &Vector) -> (CK_KEY_TYPE, Vec<u8>) {
     (CKK_DES3, ["KEY1", "KEY2", "KEY3"].map(|name| vector.bytes(name)).concat())
 }
 
-pub fn triple_des(vector: &Vector) -> bool {
+pub fn run_triple_des_vector(vector: &Vector) -> bool {
     let (key_type, value) = key(vector);
     let (plain, sealed) = (vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
     let with = match vector.has("IV") {
@@ -218,11 +225,16 @@ pub fn triple_des(vector: &Vector) -> bool {
 }
 
 /// Runs a CTR vector with a 32-bit counter, as in RFC 3686.
-pub fn ctr(vector: &Vector) -> bool {
+pub fn run_ctr_vector(vector: &Vector) -> bool {
     let cb = vector.bytes("IV").try_into().expect("a block");
     let with = with(CKM_AES_CTR, CK_AES_CTR_PARAMS { ulCounterBits: 32, cb });
     let (value, plain, sealed) = (vector.bytes("KEY"), vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
-    assert_eq!(crypt(true, with, &value, &plain), Ok(sealed.clone()), "{}", vector.location);
-    assert_eq!(crypt(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
+    assert_eq!(
+        encrypt_or_decrypt_with_key(true, with, &value, &plain),
+        Ok(sealed.clone()),
+        "{}",
+        vector.location
+    );
+    assert_eq!(encrypt_or_decrypt_with_key(false, with, &value, &sealed), Ok(plain), "{}", vector.location);
     true
 }

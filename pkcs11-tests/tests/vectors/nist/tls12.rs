@@ -4,7 +4,9 @@ use super::file::Vector;
 use crate::published::calls::{derive, record_pass, secret_key_template, with_key};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, no, number, template, yes};
-use pkcs11_tests::tls::{export_with, key_block, key_block_output, master};
+use pkcs11_tests::tls::{
+    exporter_mechanism_with_randoms, key_block_mechanism, key_block_output, master_secret_mechanism,
+};
 use pkcs11_tests::{call, check};
 use std::ptr::{null_mut, read};
 
@@ -16,7 +18,7 @@ fn readable_template(value: &[u8]) -> Vec<Attribute> {
     [&secret_key_template(CKK_GENERIC_SECRET, value)[..], &[no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)]].concat()
 }
 
-fn random(vector: &Vector, name: &str) -> [u8; 32] {
+fn read_random_field(vector: &Vector, name: &str) -> [u8; 32] {
     vector.bytes(name).try_into().expect("32 bytes")
 }
 
@@ -25,35 +27,35 @@ fn random(vector: &Vector, name: &str) -> [u8; 32] {
 fn check_master_secret(vector: &Vector, kinds: [CK_MECHANISM_TYPE; 2], client: &[u8; 32], server: &[u8; 32]) {
     let base = readable_template(&vector.bytes("pre_master_secret"));
     let version: *mut CK_VERSION = Box::leak(Box::new(CK_VERSION::default()));
-    for (kind, place) in kinds.into_iter().zip([version, null_mut()]) {
-        let made = derive(master(kind, client, server, place), &base, 48);
+    for (kind, version_out) in kinds.into_iter().zip([version, null_mut()]) {
+        let made = derive(master_secret_mechanism(kind, client, server, version_out), &base, 48);
         assert_eq!(made, Ok(vector.bytes("master_secret")), "{}", vector.location);
     }
 }
 
 /// The extended master secret (RFC 7627).
-pub fn extended_master_secret(vector: &Vector) -> bool {
+pub fn run_extended_master_secret_vector(vector: &Vector) -> bool {
     let kinds = [CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH];
-    check_master_secret(vector, kinds, &random(vector, "session_hash"), &[0; 32]);
+    check_master_secret(vector, kinds, &read_random_field(vector, "session_hash"), &[0; 32]);
     true
 }
 
 pub fn keys(vector: &Vector) -> bool {
-    let randoms = ["clientHello_random", "serverHello_random"].map(|name| random(vector, name));
+    let randoms = ["clientHello_random", "serverHello_random"].map(|name| read_random_field(vector, name));
     let kinds = [CKM_TLS12_MASTER_KEY_DERIVE, CKM_TLS12_MASTER_KEY_DERIVE_DH];
     check_master_secret(vector, kinds, &randoms[0], &randoms[1]);
-    let [client, server] = ["client_random", "server_random"].map(|name| random(vector, name));
+    let [client, server] = ["client_random", "server_random"].map(|name| read_random_field(vector, name));
     let (base, block) = (readable_template(&vector.bytes("master_secret")), vector.bytes("key_block"));
     for kind in [CKM_TLS_KDF, CKM_TLS12_KDF] {
         // In a key block, the server's random comes first.
-        let whole = export_with(kind, b"key expansion", (&server, &client), None);
+        let whole = exporter_mechanism_with_randoms(kind, b"key expansion", (&server, &client), None);
         assert_eq!(derive(whole, &base, block.len()).as_ref(), Ok(&block), "{}", vector.location);
     }
     for kind in [CKM_TLS12_KEY_AND_MAC_DERIVE, CKM_TLS12_KEY_SAFE_DERIVE] {
         let made = derive_key_block(kind, &base, (&client, &server));
         // CKM_TLS12_KEY_SAFE_DERIVE does not return the two IVs at the end of the key block, so they are not compared.
-        let report = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
-        assert_eq!(made[..report], block[..report], "{}", vector.location);
+        let compared_length = if kind == CKM_TLS12_KEY_SAFE_DERIVE { block.len() - 24 } else { block.len() };
+        assert_eq!(made[..compared_length], block[..compared_length], "{}", vector.location);
     }
     true
 }
@@ -61,7 +63,7 @@ pub fn keys(vector: &Vector) -> bool {
 /// Derives the keys and IVs of a key block, and concatenates them.
 fn derive_key_block(kind: CK_MECHANISM_TYPE, base: &[Attribute], randoms: (&[u8; 32], &[u8; 32])) -> Vec<u8> {
     let (out, aes) = (key_block_output(), [number(CKA_KEY_TYPE, CKK_AES), yes(CKA_ENCRYPT)]);
-    let (mut with, mut list) = (key_block(kind, randoms, KEY_BLOCK_BITS, out), template(&aes));
+    let (mut with, mut list) = (key_block_mechanism(kind, randoms, KEY_BLOCK_BITS, out), template(&aes));
     let (list, count) = (list.as_mut_ptr(), aes.len() as CK_ULONG);
     let made = with_key(base, |module, session, base| {
         check(call!(module, C_DeriveKey, session, &mut with, base, list, count, null_mut()))?;

@@ -92,8 +92,9 @@ pub fn encrypt_or_decrypt(
 
 /// Derives a key of `length` bytes and returns its value.
 pub fn derive(with: CK_MECHANISM, key: &[Attribute], length: usize) -> Result<Vec<u8>> {
-    let outcome =
-        with_key(key, |module, session, key| module.derived_value(session, with, key, length as CK_ULONG));
+    let outcome = with_key(key, |module, session, key| {
+        module.derive_secret_value(session, with, key, length as CK_ULONG)
+    });
     record_pass(with.mechanism, outcome)
 }
 

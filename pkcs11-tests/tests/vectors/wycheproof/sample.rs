@@ -52,7 +52,7 @@ pub fn parse_der_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 }
 
 /// Extracts the curve parameters and the point from an EC SubjectPublicKeyInfo.
-pub fn public_key(der: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn parse_ec_public_key(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (_, info, _) = parse_der_element(der)?;
     let (_, algorithm, rest) = parse_der_element(info)?;
     let (_, _, params) = parse_der_element(algorithm)?;

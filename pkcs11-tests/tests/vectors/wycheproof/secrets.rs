@@ -1,7 +1,7 @@
 //! Runs the Wycheproof vectors for key agreement, key derivation, key encapsulation and RSA decryption.
 
-use super::sample::{VectorCounts, VectorSampler, public_key};
-use crate::nist::asymmetric::ec_private;
+use super::sample::{VectorCounts, VectorSampler, parse_ec_public_key};
+use crate::nist::asymmetric::ec_private_template;
 use crate::published::calls::{
     derive, encrypt_or_decrypt, parameterless_mechanism, record_pass, secret_key_template, with_key,
 };
@@ -16,15 +16,18 @@ use wycheproof::{TestResult, ecdh, hkdf, mlkem, pbkdf2, rsa_oaep, rsa_pkcs1_decr
 
 /// Runs the ECDH sets whose public keys are SubjectPublicKeyInfo structures. Only keys that name the set's own curve
 /// are used, and their point is extracted.
-pub fn ecdh(count: &mut VectorCounts) {
+pub fn run_ecdh_vectors(count: &mut VectorCounts) {
     for name in ecdh::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in ecdh::TestSet::load(name).expect("vectors").test_groups {
             let whole = group.encoding == ecdh::EcdhEncoding::Asn1;
             let good = group.tests.iter().find(|test| test.result == TestResult::Valid && whole);
-            let Some((params, _)) = good.and_then(|test| public_key(&test.public_key)) else { continue };
+            let Some((params, _)) = good.and_then(|test| parse_ec_public_key(&test.public_key)) else {
+                continue;
+            };
             for test in &group.tests {
-                let Some((_, point)) = public_key(&test.public_key).filter(|(given, _)| *given == params)
+                let Some((_, point)) =
+                    parse_ec_public_key(&test.public_key).filter(|(parameter, _)| *parameter == params)
                 else {
                     continue;
                 };
@@ -33,8 +36,8 @@ pub fn ecdh(count: &mut VectorCounts) {
                 }
                 let d = &test.private_key[test.private_key.iter().take_while(|byte| **byte == 0).count()..];
                 let length = test.shared_secret.len().max(1);
-                let given = agreement(CKM_ECDH1_DERIVE, CKD_NULL, b"", point);
-                let outcome = derive(given, &ec_private(params, d), length);
+                let parameter = agreement(CKM_ECDH1_DERIVE, CKD_NULL, b"", point);
+                let outcome = derive(parameter, &ec_private_template(params, d), length);
                 if outcome == Err(CKR_CURVE_NOT_SUPPORTED) {
                     break;
                 }
@@ -46,7 +49,7 @@ pub fn ecdh(count: &mut VectorCounts) {
     }
 }
 
-pub fn xdh(count: &mut VectorCounts) {
+pub fn run_xdh_vectors(count: &mut VectorCounts) {
     for name in xdh::TestName::all() {
         // RFC 8410's object identifiers.
         let (params, length) = match name {
@@ -63,8 +66,8 @@ pub fn xdh(count: &mut VectorCounts) {
                     bytes(CKA_VALUE, &test.private_key),
                     yes(CKA_DERIVE),
                 ];
-                let given = agreement(CKM_ECDH1_DERIVE, CKD_NULL, b"", &test.public_key);
-                let outcome = derive(given, &key, length);
+                let parameter = agreement(CKM_ECDH1_DERIVE, CKD_NULL, b"", &test.public_key);
+                let outcome = derive(parameter, &key, length);
                 if outcome == Err(CKR_CURVE_NOT_SUPPORTED) {
                     break;
                 }
@@ -76,13 +79,13 @@ pub fn xdh(count: &mut VectorCounts) {
     }
 }
 
-pub fn hkdf(count: &mut VectorCounts) {
+pub fn run_hkdf_vectors(count: &mut VectorCounts) {
     for name in hkdf::TestName::all() {
         let hash = hashes::find(format!("{name:?}").trim_start_matches("Hkdf")).expect("a hash");
         let mut sample = VectorSampler::default();
         for group in hkdf::TestSet::load(name).expect("vectors").test_groups {
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
-                let given = CK_HKDF_PARAMS {
+                let parameter = CK_HKDF_PARAMS {
                     prfHashMechanism: hash.digest,
                     ulSaltType: if test.salt.is_empty() { CKF_HKDF_SALT_NULL } else { CKF_HKDF_SALT_DATA },
                     pSalt: if test.salt.is_empty() { null_mut() } else { leak_copy(&test.salt) },
@@ -93,11 +96,11 @@ pub fn hkdf(count: &mut VectorCounts) {
                 };
                 let (key, what) =
                     (secret_key_template(CKK_HKDF, &test.ikm), format!("{name:?} {}", test.tc_id));
-                let outcome = derive(with(CKM_HKDF_DERIVE, given), &key, test.size);
+                let outcome = derive(with(CKM_HKDF_DERIVE, parameter), &key, test.size);
                 count.check_outcome(test.result, &outcome, &what);
                 let object = [number(CKA_CLASS, CKO_DATA), number(CKA_VALUE_LEN, test.size as CK_ULONG)];
                 let data = with_key(&key, |module, session, key| {
-                    let made = module.derive(session, with(CKM_HKDF_DATA, given), key, &object)?;
+                    let made = module.derive(session, with(CKM_HKDF_DATA, parameter), key, &object)?;
                     module.attribute(session, made, CKA_VALUE)
                 });
                 count.check_outcome(test.result, &record_pass(CKM_HKDF_DATA, data.clone()), &what);
@@ -109,7 +112,7 @@ pub fn hkdf(count: &mut VectorCounts) {
     }
 }
 
-pub fn pbkdf2(count: &mut VectorCounts) {
+pub fn run_pbkdf2_vectors(count: &mut VectorCounts) {
     use pbkdf2::TestName::*;
     let (module, session) = (&fixture().module, fixture().open());
     for name in pbkdf2::TestName::all() {
@@ -126,7 +129,7 @@ pub fn pbkdf2(count: &mut VectorCounts) {
             if test.iteration_count > 10_000 || !sample.should_run(test.result, &test.flags) {
                 continue;
             }
-            let given = CK_PKCS5_PBKD2_PARAMS2 {
+            let parameter = CK_PKCS5_PBKD2_PARAMS2 {
                 saltSource: CKZ_SALT_SPECIFIED,
                 pSaltSourceData: leak_copy(&test.salt).cast(),
                 ulSaltSourceDataLen: test.salt.len() as CK_ULONG,
@@ -143,7 +146,7 @@ pub fn pbkdf2(count: &mut VectorCounts) {
                 no(CKA_SENSITIVE),
                 yes(CKA_EXTRACTABLE),
             ];
-            let made = module.generate_with(session, with(CKM_PKCS5_PBKD2, given), &open);
+            let made = module.generate_with(session, with(CKM_PKCS5_PBKD2, parameter), &open);
             let made = made.and_then(|key| module.attribute(session, key, CKA_VALUE));
             let what = format!("{name:?} {}", test.tc_id);
             count.check_outcome(test.result, &record_pass(CKM_PKCS5_PBKD2, made.clone()), &what);
@@ -152,7 +155,7 @@ pub fn pbkdf2(count: &mut VectorCounts) {
     }
 }
 
-pub fn ml_kem(count: &mut VectorCounts) {
+pub fn run_ml_kem_vectors(count: &mut VectorCounts) {
     use mlkem::MlKemParameterSet::*;
     let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];
     for name in mlkem::TestName::all() {
@@ -186,7 +189,7 @@ pub fn ml_kem(count: &mut VectorCounts) {
     }
 }
 
-fn rsa_private(key: &wycheproof::RsaPrivate) -> Vec<Attribute> {
+fn rsa_private_template(key: &wycheproof::RsaPrivate) -> Vec<Attribute> {
     let unsigned =
         |kind, number: &[u8]| bytes(kind, &number[number.iter().take_while(|byte| **byte == 0).count()..]);
     vec![
@@ -204,14 +207,14 @@ fn rsa_private(key: &wycheproof::RsaPrivate) -> Vec<Attribute> {
     ]
 }
 
-pub fn rsa_oaep(count: &mut VectorCounts) {
+pub fn run_rsa_oaep_vectors(count: &mut VectorCounts) {
     for name in rsa_oaep::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in rsa_oaep::TestSet::load(name).expect("vectors").test_groups {
             let find = |hash| hashes::find(&format!("{hash:?}")).filter(|hash| hash.mgf != hashes::NONE);
             let Some((hash, mgf)) = find(group.hash).zip(find(group.mgf_hash)) else { continue };
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
-                let given = CK_RSA_PKCS_OAEP_PARAMS {
+                let parameter = CK_RSA_PKCS_OAEP_PARAMS {
                     hashAlg: hash.digest,
                     mgf: mgf.mgf,
                     source: CKZ_DATA_SPECIFIED,
@@ -221,8 +224,8 @@ pub fn rsa_oaep(count: &mut VectorCounts) {
                 let what = format!("{name:?} {}", test.tc_id);
                 let outcome = encrypt_or_decrypt(
                     false,
-                    with(CKM_RSA_PKCS_OAEP, given),
-                    &rsa_private(&group.key),
+                    with(CKM_RSA_PKCS_OAEP, parameter),
+                    &rsa_private_template(&group.key),
                     &test.ct,
                 );
                 count.check_outcome(test.result, &outcome, &what);
@@ -234,7 +237,7 @@ pub fn rsa_oaep(count: &mut VectorCounts) {
 
 /// Runs the PKCS#1 v1.5 decryption vectors. Bad padding yields random bytes instead of an error that would reveal it
 /// (implicit rejection).
-pub fn rsa_pkcs1(count: &mut VectorCounts) {
+pub fn run_rsa_pkcs1_decryption_vectors(count: &mut VectorCounts) {
     for name in rsa_pkcs1_decrypt::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in rsa_pkcs1_decrypt::TestSet::load(name).expect("vectors").test_groups {
@@ -242,7 +245,7 @@ pub fn rsa_pkcs1(count: &mut VectorCounts) {
                 let outcome = encrypt_or_decrypt(
                     false,
                     parameterless_mechanism(CKM_RSA_PKCS),
-                    &rsa_private(&group.key),
+                    &rsa_private_template(&group.key),
                     &test.ct,
                 );
                 let what = format!("{name:?} {}", test.tc_id);

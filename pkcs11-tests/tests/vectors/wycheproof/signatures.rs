@@ -1,7 +1,7 @@
 //! Runs the Wycheproof vectors for signature verification.
 
-use super::sample::{VectorCounts, VectorSampler, is_supported, parse_der_element, public_key};
-use crate::nist::asymmetric::ec_public;
+use super::sample::{VectorCounts, VectorSampler, is_supported, parse_der_element, parse_ec_public_key};
+use crate::nist::asymmetric::ec_public_template;
 use crate::published::calls::{digest, parameterless_mechanism, verify};
 use crate::published::hashes;
 use cryptoki_sys::*;
@@ -22,13 +22,13 @@ fn der_to_raw_signature(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     Some([half(r)?, half(s)?].concat())
 }
 
-pub fn ecdsa(count: &mut VectorCounts) {
+pub fn run_ecdsa_vectors(count: &mut VectorCounts) {
     for name in ecdsa::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in ecdsa::TestSet::load(name).expect("vectors").test_groups {
             let Some(hash) = hashes::find(&format!("{:?}", group.hash)) else { continue };
-            let (params, point) = public_key(&group.der).expect("a public key");
-            let (key, length) = (ec_public(params, point), point.len() / 2);
+            let (params, point) = parse_ec_public_key(&group.der).expect("a public key");
+            let (key, length) = (ec_public_template(params, point), point.len() / 2);
             if group.test_type == ecdsa::TestGroupTypeId::EcdsaBitcoin || !is_supported(hash.ecdsa) {
                 continue;
             }
@@ -67,7 +67,7 @@ pub fn ecdsa(count: &mut VectorCounts) {
     }
 }
 
-pub fn eddsa(count: &mut VectorCounts) {
+pub fn run_eddsa_vectors(count: &mut VectorCounts) {
     for name in eddsa::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in eddsa::TestSet::load(name).expect("vectors").test_groups {
@@ -83,12 +83,12 @@ pub fn eddsa(count: &mut VectorCounts) {
             // Ed448 always needs a parameter.
             let none =
                 CK_EDDSA_PARAMS { phFlag: CK_FALSE, ulContextDataLen: 0, pContextData: std::ptr::null_mut() };
-            let given = |kind| {
+            let parameter = |kind| {
                 if name == eddsa::TestName::Ed448 { with(kind, none) } else { parameterless_mechanism(kind) }
             };
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
-                let outcomes =
-                    [CKM_EDDSA, CLOUDHSM_EDDSA].map(|kind| verify(&key, given(kind), &test.msg, &test.sig));
+                let outcomes = [CKM_EDDSA, CLOUDHSM_EDDSA]
+                    .map(|kind| verify(&key, parameter(kind), &test.msg, &test.sig));
                 if outcomes[0] == Err(CKR_CURVE_NOT_SUPPORTED) {
                     break;
                 }
@@ -100,7 +100,7 @@ pub fn eddsa(count: &mut VectorCounts) {
     }
 }
 
-fn rsa_public(key: &wycheproof::RsaPublic) -> Vec<Attribute> {
+fn rsa_public_template(key: &wycheproof::RsaPublic) -> Vec<Attribute> {
     let unsigned = |number: &[u8]| number[number.iter().take_while(|byte| **byte == 0).count()..].to_vec();
     vec![
         number(CKA_CLASS, CKO_PUBLIC_KEY),
@@ -111,7 +111,7 @@ fn rsa_public(key: &wycheproof::RsaPublic) -> Vec<Attribute> {
     ]
 }
 
-pub fn rsa_pkcs1(count: &mut VectorCounts) {
+pub fn run_rsa_pkcs1_vectors(count: &mut VectorCounts) {
     for name in rsa_pkcs1_verify::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in rsa_pkcs1_verify::TestSet::load(name).expect("vectors").test_groups {
@@ -122,7 +122,7 @@ pub fn rsa_pkcs1(count: &mut VectorCounts) {
             };
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let outcome = verify(
-                    &rsa_public(&group.key),
+                    &rsa_public_template(&group.key),
                     parameterless_mechanism(hash.pkcs1),
                     &test.msg,
                     &test.sig,
@@ -133,7 +133,7 @@ pub fn rsa_pkcs1(count: &mut VectorCounts) {
     }
 }
 
-pub fn rsa_pss(count: &mut VectorCounts) {
+pub fn run_rsa_pss_vectors(count: &mut VectorCounts) {
     for name in rsa_pss_verify::TestName::all() {
         let mut sample = VectorSampler::default();
         for group in rsa_pss_verify::TestSet::load(name).expect("vectors").test_groups {
@@ -144,27 +144,27 @@ pub fn rsa_pss(count: &mut VectorCounts) {
             else {
                 continue;
             };
-            let given = CK_RSA_PKCS_PSS_PARAMS {
+            let parameter = CK_RSA_PKCS_PSS_PARAMS {
                 hashAlg: hash.digest,
                 mgf: mgf.mgf,
                 sLen: group.salt_size as CK_ULONG,
             };
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
-                let (key, what) = (rsa_public(&group.key), format!("{name:?} {}", test.tc_id));
+                let (key, what) = (rsa_public_template(&group.key), format!("{name:?} {}", test.tc_id));
                 count.check_outcome(
                     test.result,
-                    &verify(&key, with(hash.pss, given), &test.msg, &test.sig),
+                    &verify(&key, with(hash.pss, parameter), &test.msg, &test.sig),
                     &what,
                 );
                 let text = digest(hash.digest, &test.msg);
-                let hashed = verify(&key, with(CKM_RSA_PKCS_PSS, given), &text, &test.sig);
+                let hashed = verify(&key, with(CKM_RSA_PKCS_PSS, parameter), &text, &test.sig);
                 count.check_outcome(test.result, &hashed, &what);
             }
         }
     }
 }
 
-pub fn ml_dsa(count: &mut VectorCounts) {
+pub fn run_ml_dsa_vectors(count: &mut VectorCounts) {
     for (name, set) in
         mldsa_verify::TestName::all().into_iter().zip([CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87])
     {
@@ -179,12 +179,12 @@ pub fn ml_dsa(count: &mut VectorCounts) {
             ];
             for test in group.tests.iter().filter(|test| sample.should_run(test.result, &test.flags)) {
                 let context = test.ctx.as_ref().map_or(&[][..], |context| context);
-                let given = CK_SIGN_ADDITIONAL_CONTEXT {
+                let parameter = CK_SIGN_ADDITIONAL_CONTEXT {
                     hedgeVariant: CKH_HEDGE_PREFERRED,
                     pContext: context.as_ptr().cast_mut(),
                     ulContextLen: context.len() as CK_ULONG,
                 };
-                let outcome = verify(&key, with(CKM_ML_DSA, given), &test.msg, &test.sig);
+                let outcome = verify(&key, with(CKM_ML_DSA, parameter), &test.msg, &test.sig);
                 count.check_outcome(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
             }
         }

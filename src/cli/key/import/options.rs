@@ -36,14 +36,14 @@ pub struct KeyPassword {
 impl KeyPassword {
     /// Returns a source of key file passwords. A password from a file or an environment variable is read once and
     /// reused. Otherwise the user is prompted for each key file.
-    pub fn reader(&self) -> PasswordSource<'_> {
+    pub fn password_source(&self) -> PasswordSource<'_> {
         let mut cached: Option<Secret> = None;
         PasswordSource::new(move |path| {
             if let Some(password) = &cached {
                 return Ok(password.clone());
             }
             let (file, descriptor) = (self.key_password_file.as_deref(), self.key_password_fd);
-            let (password, was_prompted) = identity::key_file_password(file, descriptor, path)?;
+            let (password, was_prompted) = identity::read_key_file_password(file, descriptor, path)?;
             if !was_prompted {
                 cached = Some(password.clone());
             }

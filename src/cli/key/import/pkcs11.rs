@@ -21,9 +21,9 @@ use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
 use strongroom_pkcs11::MANUFACTURER;
 
-const PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
+const SOURCE_PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
 
-const CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
+const IMPORTABLE_CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
     [(CKO_PRIVATE_KEY, "private key"), (CKO_SECRET_KEY, "secret key"), (CKO_CERTIFICATE, "certificate")];
 
 #[derive(clap::Args)]
@@ -76,14 +76,14 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
 }
 
 fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Result<Session<'a>, Failure> {
-    let pin = secret_from_env(PIN_VARIABLE)
-        .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), PIN_VARIABLE), Ok)?;
+    let pin = secret_from_env(SOURCE_PIN_VARIABLE)
+        .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), SOURCE_PIN_VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
         ))
         .next(format!(
-            "try again with that token's user PIN ({PIN_VARIABLE}): too many wrong ones may lock it."
+            "try again with that token's user PIN ({SOURCE_PIN_VARIABLE}): too many wrong ones may lock it."
         )),
         CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
             .next("ask its security officer to set a new PIN with that token's own tools."),
@@ -93,9 +93,9 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
 
 /// Lists all keys and certificates of the token, each with a display name. Keys come first, so that certificates can be
 /// matched to them.
-fn source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
+fn list_source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
     let mut originals = Vec::new();
-    for (class, _) in CLASSES {
+    for (class, _) in IMPORTABLE_CLASSES {
         for handle in session.find(class)? {
             let bytes =
                 |kind| Ok::<_, Failure>(session.attribute(handle, kind)?.unwrap_or_default().to_vec());
@@ -112,13 +112,14 @@ fn source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, 
 
 impl SourceObject {
     fn name(&self) -> String {
-        let word = CLASSES.iter().find(|(class, _)| *class == self.class).map_or("", |(_, word)| word);
+        let word =
+            IMPORTABLE_CLASSES.iter().find(|(class, _)| *class == self.class).map_or("", |(_, word)| word);
         format!("{word} {}", self.label)
     }
 
     /// Builds the error for a key that cannot be exported. If the key was not generated on that token, the advice is to
     /// import its original file.
-    fn not_extractable_error(&self, session: &Session<'_>, reason: &str) -> ImportError {
+    fn build_not_extractable_error(&self, session: &Session<'_>, reason: &str) -> ImportError {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
             return ImportError::NotExtractable(
@@ -142,7 +143,7 @@ impl SourceObject {
 
     /// Returns a public attribute that identifies this private key: its RSA modulus, or the EC point of the public key
     /// with the same `CKA_ID`, if there is exactly one.
-    fn public_part(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
+    fn find_identifying_attribute(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
         let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
         if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
             return Some((CKA_MODULUS, Value::Bytes(modulus)));
@@ -161,7 +162,7 @@ impl SourceObject {
         if self.class != CKO_PRIVATE_KEY {
             return None;
         }
-        let terms = [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), self.public_part(session)?];
+        let terms = [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), self.find_identifying_attribute(session)?];
         let key = AttributeReader { session: own, key: own.find(terms).ok()?.pop()? };
         let label = String::from_utf8_lossy(&key.bytes(CKA_LABEL)).into_owned();
         Some(ImportResult { label, id: key.bytes(CKA_ID), present: true, ..ImportResult::default() })
@@ -172,7 +173,7 @@ impl SourceObject {
     fn export_by_wrapping(&self, session: &Session<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
-            return Err(self.not_extractable_error(
+            return Err(self.build_not_extractable_error(
                 session,
                 "The key is not extractable, so it cannot be exported from the source token.",
             ));
@@ -180,7 +181,7 @@ impl SourceObject {
         let wrapping_key = Secret::random(32)?;
         let wrapped = session.wrap(self.handle, &wrapping_key).map_err(|module_error| match module_error.code {
             CKR_KEY_NOT_WRAPPABLE | CKR_KEY_UNEXTRACTABLE => {
-                self.not_extractable_error(session, "The source token refuses to wrap the key: it cannot wrap this key type, or requires a trusted \
+                self.build_not_extractable_error(session, "The source token refuses to wrap the key: it cannot wrap this key type, or requires a trusted \
                  wrapping key.")
             }
             _ => module_error.into(),
@@ -208,9 +209,13 @@ impl SourceObject {
             _ => {
                 let bytes = self.export_by_wrapping(session)?;
                 KeyFileContent::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
-                    let unpadded =
-                        strongroom_keyfile::ber::split(&bytes).map_or(&bytes[..], |(key, _)| key.whole);
-                    Failure::from(diagnosis::explain(Path::new(&self.name()), unpadded, Some("key")))
+                    let unpadded = strongroom_keyfile::ber::split_first_element(&bytes)
+                        .map_or(&bytes[..], |(key, _)| key.whole);
+                    Failure::from(diagnosis::diagnose_rejected_der(
+                        Path::new(&self.name()),
+                        unpadded,
+                        Some("key"),
+                    ))
                 })?)
             }
         })
@@ -229,7 +234,7 @@ impl Pkcs11 {
         }
         let token = token(&module, self.from_token.as_deref())?;
         let session = log_in(&module, &token)?;
-        let source_objects = source_objects(&session)?;
+        let source_objects = list_source_objects(&session)?;
         if source_objects.is_empty() {
             return Err(Failure::new(format!("The token {} has no keys or certificates.", token.1))
                 .next("select another token with --from-token, if there is one."));

@@ -8,10 +8,10 @@ mod unwrap;
 pub use unwrap::plan_unwrap;
 
 use crate::ignored;
-use crate::key::attributes::{Assignment, assignment};
+use crate::key::attributes::{AttributeEntry, assignment};
 use crate::key::describe::AttributeReader;
 use crate::key::generate::template;
-use crate::output::{Failure, notice, reasons};
+use crate::output::{Failure, queue_notice, reasons};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
@@ -21,7 +21,10 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
 use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
-use strongroom_keyfile::validation::{ValidatedPublicKey, material, pss_public, public_info, public_key};
+use strongroom_keyfile::validation::{
+    ValidatedPublicKey, extract_public_key_info, parse_rsa_pss_public_key, validate_private_key,
+    validate_public_key,
+};
 use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
@@ -39,7 +42,7 @@ pub struct ImportOptions {
     /// Attributes of the private or secret key, such as extractable=true. If only a public key is imported, they apply
     /// to it.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    pub attributes: Vec<Assignment>,
+    pub attributes: Vec<AttributeEntry>,
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     pub share_with: Vec<String>,
@@ -137,11 +140,11 @@ struct ReportedObject {
 }
 
 /// Builds a search template for token objects of a class with these attributes.
-fn search_template(class: u64, terms: &[Assignment]) -> Template {
+fn search_template(class: u64, terms: &[AttributeEntry]) -> Template {
     [terms, &[(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))]].concat()
 }
 
-fn find_stored(session: &Session, class: u64, terms: &[Assignment]) -> Result<Vec<Handle>, Failure> {
+fn find_stored(session: &Session, class: u64, terms: &[AttributeEntry]) -> Result<Vec<Handle>, Failure> {
     Ok(session.find(search_template(class, terms))?)
 }
 
@@ -178,7 +181,11 @@ impl<'a> ImportPlanner<'a> {
 
     /// Returns the label of a token object with these attributes. If there is none, records its absence as a
     /// precondition of the import.
-    fn find_existing_label(&mut self, class: u64, terms: &[Assignment]) -> Result<Option<String>, Failure> {
+    fn find_existing_label(
+        &mut self,
+        class: u64,
+        terms: &[AttributeEntry],
+    ) -> Result<Option<String>, Failure> {
         match find_stored(self.session, class, terms)?.first() {
             Some(object) => Ok(Some(label_of(self.session, *object))),
             None => {
@@ -226,7 +233,7 @@ impl<'a> ImportPlanner<'a> {
         Ok(validated_key.id.clone())
     }
 
-    fn base_template(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<Assignment> {
+    fn base_template(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<AttributeEntry> {
         let mut base = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
         base.push(text(CKA_LABEL, label));
         if !id.is_empty() {
@@ -241,10 +248,10 @@ impl<'a> ImportPlanner<'a> {
         &mut self,
         key: &PrivateKey,
         name: Option<&String>,
-        restrictions: &[Assignment],
+        restrictions: &[AttributeEntry],
     ) -> Result<(), Failure> {
-        let material = material(key)?;
-        let validated_key = public_key(&public_info(&material))?;
+        let material = validate_private_key(key)?;
+        let validated_key = validate_public_key(&extract_public_key_info(&material))?;
         if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
@@ -277,7 +284,7 @@ impl<'a> ImportPlanner<'a> {
         validated_key: ValidatedPublicKey,
         label: String,
         id: Vec<u8>,
-        overrides: &[Assignment],
+        overrides: &[AttributeEntry],
     ) -> Result<(), Failure> {
         if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
@@ -306,7 +313,7 @@ impl<'a> ImportPlanner<'a> {
 
     /// Plans to set an existing certificate's `CKA_ID` to the ID of its key, because another program may have stored
     /// the certificate with a different ID.
-    fn link_to_key(&mut self, terms: &[Assignment], id: &[u8]) -> Result<(), Failure> {
+    fn link_to_key(&mut self, terms: &[AttributeEntry], id: &[u8]) -> Result<(), Failure> {
         for existing in find_stored(self.session, CKO_CERTIFICATE, terms)? {
             if (AttributeReader { session: self.session, key: existing }).bytes(CKA_ID) != id {
                 self.id_updates.push((existing, id.to_vec()));
@@ -319,7 +326,7 @@ impl<'a> ImportPlanner<'a> {
     fn plan_certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let certificate =
             Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in it is damaged."))?;
-        let validated_key = public_key(&certificate.public_key_info).ok();
+        let validated_key = validate_public_key(&certificate.public_key_info).ok();
         let matching_key = validated_key
             .as_ref()
             .and_then(|validated_key| {
@@ -388,7 +395,7 @@ fn already_exists_error(label: &str) -> Failure {
 fn creation_failure(error: Error) -> ImportError {
     let (option, logged) = (AllowSwitch::WeakRsaKeys.name(), reasons());
     let is_weak = logged.iter().any(|reason| reason.contains(option));
-    logged.into_iter().for_each(notice);
+    logged.into_iter().for_each(queue_notice);
     if !is_weak {
         return error.into();
     }
@@ -428,15 +435,17 @@ impl ImportPlanner<'_> {
                 KeyFileContent::PssPrivate(key) => {
                     self.plan_private_key(key, item.name.as_ref(), &pss_only)?
                 }
-                KeyFileContent::Secret(kind, value) => self.secret(*kind, value, item.name.as_ref())?,
+                KeyFileContent::Secret(kind, value) => {
+                    self.plan_secret_key(*kind, value, item.name.as_ref())?
+                }
                 _ => {}
             }
         }
         let attributes = if has_no_private_or_secret_key(items) { &self.options.attributes[..] } else { &[] };
         for item in items {
             if let KeyFileContent::Public(info) = &item.kind {
-                let mut validated_key = public_key(info)?;
-                if pss_public(info).is_some() {
+                let mut validated_key = validate_public_key(info)?;
+                if parse_rsa_pss_public_key(info).is_some() {
                     validated_key.attributes.extend(pss_only.clone());
                 }
                 let (id, label) =
@@ -449,8 +458,8 @@ impl ImportPlanner<'_> {
         let has = |class: &str| self.created.iter().any(|object| object.starts_with(class));
         let has_key = has("private") || has("secret");
         let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
-        ignored::warn_unless(has_key, "--share-with", "no private or secret key was imported");
-        ignored::warn_unless(
+        ignored::warn_unless_used(has_key, "--share-with", "no private or secret key was imported");
+        ignored::warn_unless_used(
             has_key || has_lone_public_key,
             "--attributes",
             "no key was imported that it applies to",

@@ -1,8 +1,8 @@
 //! Validates the transport key of `key import wrapped`, and deletes it after use.
 
 use crate::key::attributes;
-use crate::key::find::find_one;
-use crate::key::state::date_in_days;
+use crate::key::find::find_unique_key;
+use crate::key::state::date_days_from_now;
 use crate::output::Failure;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
@@ -11,10 +11,10 @@ use strongroom_model::token::Handle;
 
 /// Finds the private transport key. Fails if it has expired.
 pub fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> {
-    let key = find_one(session, name, &[CKO_PRIVATE_KEY])?;
+    let key = find_unique_key(session, name, &[CKO_PRIVATE_KEY])?;
     let values = session.attributes(key, [CKA_END_DATE])?;
     match values.first() {
-        Some(Ok(Value::Date(Some(last)))) if *last < date_in_days(0) => {
+        Some(Ok(Value::Date(Some(last)))) if *last < date_days_from_now(0) => {
             let last = attributes::format_value(&Value::Date(Some(*last)));
             Err(Failure::new(format!("{name} expired after {last}; nothing was imported.")).next(
                 "create a new transport key with `strongroom key transport create`, and ask the sender to wrap \
@@ -43,7 +43,7 @@ pub fn require_transport_key(session: &Session, key: Handle, name: &str) -> Resu
 }
 
 /// Deletes the transport key pair after use.
-pub fn delete(session: &Session, private: Handle) -> Result<(), Failure> {
+pub fn delete_transport_pair(session: &Session, private: Handle) -> Result<(), Failure> {
     let mut keys = session.public_keys_of(private)?;
     keys.push(private);
     session.destroy(keys).map_err(|error| {

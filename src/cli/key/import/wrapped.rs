@@ -3,7 +3,7 @@
 use super::plan::{ImportOptions, plan_unwrap};
 use crate::key::find::warn_duplicate_label;
 use crate::key::generate::template;
-use crate::key::method::{OaepHashes, WrapMethod, not_allowed_failure};
+use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -25,7 +25,7 @@ pub enum KeyTypeClass {
 
 impl KeyTypeClass {
     /// Returns the `CKA_CLASS` and `CKA_KEY_TYPE` attributes for this kind of key.
-    fn terms(self) -> [(u64, Value); 2] {
+    fn class_and_type_attributes(self) -> [(u64, Value); 2] {
         let (class, key_type) = match self {
             KeyTypeClass::Aes => (CKO_SECRET_KEY, CKK_AES),
             KeyTypeClass::GenericSecret => (CKO_SECRET_KEY, CKK_GENERIC_SECRET),
@@ -49,7 +49,7 @@ pub struct WrappedKeyImport<'a> {
     pub placing: &'a ImportOptions,
 }
 
-fn unwrap_failure(error: Error) -> Failure {
+fn build_unwrap_error(error: Error) -> Failure {
     match error {
         Error::WrappedKeyInvalid | Error::WrappedKeyLenRange => {
             Failure::new("Unwrapping failed, or the result is not a key of the specified type; nothing was imported.")
@@ -64,7 +64,7 @@ fn unwrap_failure(error: Error) -> Failure {
 impl WrappedKeyImport<'_> {
     /// Unwraps the key. Returns `None` without creating it if an object in the token matches one of the search
     /// templates in `absent`.
-    fn open(
+    fn unwrap_unless_present(
         &self,
         session: &Session,
         template: Template,
@@ -80,21 +80,23 @@ impl WrappedKeyImport<'_> {
             absent,
         );
         key.map_err(|error| match error {
-            Error::KeyFunctionNotPermitted => not_allowed_failure(error, self.name, "", "unwrap"),
-            other => unwrap_failure(other),
+            Error::KeyFunctionNotPermitted => build_not_allowed_error(error, self.name, "", "unwrap"),
+            other => build_unwrap_error(other),
         })
     }
 
     fn template(&self, base: Vec<(u64, Value)>) -> Template {
         let mut template = template(base, &self.placing.attributes, &self.placing.share_with);
-        template.extend(self.kind.terms());
+        template.extend(self.kind.class_and_type_attributes());
         template
     }
 
     /// Unwraps the key into a token object. It is first unwrapped as a session object and inspected, because its CKA_ID
     /// depends on the key.
     pub fn import(&self, session: &Session, label: &str) -> CommandResult {
-        let session_key = self.open(session, self.kind.terms().to_vec(), &[])?.ok_or(Error::GeneralError)?;
+        let session_key = self
+            .unwrap_unless_present(session, self.kind.class_and_type_attributes().to_vec(), &[])?
+            .ok_or(Error::GeneralError)?;
         let found = plan_unwrap(session, self.placing, session_key, label);
         session.destroy([session_key])?;
         let found = found?;
@@ -104,7 +106,7 @@ impl WrappedKeyImport<'_> {
             true => "is there already",
             false => {
                 // A concurrent import may have created the same key. Start again, so that it counts as existing.
-                if self.open(session, self.template(base), &found.absent)?.is_none() {
+                if self.unwrap_unless_present(session, self.template(base), &found.absent)?.is_none() {
                     return self.import(session, label);
                 }
                 "is imported"

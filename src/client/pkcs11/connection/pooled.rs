@@ -2,7 +2,7 @@
 
 use crate::protocol::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
 use crate::transport::incoming::ReceiveBuffer;
-use crate::transport::polling::is_ready;
+use crate::transport::polling::wait_until_ready;
 use crate::transport::stream::Stream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -42,14 +42,14 @@ impl PooledConnection {
     }
 
     /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
-    pub fn query(
+    pub fn send_query(
         &mut self,
         message: &[u8],
         timeout: Duration,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<()> {
         let arrives = |connection: &PooledConnection, wait| {
-            is_ready(connection.stream.socket(), PollFlags::IN, Some(Instant::now() + wait))
+            wait_until_ready(connection.stream.socket(), PollFlags::IN, Some(Instant::now() + wait))
         };
         if self.has_abandoned_response {
             if !arrives(self, Duration::ZERO)? {
@@ -70,7 +70,7 @@ impl PooledConnection {
     ) -> io::Result<Vec<u8>> {
         if std::mem::take(&mut self.has_abandoned_response) {
             self.incoming
-                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
+                .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)
                 .map(drop)?;
         }
@@ -78,7 +78,7 @@ impl PooledConnection {
         while left > 0 {
             let response = self
                 .incoming
-                .message(&mut self.stream, MAX_RESPONSE_LENGTH)?
+                .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
             match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
                 Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long a thread spins: about the cost of sleeping and waking up.
 const SPIN_DURATION: Duration = Duration::from_micros(40);
 /// The cap on the backoff exponent. At the cap, a thread spins once in 2^10 reads.
-const MAX_FAILURES: u32 = 10;
+const MAX_SPIN_BACKOFF_EXPONENT: u32 = 10;
 
 /// Tracks how often spinning has recently succeeded on one connection.
 #[derive(Default)]
@@ -43,16 +43,16 @@ impl SpinReader {
     }
 
     fn should_spin(&mut self) -> bool {
-        let looks = self.reads_to_skip == 0;
+        let is_due = self.reads_to_skip == 0;
         self.reads_to_skip = self.reads_to_skip.saturating_sub(1);
-        looks
+        is_due
     }
 
     /// Records whether spinning succeeded. A failure weighs as much as two successes.
     fn record_spin(&mut self, succeeded: bool) {
         match succeeded {
             true => self.failures = self.failures.saturating_sub(1),
-            false => self.failures = (self.failures + 2).min(MAX_FAILURES),
+            false => self.failures = (self.failures + 2).min(MAX_SPIN_BACKOFF_EXPONENT),
         }
         self.reads_to_skip = if succeeded { 0 } else { (1 << self.failures) - 1 };
     }
@@ -67,12 +67,12 @@ mod tests {
     #[test]
     fn spinning_backs_off_after_failures() {
         let mut reader = SpinReader::default();
-        let mut spins = |waits: u32, pays: bool| {
+        let mut spins = |waits: u32, succeeds: bool| {
             let mut spins = 0;
             for _ in 0..waits {
                 if reader.should_spin() {
                     spins += 1;
-                    reader.record_spin(pays);
+                    reader.record_spin(succeeds);
                 }
             }
             spins

@@ -61,7 +61,7 @@ pub fn ed25519(rng: &mut InputGenerator) {
     let ours = aws_lc::ed25519::PrivateKey::new(&seed).unwrap();
     let theirs = portable::ed25519::PrivateKey::new(&seed).unwrap();
     assert_eq!(ours.public(), theirs.public());
-    let scheme = if rng.below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.up_to(255)) };
+    let scheme = if rng.next_below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.up_to(255)) };
     let (mut first, mut second) = ([0; 64], [0; 64]);
     ours.sign_as(&scheme, &message, &mut first).unwrap();
     theirs.sign_as(&scheme, &message, &mut second).unwrap();
@@ -107,7 +107,7 @@ fn ml_dsa(set: ml_dsa::Set, rng: &mut InputGenerator) {
     let their_public = portable::ml_dsa::PublicKey::new(set, &public).unwrap();
     let (mut first, mut second) = (vec![0; set.signature_length()], vec![0; set.signature_length()]);
     ours.sign(&mu, false, &mut first).unwrap();
-    theirs.sign(&mu, rng.below(2) == 0, &mut second).unwrap();
+    theirs.sign(&mu, rng.next_below(2) == 0, &mut second).unwrap();
     for signature in [&first, &second] {
         for input in [signature.clone(), rng.flip_bit(signature)] {
             let verdict = our_public.verify(&mu, &input);
@@ -161,7 +161,7 @@ struct Rsa {
 fn with_rsa(rng: &mut InputGenerator, case: impl FnOnce(&mut InputGenerator, &Rsa)) {
     thread_local! { static KEY: RefCell<Option<Rsa>> = const { RefCell::new(None) }; }
     KEY.with_borrow_mut(|key| {
-        if key.is_none() || rng.below(500) == 0 {
+        if key.is_none() || rng.next_below(500) == 0 {
             let bits = rng.choose(&[2048, 2048, 3072]);
             let parts = aws_lc::rsa::PrivateKey::generate(bits, &[1, 0, 1]).unwrap();
             *key = Some(Rsa {
@@ -190,7 +190,7 @@ pub fn rsa_signatures(rng: &mut InputGenerator) {
             assert_eq!(verdict.is_ok(), signature == first);
             assert_eq!(key.our_public.recover_pkcs1(&signature), key.their_public.recover_pkcs1(&signature));
         }
-        let (hash, mgf, salt) = (rng.choose(&HASHES), rng.choose(&HASHES), rng.below(65));
+        let (hash, mgf, salt) = (rng.choose(&HASHES), rng.choose(&HASHES), rng.next_below(65));
         let digest = rng.bytes(hash.length());
         key.ours.sign_pss(hash, mgf, salt, &digest, &mut first).unwrap();
         key.theirs.sign_pss(hash, mgf, salt, &digest, &mut second).unwrap();
@@ -233,11 +233,11 @@ pub fn rsa_encryption(rng: &mut InputGenerator) {
 /// Tests modular exponentiation: occasionally in the smallest Diffie-Hellman groups, which is slow, otherwise modulo a
 /// random odd number.
 pub fn power(rng: &mut InputGenerator) {
-    let modulus = if rng.below(20) == 0 {
+    let modulus = if rng.next_below(20) == 0 {
         let groups = dh::groups::all();
-        groups[rng.below(2)].clone()
+        groups[rng.next_below(2)].clone()
     } else {
-        let length = 1 + rng.below(150);
+        let length = 1 + rng.next_below(150);
         let mut odd = rng.bytes(length);
         odd[0] |= 0x80;
         odd[length - 1] |= 1;

@@ -6,7 +6,7 @@ use hmac::digest::{Digest, block_api::BlockSizeUser};
 use hmac::{KeyInit, Mac, SimpleHmac};
 
 pub fn aes_modes(rng: &mut InputGenerator) {
-    let bits = 1 + rng.below(128) as u32;
+    let bits = 1 + rng.next_below(128) as u32;
     let mode = rng.choose(&[
         Mode::Ecb,
         Mode::Cbc,
@@ -22,7 +22,7 @@ pub fn aes_modes(rng: &mut InputGenerator) {
     let mut ours = aws_lc::aes::BlockCipher::new(mode, direction, &key, &iv).unwrap();
     let mut theirs = portable::aes::BlockCipher::new(mode, direction, &key, &iv).unwrap();
     for _ in 0..3 {
-        let length = unit * rng.below(300 / unit);
+        let length = unit * rng.next_below(300 / unit);
         let data = rng.bytes(length);
         let (mut first, mut second) = (vec![0; length], vec![0; length]);
         let result = ours.update(&data, &mut first);
@@ -37,7 +37,7 @@ pub fn aes_modes(rng: &mut InputGenerator) {
 
 pub fn aes_gcm(rng: &mut InputGenerator) {
     let (key, tag) = (rng.aes_key(), rng.choose(&[4, 8, 12, 13, 14, 15, 16]));
-    let iv = if rng.below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.up_to(70)].concat() };
+    let iv = if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.up_to(70)].concat() };
     let (aad, plain) = (rng.up_to(100), rng.up_to(600));
     let ours = aws_lc::aes::GcmKey::new(&key).unwrap();
     let theirs = portable::aes::GcmKey::new(&key).unwrap();
@@ -46,7 +46,7 @@ pub fn aes_gcm(rng: &mut InputGenerator) {
     theirs.seal(&iv, &aad, tag, &plain, &mut second).unwrap();
     assert_eq!(first, second);
     // Encrypt the message in two parts, then reuse the stream to encrypt it in one piece.
-    let cut = rng.below(plain.len() + 1);
+    let cut = rng.next_below(plain.len() + 1);
     macro_rules! in_parts {
         ($key:ident) => {{
             let (mut stream, mut out) = ($key.start_seal(&iv, &aad).unwrap(), vec![0; plain.len()]);
@@ -70,7 +70,7 @@ pub fn aes_gcm(rng: &mut InputGenerator) {
 }
 
 pub fn aes_ccm(rng: &mut InputGenerator) {
-    let (key, tag, length) = (rng.aes_key(), rng.choose(&[4, 6, 8, 10, 12, 14, 16]), 7 + rng.below(7));
+    let (key, tag, length) = (rng.aes_key(), rng.choose(&[4, 6, 8, 10, 12, 14, 16]), 7 + rng.next_below(7));
     let (nonce, aad, plain) = (rng.bytes(length), rng.up_to(100), rng.up_to(600));
     let (mut first, mut second) = (vec![0; plain.len() + tag], vec![0; plain.len() + tag]);
     aws_lc::aes::ccm::seal(&key, &nonce, &aad, tag, &plain, &mut first).unwrap();
@@ -87,7 +87,7 @@ pub fn aes_cmac(rng: &mut InputGenerator) {
     let key = rng.aes_key();
     let mut ours = aws_lc::aes::Cmac::new(&key).unwrap();
     let mut theirs = portable::aes::Cmac::new(&key).unwrap();
-    for _ in 0..rng.below(4) {
+    for _ in 0..rng.next_below(4) {
         let part = rng.up_to(100);
         ours.update(&part).unwrap();
         theirs.update(&part).unwrap();
@@ -96,10 +96,10 @@ pub fn aes_cmac(rng: &mut InputGenerator) {
 }
 
 pub fn aes_key_wrap(rng: &mut InputGenerator) {
-    let (key, padded) = (rng.aes_key(), rng.below(2) == 0);
+    let (key, padded) = (rng.aes_key(), rng.next_below(2) == 0);
     let block = rng.array();
     assert_eq!(aws_lc::aes::encrypt_block(&key, &block), portable::aes::encrypt_block(&key, &block));
-    let length = if padded { 1 + rng.below(300) } else { 8 * (2 + rng.below(40)) };
+    let length = if padded { 1 + rng.next_below(300) } else { 8 * (2 + rng.next_below(40)) };
     let plain = rng.bytes(length);
     let wrapped = aws_lc::aes::key_wrap::wrap(&key, padded, &plain).unwrap().to_vec();
     assert_eq!(wrapped, *portable::aes::key_wrap::wrap(&key, padded, &plain).unwrap());
@@ -126,7 +126,7 @@ pub fn chacha20_poly1305(rng: &mut InputGenerator) {
 
 /// Tests only AES-256, because AWS-LC has no AES-128-XTS.
 pub fn aes_xts(rng: &mut InputGenerator) {
-    let (key, unit, length) = (rng.bytes(64), rng.array(), 16 + rng.below(600));
+    let (key, unit, length) = (rng.bytes(64), rng.array(), 16 + rng.next_below(600));
     let data = rng.bytes(length);
     for direction in [Direction::Encrypt, Direction::Decrypt] {
         let (mut first, mut second) = (vec![0; length], vec![0; length]);
@@ -157,7 +157,7 @@ fn digest<D: Digest + BlockSizeUser>(hash: Hash, rng: &mut InputGenerator) {
     let (mut ours, mut theirs) = (hash::Context::new(hash), D::new());
     let mut our_mac = hash::Hmac::new(hash, &key);
     let mut their_mac = <SimpleHmac<D> as KeyInit>::new_from_slice(&key).unwrap();
-    for _ in 0..rng.below(4) {
+    for _ in 0..rng.next_below(4) {
         let part = rng.up_to(300);
         ours.update(&part);
         theirs.update(&part);

@@ -2,35 +2,35 @@
 
 use super::*;
 
-const KEY: &str = "2b7e151628aed2a6abf7158809cf4f3c";
-const PLAIN: &str = "6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e51";
+const SP800_38A_KEY: &str = "2b7e151628aed2a6abf7158809cf4f3c";
+const SP800_38A_PLAINTEXT: &str = "6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e51";
 
-fn iv() -> Params {
+fn sample_iv_params() -> Params {
     Params::Iv((0..16).collect())
 }
 
 #[test]
-fn sp800_38a_examples() {
-    let key = aes_key(&hex(KEY));
+fn block_modes_match_sp800_38a_vectors() {
+    let key = aes_key(&hex(SP800_38A_KEY));
     let block: [u8; 16] = hex("f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff").try_into().unwrap();
     for (id, params, expected) in [
         (CKM_AES_ECB, Params::None, "3ad77bb40d7a3660a89ecaf32466ef97f5d3d58503b9699de785895a96fdbaaf"),
-        (CKM_AES_CBC, iv(), "7649abac8119b246cee98e9b12e9197d5086cb9b507219ee95db113a917678b2"),
+        (CKM_AES_CBC, sample_iv_params(), "7649abac8119b246cee98e9b12e9197d5086cb9b507219ee95db113a917678b2"),
         // The CFB1 example in SP 800-38A, F.3.1, has only 16 bits of data.
-        (CKM_AES_CFB1, iv(), "68b3"),
+        (CKM_AES_CFB1, sample_iv_params(), "68b3"),
         (
             CKM_AES_CTR,
             Params::Ctr { counter_bits: 128, block },
             "874d6191b620e3261bef6864990db6ce9806f66b7970fdff8617187bb9fffdff",
         ),
     ] {
-        let plain = &hex(PLAIN)[..expected.len() / 2];
+        let plain = &hex(SP800_38A_PLAINTEXT)[..expected.len() / 2];
         assert_eq!(encrypt(id, &key, params, plain), Ok(hex(expected)), "{}", find(id).unwrap().name);
     }
 }
 
 #[test]
-fn gcm_test_case_4() {
+fn gcm_matches_published_test_case_4() {
     let key = aes_key(&hex("feffe9928665731c6d6a8f9467308308"));
     let aad = hex("feedfacedeadbeeffeedfacedeadbeefabaddad2");
     let params = |bits| gcm(&hex("cafebabefacedbaddecaf888"), &aad, bits);
@@ -81,7 +81,7 @@ fn tampered_gcm_ciphertext_releases_no_plaintext() {
         assert_eq!(start(params()).unwrap().one_shot(&changed, &mut out), Err(Error::EncryptedDataInvalid));
         assert_eq!(out, [0; 100]);
         let mut parts = start(params()).unwrap();
-        for piece in pieces(&changed, 5) {
+        for piece in split_into_random_chunks(&changed, 5) {
             assert_eq!((parts.update_length(piece.len()), parts.update(piece, &mut [])), (0, Ok(0)));
         }
         let mut out = [7; 100];
@@ -97,7 +97,7 @@ fn tampered_gcm_ciphertext_releases_no_plaintext() {
 #[test]
 fn partial_blocks_are_rejected() {
     let key = aes_key(&[1; 16]);
-    for (id, params) in [(CKM_AES_ECB, Params::None), (CKM_AES_CBC, iv())] {
+    for (id, params) in [(CKM_AES_ECB, Params::None), (CKM_AES_CBC, sample_iv_params())] {
         for length in [1, 15, 17, 40] {
             let data = seeded_bytes(length, 1);
             assert_eq!(encrypt(id, &key, params.clone(), &data).err(), Some(Error::DataLenRange));
@@ -105,7 +105,7 @@ fn partial_blocks_are_rejected() {
         }
     }
     for length in [0, 1, 15, 17, 40] {
-        let opened = decrypt(CKM_AES_CBC_PAD, &key, iv(), &seeded_bytes(length, 1));
+        let opened = decrypt(CKM_AES_CBC_PAD, &key, sample_iv_params(), &seeded_bytes(length, 1));
         assert_eq!(opened.err(), Some(Error::EncryptedDataLenRange));
     }
 }
@@ -115,18 +115,18 @@ fn cbc_padding_is_checked() {
     let key = aes_key(&[1; 16]);
     let block = |end: &[u8]| [vec![0xee; 32 - end.len()], end.to_vec()].concat();
     for (end, kept) in [(&[1][..], 31), (&[2, 2], 30), (&[16; 16], 16)] {
-        let sealed = encrypt(CKM_AES_CBC, &key, iv(), &block(end)).unwrap();
-        assert_eq!(decrypt(CKM_AES_CBC_PAD, &key, iv(), &sealed).unwrap(), block(end)[..kept]);
+        let sealed = encrypt(CKM_AES_CBC, &key, sample_iv_params(), &block(end)).unwrap();
+        assert_eq!(decrypt(CKM_AES_CBC_PAD, &key, sample_iv_params(), &sealed).unwrap(), block(end)[..kept]);
     }
     for end in [&[0][..], &[17], &[3, 2, 3], &[255], &[15; 14]] {
-        let sealed = encrypt(CKM_AES_CBC, &key, iv(), &block(end)).unwrap();
-        let opened = decrypt(CKM_AES_CBC_PAD, &key, iv(), &sealed);
+        let sealed = encrypt(CKM_AES_CBC, &key, sample_iv_params(), &block(end)).unwrap();
+        let opened = decrypt(CKM_AES_CBC_PAD, &key, sample_iv_params(), &sealed);
         assert_eq!(opened.err(), Some(Error::EncryptedDataInvalid), "{end:?}");
     }
 }
 
 #[test]
-fn a_counter_must_not_wrap() {
+fn ctr_counter_overflow_is_rejected() {
     let key = aes_key(&[1; 16]);
     let params = || Params::Ctr { counter_bits: 8, block: [0xfe; 16] };
     assert!(encrypt(CKM_AES_CTR, &key, params(), &[0; 32]).is_ok());
@@ -136,7 +136,7 @@ fn a_counter_must_not_wrap() {
 }
 
 #[test]
-fn rfc3394_and_rfc5649_examples() {
+fn key_wrap_matches_rfc3394_and_rfc5649_vectors() {
     let kek = aes_key(&(0..16).collect::<Vec<u8>>());
     let plain = hex("00112233445566778899aabbccddeeff");
     let wrapped = hex("1fa68b0a8112b447aef34bd8fb5a7b829d3e862371d2cfe5");
@@ -203,7 +203,7 @@ fn aes_keys_are_16_24_or_32_bytes() {
 /// Checks the vectors of RFC 3962, appendix B. They need reordering, because Kerberos always swaps the last two blocks,
 /// even if the last one is complete.
 #[test]
-fn ciphertext_stealing_of_rfc3962() {
+fn ciphertext_stealing_matches_rfc3962_vectors() {
     let key = aes_key(b"chicken teriyaki");
     let plain = b"I would like the General Gau's Chicken, please,";
     for (length, kerberos) in [
@@ -223,8 +223,8 @@ fn ciphertext_stealing_of_rfc3962() {
     }
     let whole = |id| encrypt(id, &key, Params::Iv(vec![0; 16]), &plain[..32]).unwrap();
     assert_eq!(whole(CKM_AES_CTS), whole(CKM_AES_CBC));
-    type Run = fn(u64, &Arc<Key>, Params, &[u8]) -> Result<Vec<u8>>;
-    let short = |run: Run, id, key| run(id, key, Params::Iv(vec![0; 16]), &plain[..15]).err();
+    type CipherFn = fn(u64, &Arc<Key>, Params, &[u8]) -> Result<Vec<u8>>;
+    let short = |run: CipherFn, id, key| run(id, key, Params::Iv(vec![0; 16]), &plain[..15]).err();
     let units = secret_key(CKK_AES_XTS, &seeded_bytes(64, 1));
     for (id, key) in [(CKM_AES_CTS, &key), (CKM_AES_XTS, &units)] {
         assert_eq!(short(encrypt, id, key), Some(Error::DataLenRange));
@@ -244,7 +244,7 @@ fn xts_key_halves_must_differ() {
 /// The derived key is the ciphertext, truncated to the requested key length.
 #[test]
 fn encrypt_data_derives_key_from_ciphertext() {
-    let (key, data) = (aes_key(&hex(KEY)), hex(PLAIN));
+    let (key, data) = (aes_key(&hex(SP800_38A_KEY)), hex(SP800_38A_PLAINTEXT));
     let derive = |id: u64, params, length| find(id).unwrap().derive.unwrap()(&key, params, length);
     let ecb = |data: &[u8]| Params::Other(super::params::BytesOrKey::Bytes(data.to_vec()));
     let cbc = |data: &[u8]| Params::CbcData { iv: std::array::from_fn(|n| n as u8), data: data.to_vec() };
@@ -252,7 +252,7 @@ fn encrypt_data_derives_key_from_ciphertext() {
         let sealed = encrypt(CKM_AES_ECB, &key, Params::None, &data).unwrap();
         let made = derive(CKM_AES_ECB_ENCRYPT_DATA, ecb(&data), length).unwrap();
         assert_eq!(made[..], sealed[..length.unwrap_or(32)]);
-        let sealed = encrypt(CKM_AES_CBC, &key, iv(), &data).unwrap();
+        let sealed = encrypt(CKM_AES_CBC, &key, sample_iv_params(), &data).unwrap();
         let made = derive(CKM_AES_CBC_ENCRYPT_DATA, cbc(&data), length).unwrap();
         assert_eq!(made[..], sealed[..length.unwrap_or(32)]);
     }

@@ -5,16 +5,16 @@ use super::*;
 use strongroom_crypto::dh::{Group, groups};
 use strongroom_crypto::pkcs8::{self, PublicKey};
 
-fn template(prime: &[u8], base: &[u8]) -> Object {
+fn build_dh_template(prime: &[u8], base: &[u8]) -> Object {
     object(CKO_PUBLIC_KEY, CKK_DH, &[(CKA_PRIME, prime), (CKA_BASE, base)])
 }
 
 /// Generates a key pair in the 2048-bit group of RFC 7919.
-pub fn pair() -> (Arc<Key>, Arc<Key>) {
-    generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(&groups::all()[0], &[2])).unwrap()
+pub fn generate_dh_pair() -> (Arc<Key>, Arc<Key>) {
+    generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, build_dh_template(&groups::all()[0], &[2])).unwrap()
 }
 
-fn agree(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
+fn derive_shared_secret(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
     find(CKM_DH_PKCS_DERIVE)?.derive.unwrap()(key, Params::Other(BytesOrKey::Bytes(peer.to_vec())), length)
 }
 
@@ -22,22 +22,22 @@ fn agree(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
 fn both_parties_derive_the_same_secret() {
     // The larger groups are slow without optimisation; `crypto/dh/tests.rs` has them all.
     for prime in &groups::all()[..3] {
-        let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, &[0, 2])).unwrap();
+        let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, build_dh_template(prime, &[0, 2])).unwrap();
         let ((our_public, our_private), (their_public, their_private)) = (make(), make());
         assert_eq!(
             (our_private.size(), our_private.object().bytes(CKA_PRIME)),
             (8 * prime.len() as u64, &prime[..])
         );
         assert_eq!(our_private.object().number(CKA_VALUE_BITS), Some(512));
-        let secret = agree(&our_private, their_public.value(), None).unwrap();
+        let secret = derive_shared_secret(&our_private, their_public.value(), None).unwrap();
         assert_eq!(secret.len(), prime.len());
-        assert_eq!(agree(&their_private, our_public.value(), None), Ok(secret.clone()));
+        assert_eq!(derive_shared_secret(&their_private, our_public.value(), None), Ok(secret.clone()));
         // A shorter key is the secret without its leading bytes.
         assert_eq!(
-            agree(&their_private, our_public.value(), Some(32)).unwrap()[..],
+            derive_shared_secret(&their_private, our_public.value(), Some(32)).unwrap()[..],
             secret[secret.len() - 32..]
         );
-        let long = agree(&their_private, our_public.value(), Some(prime.len() + 1));
+        let long = derive_shared_secret(&their_private, our_public.value(), Some(prime.len() + 1));
         assert_eq!(long.err(), Some(Error::KeySizeRange));
         let info = our_public.object().bytes(CKA_PUBLIC_KEY_INFO);
         assert_eq!(info, our_private.object().bytes(CKA_PUBLIC_KEY_INFO));
@@ -59,7 +59,7 @@ fn shared_secrets_match_published_vectors() {
         assert!(
             matches!(info, PublicKey::Dh(_, own) if own == super::super::key::strip_leading_zeros(&bytes("public")))
         );
-        assert_eq!(agree(&key, &bytes("peer"), None).unwrap()[..], bytes("secret"));
+        assert_eq!(derive_shared_secret(&key, &bytes("peer"), None).unwrap()[..], bytes("secret"));
     }
     assert!(!tests.is_empty());
 }
@@ -67,8 +67,9 @@ fn shared_secrets_match_published_vectors() {
 #[test]
 fn unknown_groups_and_invalid_values_are_rejected() {
     let prime = &groups::all()[0];
-    let generate =
-        |prime: &[u8], base: &[u8]| generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, template(prime, base)).map(drop);
+    let generate = |prime: &[u8], base: &[u8]| {
+        generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, build_dh_template(prime, base)).map(drop)
+    };
     let mut other = prime.clone();
     other[100] ^= 1;
     for (prime, base) in
@@ -76,7 +77,7 @@ fn unknown_groups_and_invalid_values_are_rejected() {
     {
         assert_eq!(generate(prime, base), Err(Error::DomainParamsInvalid));
     }
-    let (_, private) = pair();
+    let (_, private) = generate_dh_pair();
     let less = |by: u8| {
         let mut number = prime.clone();
         number[255] -= by;
@@ -84,7 +85,11 @@ fn unknown_groups_and_invalid_values_are_rejected() {
     };
     // -2 is not a quadratic residue, so it is outside the subgroup that 2 generates.
     for bad in [vec![], vec![0], vec![0, 1], less(0), less(1), less(2), [&[1], &less(9)[..]].concat()] {
-        assert_eq!(agree(&private, &bad, None).err(), Some(Error::MechanismParamInvalid), "{bad:x?}");
+        assert_eq!(
+            derive_shared_secret(&private, &bad, None).err(),
+            Some(Error::MechanismParamInvalid),
+            "{bad:x?}"
+        );
         let parts = [(CKA_PRIME, &prime[..]), (CKA_BASE, &[2]), (CKA_VALUE, &bad)];
         let refused = import_key(CKO_PUBLIC_KEY, CKK_DH, &parts);
         assert_eq!(refused.err(), Some(Error::AttributeValueInvalid), "{bad:x?}");
@@ -98,7 +103,7 @@ fn unknown_groups_and_invalid_values_are_rejected() {
 
 #[test]
 fn private_value_has_the_requested_length() {
-    let (row, public) = (find(CKM_DH_PKCS_KEY_PAIR_GEN).unwrap(), template(&groups::all()[0], &[2]));
+    let (row, public) = (find(CKM_DH_PKCS_KEY_PAIR_GEN).unwrap(), build_dh_template(&groups::all()[0], &[2]));
     let generate = |bits| {
         let mut private = object(CKO_PRIVATE_KEY, CKK_DH, &[]);
         private.set(CKA_VALUE_BITS, Value::Ulong(bits));

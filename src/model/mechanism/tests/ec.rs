@@ -6,38 +6,56 @@ use strongroom_crypto::der::{self, OCTET_STRING};
 use strongroom_crypto::derive::{self, AgreementKdf};
 use strongroom_crypto::{Curve, Hash};
 
-fn ecdh(kdf: Option<Hash>, shared: &[u8], public: &[u8]) -> Params {
+fn build_ecdh_params(kdf: Option<Hash>, shared: &[u8], public: &[u8]) -> Params {
     Params::Ecdh { kdf: kdf.map(AgreementKdf::X963), shared: shared.to_vec(), public: public.to_vec() }
 }
 
 /// The octets inside a public key's CKA_EC_POINT.
-fn octets(key: &Key) -> Vec<u8> {
+fn public_point_bytes(key: &Key) -> Vec<u8> {
     der::Reader::new(key.object().bytes(CKA_EC_POINT)).take(OCTET_STRING).unwrap().to_vec()
 }
 
-fn agree(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
+fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     find(CKM_ECDH1_DERIVE)?.derive.unwrap()(key, params, length)
 }
 
 #[test]
 fn both_parties_derive_the_same_secret() {
     for curve in Curve::ALL {
-        let ((our_public, our_private), (their_public, their_private)) = (ec_pair(curve), ec_pair(curve));
-        let secret = agree(&our_private, ecdh(None, b"", &octets(&their_public)), None).unwrap();
+        let ((our_public, our_private), (their_public, their_private)) =
+            (generate_ec_pair(curve), generate_ec_pair(curve));
+        let secret = derive_shared_secret(
+            &our_private,
+            build_ecdh_params(None, b"", &public_point_bytes(&their_public)),
+            None,
+        )
+        .unwrap();
         assert_eq!(secret.len(), curve.field_length());
         let point = our_public.object().bytes(CKA_EC_POINT);
-        assert_eq!(agree(&their_private, ecdh(None, b"", point), None).unwrap(), secret, "{curve:?}");
+        assert_eq!(
+            derive_shared_secret(&their_private, build_ecdh_params(None, b"", point), None).unwrap(),
+            secret,
+            "{curve:?}"
+        );
         let cofactor = find(CKM_ECDH1_COFACTOR_DERIVE).unwrap().derive.unwrap();
-        assert_eq!(cofactor(&their_private, ecdh(None, b"", point), None).unwrap(), secret);
+        assert_eq!(cofactor(&their_private, build_ecdh_params(None, b"", point), None).unwrap(), secret);
         // A shorter derived key drops the secret's leading bytes. Requesting a key longer than the secret fails.
-        let short = agree(&their_private, ecdh(None, b"", point), Some(16)).unwrap();
+        let short =
+            derive_shared_secret(&their_private, build_ecdh_params(None, b"", point), Some(16)).unwrap();
         assert_eq!(short[..], secret[secret.len() - 16..]);
-        let long = agree(&their_private, ecdh(None, b"", point), Some(secret.len() + 1));
+        let long =
+            derive_shared_secret(&their_private, build_ecdh_params(None, b"", point), Some(secret.len() + 1));
         assert_eq!(long.err(), Some(Error::KeySizeRange));
         for hash in Hash::ALL {
-            let made = agree(&their_private, ecdh(Some(hash), b"info", point), Some(100)).unwrap();
+            let made = derive_shared_secret(
+                &their_private,
+                build_ecdh_params(Some(hash), b"info", point),
+                Some(100),
+            )
+            .unwrap();
             assert_eq!(made, derive::x963(hash, &secret, b"info", 100));
-            let whole = agree(&their_private, ecdh(Some(hash), b"", point), None).unwrap();
+            let whole = derive_shared_secret(&their_private, build_ecdh_params(Some(hash), b"", point), None)
+                .unwrap();
             assert_eq!(whole, derive::x963(hash, &secret, b"", hash.length()));
         }
     }
@@ -45,32 +63,32 @@ fn both_parties_derive_the_same_secret() {
 
 #[test]
 fn invalid_peer_points_are_rejected() {
-    let (public, private) = ec_pair(Curve::P256);
-    let point = octets(&public);
+    let (public, private) = generate_ec_pair(Curve::P256);
+    let point = public_point_bytes(&public);
     let mut off_curve = point.clone();
     off_curve[64] ^= 1;
-    let (other, _) = ec_pair(Curve::Secp256k1);
-    let (longer, _) = ec_pair(Curve::P384);
-    let (other, longer) = (octets(&other), octets(&longer));
+    let (other, _) = generate_ec_pair(Curve::Secp256k1);
+    let (longer, _) = generate_ec_pair(Curve::P384);
+    let (other, longer) = (public_point_bytes(&other), public_point_bytes(&longer));
     // The hybrid point encoding of X9.62, which contains both y and its parity.
     let hybrid = [&[6 + (point[64] & 1)], &point[1..]].concat();
     for bad in [&off_curve[..], &point[1..], &point[..64], &[], &[0], &other, &longer, &hybrid] {
-        let refused = agree(&private, ecdh(None, b"", bad), None);
+        let refused = derive_shared_secret(&private, build_ecdh_params(None, b"", bad), None);
         assert_eq!(refused.err(), Some(Error::MechanismParamInvalid), "{bad:?}");
     }
-    let shared = agree(&private, ecdh(None, b"info", &point), None);
+    let shared = derive_shared_secret(&private, build_ecdh_params(None, b"info", &point), None);
     assert_eq!(shared.err(), Some(Error::MechanismParamInvalid));
     let compressed = [&[2 + (point[64] & 1)], &point[1..33]].concat();
     assert_eq!(
-        agree(&private, ecdh(None, b"", &compressed), None),
-        agree(&private, ecdh(None, b"", &point), None)
+        derive_shared_secret(&private, build_ecdh_params(None, b"", &compressed), None),
+        derive_shared_secret(&private, build_ecdh_params(None, b"", &point), None)
     );
 }
 
 #[test]
 fn hashed_ecdsa_equals_raw_ecdsa_over_the_digest() {
     for curve in Curve::ALL {
-        let (public, private) = ec_pair(curve);
+        let (public, private) = generate_ec_pair(curve);
         let signature = sign(CKM_ECDSA_SHA512, &private, Params::None, b"data").unwrap();
         assert_eq!(signature.len(), 2 * curve.field_length());
         let digest = digest(CKM_SHA512, b"data");
@@ -110,7 +128,7 @@ fn curves_are_selected_by_oid_or_name() {
 }
 
 #[test]
-fn ed25519_is_rfc8032_test_2() {
+fn ed25519_matches_rfc8032_test_vector_2() {
     let seed = hex("4ccd089b28ff96da9db6c346ec114e0f5b8a319f35aba624da8cf6ed4fb8a6fb");
     let point = hex("3d4017c3e843895a92b70aa74d1b7ebc9c982ccf2ec4968cc0cd55f12af4660c");
     let signature = hex("92a009a9f0d4cab8720e820b5f642540a2b27b5416503f8fb3762223ebdb69da
@@ -121,7 +139,7 @@ fn ed25519_is_rfc8032_test_2() {
     let public =
         import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[(CKA_EC_PARAMS, params), (CKA_EC_POINT, &point)])
             .unwrap();
-    assert_eq!(octets(&private), point);
+    assert_eq!(public_point_bytes(&private), point);
     assert_eq!(public.object().bytes(CKA_EC_POINT), private.object().bytes(CKA_EC_POINT));
     let plain = Params::Eddsa { prehash: false, context: vec![] };
     for params in [Params::None, plain] {
@@ -164,7 +182,7 @@ fn ed25519ctx_and_ed25519ph_match_rfc8032() {
         let parts =
             [(CKA_EC_PARAMS, strongroom_crypto::Edwards::Ed25519.oid_der()), (CKA_VALUE, &hex(seed)[..])];
         let private = import_key(CKO_PRIVATE_KEY, CKK_EC_EDWARDS, &parts).unwrap();
-        let parts = [parts[0], (CKA_EC_POINT, &octets(&private)[..])];
+        let parts = [parts[0], (CKA_EC_POINT, &public_point_bytes(&private)[..])];
         let public = import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &parts).unwrap();
         let (message, signature) = (hex(message), hex(signature));
         let signed = sign(CKM_EDDSA, &private, params.clone(), &message);
@@ -244,7 +262,7 @@ fn ed448_context_and_ed448ph_match_rfc8032() {
     for (seed, message, params, signature) in cases {
         let curve = (CKA_EC_PARAMS, strongroom_crypto::Edwards::Ed448.oid_der());
         let private = import_key(CKO_PRIVATE_KEY, CKK_EC_EDWARDS, &[curve, (CKA_VALUE, &hex(seed))]).unwrap();
-        let point = octets(&private);
+        let point = public_point_bytes(&private);
         let public = import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[curve, (CKA_EC_POINT, &point)]).unwrap();
         let (message, signature) = (hex(message), hex(signature));
         assert_eq!(sign(CKM_EDDSA, &private, params.clone(), &message).unwrap(), signature);

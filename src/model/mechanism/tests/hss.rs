@@ -12,7 +12,7 @@ fn published_vectors() -> Vec<[Vec<u8>; 3]> {
     file["tests"].as_array().unwrap().iter().map(of).collect()
 }
 
-fn import(public: &[u8]) -> Result<Arc<Key>> {
+fn import_hss_public_key(public: &[u8]) -> Result<Arc<Key>> {
     import_key(CKO_PUBLIC_KEY, CKK_HSS, &[(CKA_VALUE, public)])
 }
 
@@ -21,7 +21,7 @@ fn verifies_rfc_8554_signatures() {
     let tests = published_vectors();
     assert_eq!(tests.len(), 2);
     for [public, message, signature] in &tests {
-        let key = import(public).unwrap();
+        let key = import_hss_public_key(public).unwrap();
         let check =
             |message: &[u8], signature: &[u8]| verify(CKM_HSS, &key, Params::None, message, signature);
         assert_eq!(check(message, signature), Ok(()));
@@ -38,7 +38,7 @@ fn verifies_rfc_8554_signatures() {
         }
         assert_eq!(check(message, &[&signature[..], &[0]].concat()), Err(Error::SignatureLenRange));
     }
-    let key = import(&tests[0][0]).unwrap();
+    let key = import_hss_public_key(&tests[0][0]).unwrap();
     let number = |kind| key.object().number(kind);
     let parsed_attributes = [CKA_HSS_LEVELS, CKA_HSS_LMS_TYPE, CKA_HSS_LMOTS_TYPE].map(number);
     assert_eq!(parsed_attributes, [Some(2), Some(5), Some(4)]);
@@ -54,7 +54,10 @@ fn verifies_single_level_signature() {
     let public = [&[0, 0, 0, 1], &public[4..]].concat();
     let signed = [&[0; 4], &signature[4..4 + upper]].concat();
     let message = &signature[4 + upper..4 + upper + lower];
-    assert_eq!(verify(CKM_HSS, &import(&public).unwrap(), Params::None, message, &signed), Ok(()));
+    assert_eq!(
+        verify(CKM_HSS, &import_hss_public_key(&public).unwrap(), Params::None, message, &signed),
+        Ok(())
+    );
 }
 
 #[test]
@@ -63,10 +66,14 @@ fn malformed_keys_are_rejected() {
     for (position, value) in [(3, 0), (3, 9), (0, 1), (7, 4), (7, 10), (11, 0), (11, 5)] {
         let mut changed = public.clone();
         changed[position] = value;
-        assert_eq!(import(&changed).err(), Some(Error::AttributeValueInvalid), "{position} {value}");
+        assert_eq!(
+            import_hss_public_key(&changed).err(),
+            Some(Error::AttributeValueInvalid),
+            "{position} {value}"
+        );
     }
     for bad in [&public[..59], &[&public[..], &[0]].concat(), &[]] {
-        assert_eq!(import(bad).err(), Some(Error::AttributeValueInvalid));
+        assert_eq!(import_hss_public_key(bad).err(), Some(Error::AttributeValueInvalid));
     }
     let private = import_key(CKO_PRIVATE_KEY, CKK_HSS, &[(CKA_VALUE, public)]);
     assert_eq!(private.err(), Some(Error::AttributeValueInvalid));

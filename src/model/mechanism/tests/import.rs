@@ -1,12 +1,12 @@
 //! Tests of key import: completing, normalising and rejecting key material.
 
-use super::super::import::from_bytes;
+use super::super::import::parse_key_material;
 use super::super::key::encode_for_wrapping;
 use super::*;
 use crate::object::rules;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
-const RSA_PARTS: [u64; 8] = [
+const RSA_COMPONENT_ATTRIBUTES: [u64; 8] = [
     CKA_MODULUS,
     CKA_PUBLIC_EXPONENT,
     CKA_PRIVATE_EXPONENT,
@@ -19,29 +19,35 @@ const RSA_PARTS: [u64; 8] = [
 
 /// Imports the RSA test key with the components in `changes` replaced. An empty replacement omits the component.
 fn import_rsa(changes: &[(u64, &[u8])]) -> Result<Arc<Key>> {
-    let object = RSA.1.object();
+    let object = RSA_TEST_KEY_PAIR.1.object();
     let part = |kind: &u64| {
         let changed = changes.iter().find(|(changed, _)| changed == kind);
         (*kind, changed.map_or_else(|| object.bytes(*kind), |(_, bytes)| *bytes))
     };
-    let parts: Vec<_> = RSA_PARTS.iter().map(part).filter(|(_, bytes)| !bytes.is_empty()).collect();
+    let parts: Vec<_> =
+        RSA_COMPONENT_ATTRIBUTES.iter().map(part).filter(|(_, bytes)| !bytes.is_empty()).collect();
     import_key(CKO_PRIVATE_KEY, CKK_RSA, &parts)
 }
 
 fn assert_signs(private: &Arc<Key>) {
     let signature = sign(CKM_SHA256_RSA_PKCS, private, Params::None, b"data").unwrap();
-    assert_eq!(verify(CKM_SHA256_RSA_PKCS, &RSA.0, Params::None, b"data", &signature), Ok(()));
+    assert_eq!(verify(CKM_SHA256_RSA_PKCS, &RSA_TEST_KEY_PAIR.0, Params::None, b"data", &signature), Ok(()));
 }
 
 #[test]
-fn rsa_keys_are_completed() {
-    let own = RSA.1.object();
-    for absent in [&RSA_PARTS[3..], &RSA_PARTS[5..], &RSA_PARTS[7..], &RSA_PARTS[4..6]] {
+fn missing_rsa_crt_components_are_computed() {
+    let own = RSA_TEST_KEY_PAIR.1.object();
+    for absent in [
+        &RSA_COMPONENT_ATTRIBUTES[3..],
+        &RSA_COMPONENT_ATTRIBUTES[5..],
+        &RSA_COMPONENT_ATTRIBUTES[7..],
+        &RSA_COMPONENT_ATTRIBUTES[4..6],
+    ] {
         let key = import_rsa(&absent.iter().map(|kind| (*kind, &[][..])).collect::<Vec<_>>()).unwrap();
         assert_signs(&key);
         let primes = [key.object().bytes(CKA_PRIME_1), key.object().bytes(CKA_PRIME_2)];
         assert!(primes.contains(&own.bytes(CKA_PRIME_1)) && primes.contains(&own.bytes(CKA_PRIME_2)));
-        for kind in RSA_PARTS {
+        for kind in RSA_COMPONENT_ATTRIBUTES {
             assert!(!key.object().bytes(kind).is_empty(), "{kind:#x}");
         }
     }
@@ -49,12 +55,15 @@ fn rsa_keys_are_completed() {
     let key = import_rsa(&[(CKA_PRIME_2, &padded)]).unwrap();
     assert_eq!(key.object().bytes(CKA_PRIME_2), own.bytes(CKA_PRIME_2));
     assert_signs(&key);
-    assert_eq!(key.object().bytes(CKA_PUBLIC_KEY_INFO), RSA.0.object().bytes(CKA_PUBLIC_KEY_INFO));
+    assert_eq!(
+        key.object().bytes(CKA_PUBLIC_KEY_INFO),
+        RSA_TEST_KEY_PAIR.0.object().bytes(CKA_PUBLIC_KEY_INFO)
+    );
 }
 
 #[test]
 fn rsa_primes_may_come_in_either_order() {
-    let own = RSA.1.object();
+    let own = RSA_TEST_KEY_PAIR.1.object();
     let swapped = [
         (CKA_PRIME_1, own.bytes(CKA_PRIME_2)),
         (CKA_PRIME_2, own.bytes(CKA_PRIME_1)),
@@ -69,8 +78,8 @@ fn rsa_primes_may_come_in_either_order() {
 
 #[test]
 fn inconsistent_rsa_components_are_rejected() {
-    let own = RSA.1.object();
-    for kind in RSA_PARTS {
+    let own = RSA_TEST_KEY_PAIR.1.object();
+    for kind in RSA_COMPONENT_ATTRIBUTES {
         let mut changed = own.bytes(kind).to_vec();
         *changed.last_mut().unwrap() ^= 2;
         let refused = import_rsa(&[(kind, &changed)]);
@@ -85,8 +94,8 @@ fn inconsistent_rsa_components_are_rejected() {
 /// The standard asks only for the modulus and the private exponent.
 #[test]
 fn rsa_keys_need_no_public_exponent() {
-    let own = RSA.1.object();
-    let bare = &RSA_PARTS[3..].iter().map(|kind| (*kind, &[][..])).collect::<Vec<_>>();
+    let own = RSA_TEST_KEY_PAIR.1.object();
+    let bare = &RSA_COMPONENT_ATTRIBUTES[3..].iter().map(|kind| (*kind, &[][..])).collect::<Vec<_>>();
     for left_out in [&[][..], bare] {
         let key = import_rsa(&[left_out, &[(CKA_PUBLIC_EXPONENT, &[][..])]].concat()).unwrap();
         assert_eq!(key.object().bytes(CKA_PUBLIC_EXPONENT), own.bytes(CKA_PUBLIC_EXPONENT));
@@ -99,7 +108,7 @@ fn rsa_keys_need_no_public_exponent() {
 }
 
 #[test]
-fn rsa_public_keys_have_1024_to_8192_bits_and_odd_numbers() {
+fn rsa_public_keys_must_have_1024_to_8192_bits() {
     let import = |modulus: &[u8], exponent: &[u8]| {
         import_key(CKO_PUBLIC_KEY, CKK_RSA, &[(CKA_MODULUS, modulus), (CKA_PUBLIC_EXPONENT, exponent)])
     };
@@ -113,7 +122,7 @@ fn rsa_public_keys_have_1024_to_8192_bits_and_odd_numbers() {
 }
 
 #[test]
-fn ec_scalars_are_kept_in_full_length() {
+fn ec_scalars_are_padded_to_field_length() {
     for curve in Curve::ALL {
         let import = |scalar: &[u8]| {
             import_key(CKO_PRIVATE_KEY, CKK_EC, &[(CKA_EC_PARAMS, curve.oid_der()), (CKA_VALUE, scalar)])
@@ -144,7 +153,7 @@ fn ec_scalars_are_kept_in_full_length() {
 #[test]
 fn ec_points_import_as_der_raw_or_compressed() {
     for curve in Curve::ALL {
-        let (made, private) = ec_pair(curve);
+        let (made, private) = generate_ec_pair(curve);
         let params = (CKA_EC_PARAMS, curve.oid_der());
         let import = |point: &[u8]| import_key(CKO_PUBLIC_KEY, CKK_EC, &[params, (CKA_EC_POINT, point)]);
         let standard = made.object().bytes(CKA_EC_POINT);
@@ -160,7 +169,7 @@ fn ec_points_import_as_der_raw_or_compressed() {
             assert_eq!(import(bad).err(), Some(Error::AttributeValueInvalid), "{curve:?} {bad:?}");
         }
         // A point given with a private key must be the key's own.
-        let (other, _) = ec_pair(curve);
+        let (other, _) = generate_ec_pair(curve);
         for (point, taken) in [(raw, true), (other.object().bytes(CKA_EC_POINT), false)] {
             let parts = [params, (CKA_VALUE, private.value()), (CKA_EC_POINT, point)];
             let expected = if taken { None } else { Some(Error::AttributeValueInvalid) };
@@ -173,7 +182,7 @@ fn ec_points_import_as_der_raw_or_compressed() {
 }
 
 #[test]
-fn edwards_points_may_look_like_der() {
+fn raw_edwards_point_with_der_like_prefix_is_accepted() {
     let params = (CKA_EC_PARAMS, strongroom_crypto::Edwards::Ed25519.oid_der());
     let import = |point: &[u8]| import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[params, (CKA_EC_POINT, point)]);
     // A raw point may begin with the octets of an OCTET STRING of 30 bytes.
@@ -218,16 +227,22 @@ fn check_values_match_the_standard() {
 
 #[test]
 fn wrapped_key_encoding_round_trips() {
-    let mut keys =
-        vec![aes_key(&[7; 24]), secret_key(CKK_SHA3_256_HMAC, b"a key"), RSA.1.clone(), super::dh::pair().1];
-    keys.extend(Edwards::ALL.map(|curve| edwards_pair(curve).1));
-    keys.extend(Montgomery::ALL.map(|curve| montgomery_pair(curve).1));
-    keys.extend(Curve::ALL.into_iter().map(|curve| ec_pair(curve).1));
+    let mut keys = vec![
+        aes_key(&[7; 24]),
+        secret_key(CKK_SHA3_256_HMAC, b"a key"),
+        RSA_TEST_KEY_PAIR.1.clone(),
+        super::dh::generate_dh_pair().1,
+    ];
+    keys.extend(Edwards::ALL.map(|curve| generate_edwards_pair(curve).1));
+    keys.extend(Montgomery::ALL.map(|curve| generate_montgomery_pair(curve).1));
+    keys.extend(Curve::ALL.into_iter().map(|curve| generate_ec_pair(curve).1));
     for key in keys {
         let (class, key_type) = (key.object().class(), key.object().key_type().unwrap());
         let bytes = encode_for_wrapping(&key).unwrap();
-        let back =
-            key_with_material(object(class, key_type, &[]), from_bytes(class, key_type, &bytes).unwrap());
+        let back = key_with_material(
+            object(class, key_type, &[]),
+            parse_key_material(class, key_type, &bytes).unwrap(),
+        );
         for (kind, value) in key.object().attributes() {
             // An unwrapped EC key names its curve by OID.
             if kind != CKA_EC_PARAMS {
@@ -238,21 +253,21 @@ fn wrapped_key_encoding_round_trips() {
         if class == CKO_PRIVATE_KEY {
             let other = if key_type == CKK_RSA { CKK_EC } else { CKK_RSA };
             let refused = Some(Error::WrappedKeyInvalid);
-            assert_eq!(from_bytes(class, other, &bytes).err(), refused);
-            assert_eq!(from_bytes(class, key_type, &Secret::from(&bytes[1..])).err(), refused);
+            assert_eq!(parse_key_material(class, other, &bytes).err(), refused);
+            assert_eq!(parse_key_material(class, key_type, &Secret::from(&bytes[1..])).err(), refused);
             let followed =
-                |more: &[u8]| from_bytes(class, key_type, &Secret::from([&bytes[..], more].concat()));
+                |more: &[u8]| parse_key_material(class, key_type, &Secret::from([&bytes[..], more].concat()));
             assert!(followed(&[0; 7]).is_ok(), "SoftHSM2's");
             assert_eq!([followed(&[0; 8]), followed(&[1])].map(Result::err), [refused, refused]);
         }
     }
-    assert_eq!(encode_for_wrapping(&RSA.0).err(), Some(Error::KeyNotWrappable));
-    let public = from_bytes(CKO_PUBLIC_KEY, CKK_RSA, &Secret::from(&[1][..]));
+    assert_eq!(encode_for_wrapping(&RSA_TEST_KEY_PAIR.0).err(), Some(Error::KeyNotWrappable));
+    let public = parse_key_material(CKO_PUBLIC_KEY, CKK_RSA, &Secret::from(&[1][..]));
     assert_eq!(public.err(), Some(Error::TemplateInconsistent));
 }
 
 #[test]
-fn non_key_objects_get_no_material() {
+fn importing_a_data_object_computes_no_key_attributes() {
     let data = Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_DATA)), (CKA_VALUE, Value::Bytes(vec![1]))]);
     assert_eq!(validate_import(&data), Ok(vec![]));
 }

@@ -138,7 +138,7 @@ fn digests_match_known_answers() {
 }
 
 #[test]
-fn hmacs_of_rfc4231_case_2() {
+fn hmacs_match_rfc4231_test_case_2() {
     let data = b"what do ya want for nothing?";
     for (_, whole, cut, _, expected) in KNOWN_ANSWERS {
         let name = find(*whole).unwrap().name;
@@ -170,7 +170,7 @@ fn cached_hmac_key_works_with_every_hash() {
 }
 
 #[test]
-fn cmacs_of_rfc4493() {
+fn cmac_matches_rfc4493_vectors() {
     let key = aes_key(&hex("2b7e151628aed2a6abf7158809cf4f3c"));
     let block = hex("6bc1bee22e409f96e93d7e117393172a");
     for (data, expected) in
@@ -188,7 +188,7 @@ fn cmacs_of_rfc4493() {
 
 /// Checks the test vectors of RFC 3566 §4.
 #[test]
-fn xcbc_macs_of_rfc3566() {
+fn xcbc_mac_matches_rfc3566_vectors() {
     let (key, data) = (aes_key(&(0..16).collect::<Vec<_>>()), (0..34).collect::<Vec<u8>>());
     for (length, expected) in [
         (0, "75f0251d528ac01c4573dfd584d79f29"),

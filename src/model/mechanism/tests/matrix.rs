@@ -1,26 +1,28 @@
 //! Properties of every mechanism: single-part and multi-part results agree, operations round-trip, tampered signatures
 //! fail, and a wrong parameter is rejected.
 
-use super::sample_params::params_for;
+use super::sample_params::sample_params_for;
 use super::*;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
 /// Returns valid sample parameters for a mechanism.
 fn params(row: &Mechanism) -> Params {
-    params_for(row, 0)
+    sample_params_for(row, 0)
 }
 
 /// Returns test key pairs for a mechanism, each as (key to encrypt or verify, key to decrypt or sign).
 fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
     match row.keys[0] {
-        CKK_RSA => vec![RSA.clone()],
-        CKK_EC => Curve::ALL.into_iter().map(ec_pair).collect(),
-        CKK_EC_EDWARDS => Edwards::ALL.map(edwards_pair).into(),
-        CKK_EC_MONTGOMERY => Montgomery::ALL.map(montgomery_pair).into(),
-        CKK_DH => vec![super::dh::pair()],
-        CKK_ML_DSA => [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87].map(super::ml_dsa::pair).into(),
+        CKK_RSA => vec![RSA_TEST_KEY_PAIR.clone()],
+        CKK_EC => Curve::ALL.into_iter().map(generate_ec_pair).collect(),
+        CKK_EC_EDWARDS => Edwards::ALL.map(generate_edwards_pair).into(),
+        CKK_EC_MONTGOMERY => Montgomery::ALL.map(generate_montgomery_pair).into(),
+        CKK_DH => vec![super::dh::generate_dh_pair()],
+        CKK_ML_DSA => {
+            [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87].map(super::ml_dsa::generate_ml_dsa_pair).into()
+        }
         // One set is enough for the matrix; `slh_dsa.rs` in pkcs11-tests has all of them.
-        CKK_SLH_DSA => vec![super::slh_dsa::pair(CKP_SLH_DSA_SHA2_128F)],
+        CKK_SLH_DSA => vec![super::slh_dsa::generate_slh_dsa_pair(CKP_SLH_DSA_SHA2_128F)],
         CKK_AES => {
             [16, 24, 32].map(|length| aes_key(&seeded_bytes(length, 5))).map(|k| (k.clone(), k)).into()
         }
@@ -38,7 +40,7 @@ fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
 }
 
 /// Returns input lengths that are valid for the mechanism.
-fn lengths(row: &Mechanism) -> &'static [usize] {
+fn sample_input_lengths(row: &Mechanism) -> &'static [usize] {
     match row.id {
         CKM_AES_ECB | CKM_AES_CBC | CKM_DES3_ECB | CKM_DES3_CBC => &[0, 16, 32, 208],
         CKM_AES_CTS | CKM_AES_XTS => &[16, 17, 31, 32, 300],
@@ -78,8 +80,8 @@ fn ciphers_round_trip_single_and_multi_part() {
     for row in all() {
         let Some(cipher) = row.cipher else { continue };
         for (public, private) in keys(row) {
-            for (seed, length) in (1..).zip(lengths(row)) {
-                let with = || params_for(row, *length);
+            for (seed, length) in (1..).zip(sample_input_lengths(row)) {
+                let with = || sample_params_for(row, *length);
                 let encryption = || cipher(Arc::clone(&public), with(), Direction::Encrypt);
                 let decryption = || cipher(Arc::clone(&private), with(), Direction::Decrypt);
                 let data = seeded_bytes(*length, seed);
@@ -105,12 +107,12 @@ fn ciphers_round_trip_single_and_multi_part() {
 fn wrap_and_unwrap_round_trip() {
     for row in all() {
         let Some(wrap) = row.wrap else { continue };
-        let unwrap = |key: &Arc<Key>, params, wrapped: &[u8]| match row.unwrap_silently {
+        let unwrap = |key: &Arc<Key>, params, wrapped: &[u8]| match row.unwrap_implicit_reject {
             Some(unwrap) => unwrap(key, wrapped, &[]),
             None => row.unwrap.expect("what wraps unwraps")(key, params, wrapped),
         };
         for (public, private) in keys(row) {
-            for length in lengths(row) {
+            for length in sample_input_lengths(row) {
                 let plain = seeded_bytes(*length, 3);
                 let wrapped = wrap(&public, params(row), &plain).unwrap();
                 assert_eq!(unwrap(&private, params(row), &wrapped).unwrap()[..], plain, "{}", row.name);
@@ -124,7 +126,7 @@ fn signatures_verify_single_and_multi_part() {
     for row in all() {
         let (Some(sign), Some(verify)) = (row.sign, row.verify) else { continue };
         for (public, private) in keys(row) {
-            for (seed, length) in (1..).zip(lengths(row)) {
+            for (seed, length) in (1..).zip(sample_input_lengths(row)) {
                 let data = seeded_bytes(*length, seed);
                 let signature = run_single_part(sign(Arc::clone(&private), params(row)), &data).unwrap();
                 let parts = run_multi_part(sign(Arc::clone(&private), params(row)), &data, seed).unwrap();
@@ -154,7 +156,7 @@ fn check_verification(
     let context = format!("{} of {} bytes", row.name, data.len());
     assert_eq!(whole(data, signature), Ok(()), "{context}");
     let mut verifier = verify(Arc::clone(key), params(row)).unwrap();
-    for piece in pieces(data, seed) {
+    for piece in split_into_random_chunks(data, seed) {
         verifier.update(piece).unwrap();
     }
     assert_eq!(verifier.finish(signature), Ok(()), "{context}");
@@ -182,7 +184,7 @@ fn verify_recover_returns_the_signed_data() {
         for (public, private) in keys(row) {
             let recovered =
                 |signature: &[u8]| run_single_part(recover(Arc::clone(&public), params(row)), signature);
-            for (seed, length) in (1..).zip(lengths(row)) {
+            for (seed, length) in (1..).zip(sample_input_lengths(row)) {
                 let data = seeded_bytes(*length, seed);
                 let signature = run_single_part(sign(Arc::clone(&private), params(row)), &data).unwrap();
                 let opened = recovered(&signature).unwrap();
@@ -207,7 +209,7 @@ fn verify_recover_returns_the_signed_data() {
 fn single_and_multi_part_digests_agree() {
     for row in all() {
         let Some(start) = row.digest else { continue };
-        for (seed, length) in (1..).zip(lengths(row)) {
+        for (seed, length) in (1..).zip(sample_input_lengths(row)) {
             let data = seeded_bytes(*length, seed);
             let whole = run_single_part(start(params(row)), &data).unwrap();
             assert_eq!(whole, run_multi_part(start(params(row)), &data, seed).unwrap(), "{}", row.name);

@@ -6,11 +6,11 @@ use strongroom_crypto::prehash::PreHash;
 use strongroom_crypto::{Hash, ml_dsa};
 
 /// CKM_STRONGROOM_ML_DSA_MU.
-const MU: u64 = CKM_VENDOR_DEFINED | 0x5352_0001;
-const SETS: [u64; 3] = [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87];
+const EXTERNAL_MU_MECHANISM: u64 = CKM_VENDOR_DEFINED | 0x5352_0001;
+const PARAMETER_SETS: [u64; 3] = [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87];
 
 /// Imports a key with the same validation as C_CreateObject.
-fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
+fn import_ml_dsa_key(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let mut object = object(class, CKK_ML_DSA, parts);
     object.set(CKA_PARAMETER_SET, Value::Ulong(set));
     let material = validate_import(&object)?;
@@ -18,7 +18,7 @@ fn import(class: u64, set: u64, parts: &[(u64, &[u8])]) -> Result<Arc<Key>> {
 }
 
 /// Generates a key pair with this parameter set.
-pub(super) fn pair(set: u64) -> (Arc<Key>, Arc<Key>) {
+pub(super) fn generate_ml_dsa_pair(set: u64) -> (Arc<Key>, Arc<Key>) {
     let mut template = object(CKO_PUBLIC_KEY, CKK_ML_DSA, &[]);
     template.set(CKA_PARAMETER_SET, Value::Ulong(set));
     generate_pair(CKM_ML_DSA_KEY_PAIR_GEN, template).unwrap()
@@ -29,14 +29,14 @@ fn context(context: &[u8], deterministic: bool) -> Params {
 }
 
 #[test]
-fn wycheproof_verifies() {
+fn verification_matches_wycheproof_vectors() {
     use mldsa_verify::{TestName, TestSet};
     let (mut seen, mut refused) = (0, 0);
     for (name, set) in
         [(TestName::MlDsa44Verify, 1), (TestName::MlDsa65Verify, 2), (TestName::MlDsa87Verify, 3)]
     {
         for group in TestSet::load(name).unwrap().test_groups {
-            let key = import(CKO_PUBLIC_KEY, set, &[(CKA_VALUE, &group.pubkey)]);
+            let key = import_ml_dsa_key(CKO_PUBLIC_KEY, set, &[(CKA_VALUE, &group.pubkey)]);
             if let Ok(key) = &key {
                 assert_eq!(key.object().bytes(CKA_PUBLIC_KEY_INFO), &group.der[..], "{name:?}");
             }
@@ -55,7 +55,7 @@ fn wycheproof_verifies() {
 }
 
 #[test]
-fn wycheproof_signs() {
+fn signing_matches_wycheproof_vectors() {
     use mldsa_sign::{TestName, TestSet};
     let (mut seen, mut refused) = (0, 0);
     for name in TestName::all() {
@@ -69,14 +69,14 @@ fn wycheproof_signs() {
                 |kind, bytes: &Option<::wycheproof::ByteString>| bytes.as_ref().map(|b| (kind, b.to_vec()));
             let parts = [part(CKA_SEED, &group.privseed), part(CKA_VALUE, &group.privkey)];
             let parts: Vec<(u64, &[u8])> = parts.iter().flatten().map(|(kind, b)| (*kind, &b[..])).collect();
-            let key = import(CKO_PRIVATE_KEY, set, &parts);
+            let key = import_ml_dsa_key(CKO_PRIVATE_KEY, set, &parts);
             // Run only a third of the valid vectors, because each takes 0.1 s in an unoptimised build.
             for test in group.tests.iter().filter(|t| t.result != TestResult::Valid || t.tc_id % 3 == 0) {
                 let what = format!("{name:?} {}", test.tc_id);
                 let signing_params = context(test.ctx.as_ref().map_or(&[][..], |context| context), true);
                 let outcome = key.clone().and_then(|key| match (&test.msg, &test.mu) {
                     (Some(message), _) => sign(CKM_ML_DSA, &key, signing_params, message),
-                    (None, mu) => sign(MU, &key, signing_params, mu.as_ref().unwrap()),
+                    (None, mu) => sign(EXTERNAL_MU_MECHANISM, &key, signing_params, mu.as_ref().unwrap()),
                 });
                 if test.result == TestResult::Valid {
                     assert!(outcome.is_ok(), "{what}: {outcome:?}");
@@ -97,27 +97,33 @@ fn wycheproof_signs() {
 
 #[test]
 fn external_mu_gives_the_same_signature() {
-    let (public, private) = pair(CKP_ML_DSA_65);
+    let (public, private) = generate_ml_dsa_pair(CKP_ML_DSA_65);
     let mut message = private.ml_dsa_private().unwrap().message(b"context").unwrap();
     message.update(b"message");
     let mu = message.finish();
     let whole = sign(CKM_ML_DSA, &private, context(b"context", true), b"message");
-    let signature = sign(MU, &private, context(b"", true), &mu).unwrap();
+    let signature = sign(EXTERNAL_MU_MECHANISM, &private, context(b"", true), &mu).unwrap();
     assert_eq!(whole, Ok(signature.clone()));
-    assert_eq!(verify(MU, &public, Params::None, &mu, &signature), Ok(()));
+    assert_eq!(verify(EXTERNAL_MU_MECHANISM, &public, Params::None, &mu, &signature), Ok(()));
     for wrong in [&mu[1..], &[&mu[..], &[0]].concat(), &[]] {
-        assert_eq!(sign(MU, &private, Params::None, wrong), Err(Error::DataLenRange));
-        assert_eq!(verify(MU, &public, Params::None, wrong, &signature), Err(Error::DataLenRange));
+        assert_eq!(sign(EXTERNAL_MU_MECHANISM, &private, Params::None, wrong), Err(Error::DataLenRange));
+        assert_eq!(
+            verify(EXTERNAL_MU_MECHANISM, &public, Params::None, wrong, &signature),
+            Err(Error::DataLenRange)
+        );
     }
     let refused = Some(Error::MechanismParamInvalid);
-    assert_eq!(sign(MU, &private, context(b"context", true), &mu).err(), refused);
-    assert_eq!(verify(MU, &public, context(b"context", true), &mu, &signature).err(), refused);
+    assert_eq!(sign(EXTERNAL_MU_MECHANISM, &private, context(b"context", true), &mu).err(), refused);
+    assert_eq!(
+        verify(EXTERNAL_MU_MECHANISM, &public, context(b"context", true), &mu, &signature).err(),
+        refused
+    );
 }
 
 #[test]
 fn context_is_bound_and_hedging_is_selectable() {
-    for set in SETS {
-        let (public, private) = pair(set);
+    for set in PARAMETER_SETS {
+        let (public, private) = generate_ml_dsa_pair(set);
         let hedged = || sign(CKM_ML_DSA, &private, context(b"a", false), b"message").unwrap();
         let fixed = || sign(CKM_ML_DSA, &private, context(b"a", true), b"message").unwrap();
         assert_ne!(hedged(), hedged());
@@ -141,7 +147,7 @@ fn context_is_bound_and_hedging_is_selectable() {
 
 #[test]
 fn prehashed_input_gives_the_same_signature() {
-    let (public, private) = pair(CKP_ML_DSA_65);
+    let (public, private) = generate_ml_dsa_pair(CKP_ML_DSA_65);
     let signing_params = |hash| Params::SignContext { deterministic: true, context: b"c".to_vec(), hash };
     for (id, hash) in [(CKM_HASH_ML_DSA_SHA256, Hash::Sha256), (CKM_HASH_ML_DSA_SHA3_512, Hash::Sha3_512)] {
         let whole = sign(id, &private, signing_params(None), b"message").unwrap();
@@ -176,13 +182,13 @@ fn prehashed_input_gives_the_same_signature() {
 }
 
 #[test]
-fn imports_are_checked() {
+fn invalid_imported_keys_are_rejected() {
     let bad = Some(Error::AttributeValueInvalid);
-    for (number, set) in SETS.into_iter().zip(ml_dsa::Set::ALL) {
-        let (public, private) = pair(number);
+    for (number, set) in PARAMETER_SETS.into_iter().zip(ml_dsa::Set::ALL) {
+        let (public, private) = generate_ml_dsa_pair(number);
         let (seed, value) = (private.object().bytes(CKA_SEED).to_vec(), private.value().to_vec());
-        let other = pair(number).1;
-        let private_key = |parts: &[(u64, &[u8])]| import(CKO_PRIVATE_KEY, number, parts);
+        let other = generate_ml_dsa_pair(number).1;
+        let private_key = |parts: &[(u64, &[u8])]| import_ml_dsa_key(CKO_PRIVATE_KEY, number, parts);
         for parts in
             [&[(CKA_SEED, &seed[..])][..], &[(CKA_VALUE, &value)], &[(CKA_SEED, &seed), (CKA_VALUE, &value)]]
         {
@@ -205,12 +211,12 @@ fn imports_are_checked() {
             wrong[at] ^= 1;
             assert_eq!(private_key(&[(CKA_VALUE, &wrong)]).err(), bad, "{set:?} {at}");
         }
-        let short = import(CKO_PUBLIC_KEY, number, &[(CKA_VALUE, &public.value()[1..])]);
+        let short = import_ml_dsa_key(CKO_PUBLIC_KEY, number, &[(CKA_VALUE, &public.value()[1..])]);
         assert_eq!(short.err(), bad);
-        let another = import(CKO_PUBLIC_KEY, number % 3 + 1, &[(CKA_VALUE, public.value())]);
+        let another = import_ml_dsa_key(CKO_PUBLIC_KEY, number % 3 + 1, &[(CKA_VALUE, public.value())]);
         assert_eq!(another.err(), bad);
         for unknown in [0, 4, u64::MAX] {
-            let key = import(CKO_PUBLIC_KEY, unknown, &[(CKA_VALUE, public.value())]);
+            let key = import_ml_dsa_key(CKO_PUBLIC_KEY, unknown, &[(CKA_VALUE, public.value())]);
             assert_eq!(key.err(), Some(Error::ParameterSetNotSupported));
         }
     }
@@ -219,10 +225,10 @@ fn imports_are_checked() {
 #[test]
 fn wrapping_preserves_the_seed() {
     use strongroom_crypto::pkcs8::{self, PrivateKey, SeedAndValue};
-    for set in SETS {
-        let private = pair(set).1;
+    for set in PARAMETER_SETS {
+        let private = generate_ml_dsa_pair(set).1;
         let (seed, value) = (private.object().bytes(CKA_SEED), private.value());
-        let material = crate::mechanism::import::from_bytes(
+        let material = crate::mechanism::import::parse_key_material(
             CKO_PRIVATE_KEY,
             CKK_ML_DSA,
             &key::encode_for_wrapping(&private).unwrap(),
@@ -235,13 +241,14 @@ fn wrapping_preserves_the_seed() {
         for (parts, with_seed) in [(SeedAndValue::of(seed, &[]), true), (SeedAndValue::of(&[], value), false)]
         {
             let bytes = pkcs8::encode(&PrivateKey::MlDsa(set, parts)).unwrap();
-            let material = crate::mechanism::import::from_bytes(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes).unwrap();
+            let material =
+                crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes).unwrap();
             let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
             assert_eq!((back.value(), !back.object().bytes(CKA_SEED).is_empty()), (value, with_seed));
         }
         let wrong = SeedAndValue::of(&[3; 32], value);
         let bytes = pkcs8::encode(&PrivateKey::MlDsa(set, wrong)).unwrap();
-        let refused = crate::mechanism::import::from_bytes(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes);
+        let refused = crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes);
         assert_eq!(refused.err(), Some(Error::WrappedKeyInvalid));
     }
 }

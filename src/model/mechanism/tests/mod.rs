@@ -41,7 +41,7 @@ fn seeded_bytes(length: usize, seed: u64) -> Vec<u8> {
 }
 
 /// Splits `data` at positions that depend on the seed. Some pieces are empty.
-fn pieces(data: &[u8], seed: u64) -> Vec<&[u8]> {
+fn split_into_random_chunks(data: &[u8], seed: u64) -> Vec<&[u8]> {
     let mut rest = data;
     let mut out = vec![];
     for length in seeded_bytes(64, seed).into_iter().map(|byte| usize::from(byte % 37)) {
@@ -95,17 +95,17 @@ fn generate_pair(id: u64, template: Object) -> Result<(Arc<Key>, Arc<Key>)> {
     Ok((key_with_material(template, public), key_with_material(nothing, private)))
 }
 
-fn ec_pair(curve: strongroom_crypto::Curve) -> (Arc<Key>, Arc<Key>) {
+fn generate_ec_pair(curve: strongroom_crypto::Curve) -> (Arc<Key>, Arc<Key>) {
     let template = object(CKO_PUBLIC_KEY, CKK_EC, &[(CKA_EC_PARAMS, curve.oid_der())]);
     generate_pair(CKM_EC_KEY_PAIR_GEN, template).unwrap()
 }
 
-fn edwards_pair(curve: strongroom_crypto::Edwards) -> (Arc<Key>, Arc<Key>) {
+fn generate_edwards_pair(curve: strongroom_crypto::Edwards) -> (Arc<Key>, Arc<Key>) {
     let template = object(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[(CKA_EC_PARAMS, curve.oid_der())]);
     generate_pair(CKM_EC_EDWARDS_KEY_PAIR_GEN, template).unwrap()
 }
 
-fn montgomery_pair(curve: strongroom_crypto::Montgomery) -> (Arc<Key>, Arc<Key>) {
+fn generate_montgomery_pair(curve: strongroom_crypto::Montgomery) -> (Arc<Key>, Arc<Key>) {
     let template = object(CKO_PUBLIC_KEY, CKK_EC_MONTGOMERY, &[(CKA_EC_PARAMS, curve.oid_der())]);
     generate_pair(CKM_EC_MONTGOMERY_KEY_PAIR_GEN, template).unwrap()
 }
@@ -117,7 +117,7 @@ fn rsa_template(bits: u64, exponent: &[u8]) -> Object {
 }
 
 /// One RSA pair of 2048 bits for all tests: making one is slow.
-static RSA: LazyLock<(Arc<Key>, Arc<Key>)> =
+static RSA_TEST_KEY_PAIR: LazyLock<(Arc<Key>, Arc<Key>)> =
     LazyLock::new(|| generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, &[])).unwrap());
 
 /// Runs a transform in one call, with an output buffer of exactly the requested size.
@@ -133,7 +133,7 @@ fn run_single_part(started: Result<Box<dyn Transform>>, input: &[u8]) -> Result<
 fn run_multi_part(started: Result<Box<dyn Transform>>, input: &[u8], seed: u64) -> Result<Vec<u8>> {
     let mut transform = started?;
     let mut whole = vec![];
-    for piece in pieces(input, seed) {
+    for piece in split_into_random_chunks(input, seed) {
         let mut out = vec![0; transform.update_length(piece.len())];
         let written = transform.update(piece, &mut out)?;
         whole.extend_from_slice(&out[..written]);
@@ -165,7 +165,7 @@ fn digest(id: u64, data: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn rows_are_found_and_unique() {
+fn mechanism_ids_are_unique_and_can_be_looked_up() {
     let mut ids: Vec<u64> = all().map(|row| row.id).collect();
     for row in all() {
         assert!(std::ptr::eq(find(row.id).unwrap(), row), "{}", row.name);

@@ -3,13 +3,13 @@
 use super::*;
 use strongroom_crypto::Hash;
 
-fn oaep(hash: Hash, label: &[u8]) -> Params {
+fn build_oaep_params(hash: Hash, label: &[u8]) -> Params {
     Params::Oaep { hash, mgf: Hash::Sha256, label: label.to_vec() }
 }
 
 #[test]
 fn hashed_pkcs1_and_raw_signatures_agree() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let data = b"to be signed";
     let info = [Hash::Sha384.digest_info_prefix(), &digest(CKM_SHA384, data)].concat();
     let mut block = vec![0xff; 256];
@@ -29,7 +29,7 @@ fn hashed_pkcs1_and_raw_signatures_agree() {
 
 #[test]
 fn hashed_pss_equals_pss_over_the_digest() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let params = |salt_length| Params::Pss { hash: Hash::Sha256, mgf: Hash::Sha256, salt_length };
     for salt in [0, 20, 32, 256 - 34] {
         let signature = sign(CKM_SHA256_RSA_PKCS_PSS, private, params(salt), b"data").unwrap();
@@ -51,7 +51,7 @@ fn hashed_pss_equals_pss_over_the_digest() {
 
 #[test]
 fn length_limits_are_enforced() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     for (id, longest) in [(CKM_RSA_PKCS, 245), (CKM_RSA_X_509, 256)] {
         let long = vec![0; longest + 1];
         assert_eq!(sign(id, private, Params::None, &long).err(), Some(Error::DataLenRange));
@@ -64,21 +64,21 @@ fn length_limits_are_enforced() {
         }
     }
     let long = vec![0; 256 - 2 * 64 - 1];
-    let refused = encrypt(CKM_RSA_PKCS_OAEP, public, oaep(Hash::Sha512, b""), &long);
+    let refused = encrypt(CKM_RSA_PKCS_OAEP, public, build_oaep_params(Hash::Sha512, b""), &long);
     assert_eq!(refused.err(), Some(Error::DataLenRange));
-    assert!(encrypt(CKM_RSA_PKCS_OAEP, public, oaep(Hash::Sha512, b""), &long[1..]).is_ok());
+    assert!(encrypt(CKM_RSA_PKCS_OAEP, public, build_oaep_params(Hash::Sha512, b""), &long[1..]).is_ok());
 }
 
 #[test]
 fn numbers_above_the_modulus_are_refused() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let above = [0xff; 256];
     assert_eq!(sign(CKM_RSA_X_509, private, Params::None, &above).err(), Some(Error::DataInvalid));
     assert_eq!(encrypt(CKM_RSA_X_509, public, Params::None, &above).err(), Some(Error::DataInvalid));
     for (id, params) in [
         (CKM_RSA_X_509, Params::None),
         (CKM_RSA_PKCS, Params::None),
-        (CKM_RSA_PKCS_OAEP, oaep(Hash::Sha1, b"")),
+        (CKM_RSA_PKCS_OAEP, build_oaep_params(Hash::Sha1, b"")),
     ] {
         assert_eq!(decrypt(id, private, params, &above).err(), Some(Error::EncryptedDataInvalid));
     }
@@ -88,7 +88,7 @@ fn numbers_above_the_modulus_are_refused() {
 
 #[test]
 fn bad_pkcs1_padding_is_implicitly_rejected() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let good = encrypt(CKM_RSA_PKCS, public, Params::None, b"message").unwrap();
     assert_eq!(decrypt(CKM_RSA_PKCS, private, Params::None, &good).unwrap(), b"message");
     for seed in 0..8 {
@@ -104,7 +104,7 @@ fn bad_pkcs1_padding_is_implicitly_rejected() {
 
 #[test]
 fn verify_recover_parses_padding_strictly() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let recover = find(CKM_RSA_PKCS).unwrap().recover.unwrap();
     let recovered = |start: &[u8], padding: usize, rest: &[u8]| {
         let block = [start, &vec![0xff; padding], rest].concat();
@@ -132,26 +132,29 @@ fn verify_recover_parses_padding_strictly() {
 
 #[test]
 fn oaep_binds_its_label_and_hash() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     for hash in Hash::ALL {
-        let sealed = encrypt(CKM_RSA_PKCS_OAEP, public, oaep(hash, b"label"), b"message").unwrap();
-        let opened = decrypt(CKM_RSA_PKCS_OAEP, private, oaep(hash, b"label"), &sealed);
+        let sealed =
+            encrypt(CKM_RSA_PKCS_OAEP, public, build_oaep_params(hash, b"label"), b"message").unwrap();
+        let opened = decrypt(CKM_RSA_PKCS_OAEP, private, build_oaep_params(hash, b"label"), &sealed);
         assert_eq!(opened.unwrap(), b"message");
-        let other = decrypt(CKM_RSA_PKCS_OAEP, private, oaep(hash, b"other"), &sealed);
+        let other = decrypt(CKM_RSA_PKCS_OAEP, private, build_oaep_params(hash, b"other"), &sealed);
         assert_eq!(other.err(), Some(Error::EncryptedDataInvalid));
     }
 }
 
 #[test]
 fn rsa_aes_key_wrap_is_oaep_plus_kwp() {
-    let (public, private) = &*RSA;
+    let (public, private) = &*RSA_TEST_KEY_PAIR;
     let row = find(CKM_RSA_AES_KEY_WRAP).unwrap();
     let (wrap, unwrap) = (row.wrap.unwrap(), row.unwrap.unwrap());
     let params = |key_bits, hash| Params::RsaAes { key_bits, hash, mgf: Hash::Sha256, label: Vec::new() };
     let open = |wrapped: &[u8], hash| unwrap(private, params(256, hash), wrapped);
     for bits in [128, 192, 256] {
         let wrapped = wrap(public, params(bits, Hash::Sha256), b"a key of 1 to many bytes").unwrap();
-        let between = decrypt(CKM_RSA_PKCS_OAEP, private, oaep(Hash::Sha256, b""), &wrapped[..256]).unwrap();
+        let between =
+            decrypt(CKM_RSA_PKCS_OAEP, private, build_oaep_params(Hash::Sha256, b""), &wrapped[..256])
+                .unwrap();
         assert_eq!(between.len() * 8, bits);
         let inner = decrypt(CKM_AES_KEY_WRAP_KWP, &aes_key(&between), Params::None, &wrapped[256..]);
         assert_eq!(inner.unwrap(), b"a key of 1 to many bytes");
@@ -170,7 +173,7 @@ fn rsa_aes_key_wrap_is_oaep_plus_kwp() {
     }
     assert_eq!(wrap(public, params(64, Hash::Sha1), b"key").err(), Some(Error::MechanismParamInvalid));
     // A valid OAEP ciphertext whose plaintext is not a valid AES key must be rejected too.
-    let odd = encrypt(CKM_RSA_PKCS_OAEP, public, oaep(Hash::Sha256, b""), b"short").unwrap();
+    let odd = encrypt(CKM_RSA_PKCS_OAEP, public, build_oaep_params(Hash::Sha256, b""), b"short").unwrap();
     let blob = [&odd[..], &[0; 24]].concat();
     assert_eq!(open(&blob, Hash::Sha256).err(), Some(Error::EncryptedDataInvalid));
 }
@@ -188,7 +191,7 @@ fn key_generation_follows_the_template() {
     let nothing = object(CKO_PUBLIC_KEY, CKK_RSA, &[]);
     let refused = generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, nothing);
     assert_eq!(refused.err(), Some(Error::TemplateIncomplete));
-    assert_eq!(RSA.0.object().bytes(CKA_PUBLIC_EXPONENT), [1, 0, 1]);
+    assert_eq!(RSA_TEST_KEY_PAIR.0.object().bytes(CKA_PUBLIC_EXPONENT), [1, 0, 1]);
     for exponent in [&[3][..], &[0, 1, 0, 1]] {
         let (public, private) =
             generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, exponent)).unwrap();

@@ -31,7 +31,7 @@ fn assert_expected<T: std::fmt::Debug>(result: TestResult, outcome: &Result<T>, 
 }
 
 #[test]
-fn ecdsa_signatures() {
+fn ecdsa_matches_wycheproof_vectors() {
     let (mut seen, mut short) = (0, 0);
     for name in ecdsa::TestName::all() {
         for group in ecdsa::TestSet::load(name).unwrap().test_groups {
@@ -95,7 +95,7 @@ fn ecdh_agreements() {
 
 /// Runs the X25519 or X448 vectors. An all-zero shared secret must be rejected (RFC 7748 §6.1); every other secret must
 /// match the vector.
-fn montgomery_agreements(name: xdh::TestName, curve: Montgomery) {
+fn check_montgomery_ecdh_vectors(name: xdh::TestName, curve: Montgomery) {
     let (mut seen, mut zeros) = (0, 0);
     let groups = xdh::TestSet::load(name).unwrap().test_groups;
     for test in groups.into_iter().flat_map(|group| group.tests) {
@@ -118,17 +118,17 @@ fn montgomery_agreements(name: xdh::TestName, curve: Montgomery) {
 }
 
 #[test]
-fn x25519_agreements() {
-    montgomery_agreements(xdh::TestName::X25519, Montgomery::X25519);
+fn x25519_matches_wycheproof_vectors() {
+    check_montgomery_ecdh_vectors(xdh::TestName::X25519, Montgomery::X25519);
 }
 
 #[test]
-fn x448_agreements() {
-    montgomery_agreements(xdh::TestName::X448, Montgomery::X448);
+fn x448_matches_wycheproof_vectors() {
+    check_montgomery_ecdh_vectors(xdh::TestName::X448, Montgomery::X448);
 }
 
 #[test]
-fn hkdf_derivations() {
+fn hkdf_matches_wycheproof_vectors() {
     let (mut seen, row) = (0, find(CKM_HKDF_DERIVE).unwrap());
     for name in hkdf::TestName::all() {
         let hash = match name {
@@ -194,7 +194,7 @@ fn pbkdf2_derivations() {
 }
 
 #[test]
-fn eddsa_signatures() {
+fn eddsa_matches_wycheproof_vectors() {
     for (name, curve) in
         [(eddsa::TestName::Ed25519, Edwards::Ed25519), (eddsa::TestName::Ed448, Edwards::Ed448)]
     {
@@ -212,7 +212,7 @@ fn eddsa_signatures() {
 }
 
 #[test]
-fn aes_gcm() {
+fn aes_gcm_matches_wycheproof_vectors() {
     for group in aead::TestSet::load(aead::TestName::AesGcm).unwrap().test_groups {
         for test in group.tests {
             let context = format!("AES-GCM {}", test.tc_id);
@@ -232,7 +232,7 @@ fn aes_gcm() {
 /// The vectors give the XTS tweak as 8 little-endian bytes. Vectors with AES-192 keys are skipped, because XTS does not
 /// define that size.
 #[test]
-fn aes_xts() {
+fn aes_xts_matches_wycheproof_vectors() {
     let mut seen = 0;
     for group in cipher::TestSet::load(cipher::TestName::AesXts).unwrap().test_groups {
         for test in group.tests.iter().filter(|test| test.key.len() != 48) {
@@ -249,7 +249,7 @@ fn aes_xts() {
 }
 
 #[test]
-fn aes_cbc_padding() {
+fn aes_cbc_pad_matches_wycheproof_vectors() {
     for group in cipher::TestSet::load(cipher::TestName::AesCbcPkcs5).unwrap().test_groups {
         for test in group.tests {
             let context = format!("AES-CBC {}", test.tc_id);
@@ -269,7 +269,7 @@ fn aes_cbc_padding() {
 }
 
 #[test]
-fn aes_key_wrap() {
+fn aes_key_wrap_matches_wycheproof_vectors() {
     for (name, id) in [
         (keywrap::TestName::AesKeyWrap, CKM_AES_KEY_WRAP),
         (keywrap::TestName::AesKeyWrapWithPadding, CKM_AES_KEY_WRAP_KWP),
@@ -292,7 +292,7 @@ fn aes_key_wrap() {
 }
 
 /// Returns the general-length MAC mechanism for a Wycheproof algorithm, and its key type.
-fn mac_row(algorithm: mac::Algorithm) -> Option<(&'static Mechanism, u64)> {
+fn find_mac_mechanism(algorithm: mac::Algorithm) -> Option<(&'static Mechanism, u64)> {
     let name = format!("{algorithm:?}").to_uppercase();
     if name == "AESCMAC" {
         return Some((find(CKM_AES_CMAC_GENERAL).unwrap(), CKK_AES));
@@ -303,11 +303,11 @@ fn mac_row(algorithm: mac::Algorithm) -> Option<(&'static Mechanism, u64)> {
 }
 
 #[test]
-fn macs() {
+fn macs_match_wycheproof_vectors() {
     let mut seen = 0;
     for name in mac::TestName::all() {
         let set = mac::TestSet::load(name).unwrap();
-        let Some((row, key_type)) = mac_row(set.algorithm) else { continue };
+        let Some((row, key_type)) = find_mac_mechanism(set.algorithm) else { continue };
         for group in set.test_groups {
             for test in group.tests {
                 let context = format!("{name:?} {}", test.tc_id);
@@ -324,7 +324,7 @@ fn macs() {
 
 /// The vectors list the tag separately, whereas these mechanisms append it to the ciphertext.
 #[test]
-fn ccm_and_chacha20_poly1305() {
+fn ccm_and_chacha20_poly1305_match_wycheproof_vectors() {
     let (mut seen, mut refused) = (0, 0);
     for (name, id, key_type) in [
         (aead::TestName::AesCcm, CKM_AES_CCM, CKK_AES),
@@ -359,7 +359,7 @@ fn ccm_and_chacha20_poly1305() {
 }
 
 #[test]
-fn gmacs() {
+fn gmac_matches_wycheproof_vectors() {
     let mut seen = 0;
     for group in mac_with_nonce::TestSet::load(mac_with_nonce::TestName::Gmac).unwrap().test_groups {
         for test in group.tests {
@@ -373,20 +373,20 @@ fn gmacs() {
     assert_eq!(with_aad.err(), Some(Error::MechanismParamInvalid));
 }
 
-fn rsa_public(modulus: &[u8], exponent: &[u8]) -> Result<Arc<Key>> {
+fn import_rsa_public_key(modulus: &[u8], exponent: &[u8]) -> Result<Arc<Key>> {
     let parts = [(CKA_MODULUS, modulus), (CKA_PUBLIC_EXPONENT, exponent)];
     import_key(CKO_PUBLIC_KEY, CKK_RSA, &parts)
 }
 
 #[test]
-fn rsa_signatures() {
+fn rsa_pkcs1_verification_matches_wycheproof_vectors() {
     let mut seen = 0;
     for name in rsa_pkcs1_verify::TestName::all() {
         for group in rsa_pkcs1_verify::TestSet::load(name).unwrap().test_groups {
             let Some(row) = hash(group.hash).and_then(|hash| find_by_pattern("CKM_#_RSA_PKCS", hash)) else {
                 continue;
             };
-            let key = rsa_public(&group.key.n, &group.key.e).unwrap();
+            let key = import_rsa_public_key(&group.key.n, &group.key.e).unwrap();
             for test in group.tests {
                 let outcome = verify(row.id, &key, Params::None, &test.msg, &test.sig);
                 seen += assert_expected(test.result, &outcome, &format!("{name:?} {}", test.tc_id));
@@ -397,13 +397,13 @@ fn rsa_signatures() {
 }
 
 #[test]
-fn rsa_pss_signatures() {
+fn rsa_pss_verification_matches_wycheproof_vectors() {
     let mut seen = 0;
     for name in rsa_pss_verify::TestName::all() {
         for group in rsa_pss_verify::TestSet::load(name).unwrap().test_groups {
             let Some(message_hash) = hash(group.hash) else { continue };
             let Some(mgf) = group.mgf_hash.and_then(hash) else { continue };
-            let Ok(key) = rsa_public(&group.key.n, &group.key.e) else { continue };
+            let Ok(key) = import_rsa_public_key(&group.key.n, &group.key.e) else { continue };
             let params = Params::Pss { hash: message_hash, mgf, salt_length: group.salt_size };
             for test in group.tests {
                 let digest = message_hash.digest(&test.msg);
@@ -415,7 +415,7 @@ fn rsa_pss_signatures() {
     assert!(seen > 1000, "{seen}");
 }
 
-fn rsa_private(key: &::wycheproof::RsaPrivate) -> Arc<Key> {
+fn import_rsa_private_key(key: &::wycheproof::RsaPrivate) -> Arc<Key> {
     let parts: [(u64, &[u8]); 8] = [
         (CKA_MODULUS, &key.n),
         (CKA_PUBLIC_EXPONENT, &key.e),
@@ -436,7 +436,7 @@ fn rsa_oaep_ciphertexts() {
     for name in rsa_oaep::TestName::all() {
         for group in rsa_oaep::TestSet::load(name).unwrap().test_groups {
             let (Some(hash), Some(mgf)) = (hash(group.hash), hash(group.mgf_hash)) else { continue };
-            let key = rsa_private(&group.key);
+            let key = import_rsa_private_key(&group.key);
             for test in group.tests {
                 let params = Params::Oaep { hash, mgf, label: test.label.to_vec() };
                 let outcome = decrypt(CKM_RSA_PKCS_OAEP, &key, params, &test.ct);
@@ -451,10 +451,10 @@ fn rsa_oaep_ciphertexts() {
 /// Bad padding yields pseudorandom bytes (implicit rejection), because an error would be a padding oracle. Only a
 /// ciphertext of the wrong length, or one that is not less than the modulus, is rejected.
 #[test]
-fn rsa_pkcs1_ciphertexts() {
+fn rsa_pkcs1_decryption_matches_wycheproof_vectors() {
     for name in rsa_pkcs1_decrypt::TestName::all() {
         for group in rsa_pkcs1_decrypt::TestSet::load(name).unwrap().test_groups {
-            let key = rsa_private(&group.key);
+            let key = import_rsa_private_key(&group.key);
             for test in group.tests {
                 let outcome = decrypt(CKM_RSA_PKCS, &key, Params::None, &test.ct);
                 let context = format!("{name:?} {}", test.tc_id);

@@ -4,12 +4,12 @@
 //! facts recorded here only grow: which version numbers were used, and which versions were retired as compromised.
 //! Older releases preserve these statements but ignore them.
 
-use super::{ALL, RawId, Restrictions, StatementAuthor, Stricter, Subject};
+use super::{RawId, Restrictions, StatementAuthor, StatementSubject, StricterValue, WILDCARD_ID};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 
-/// The (attribute, user) pair that identifies history statements. A statement for all versions holds a [`History`]. A
+/// The (attribute, user) pair that identifies history statements. A statement for all versions holds a [`RotationHistory`]. A
 /// statement for one version holds 1 if that version is retired regardless of its version number.
-const HISTORY: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, ALL);
+const HISTORY_SUBJECT: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
 
 /// A key's active version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct ActiveVersion {
 
 /// A key's rotation history. It is stored as three 8-byte big-endian numbers, in field order.
 #[derive(Clone, Copy, Default)]
-struct History {
+struct RotationHistory {
     /// Versions with a lower number were retired as compromised.
     compromised_below: u64,
     /// The version number of the last immediate rotation that is reflected in `compromised_below`. Any later immediate
@@ -31,9 +31,9 @@ struct History {
 }
 
 impl Restrictions {
-    fn history(&self) -> History {
-        let mut all = History::default();
-        let subject = Subject::of_all(HISTORY.0, HISTORY.1);
+    fn history(&self) -> RotationHistory {
+        let mut all = RotationHistory::default();
+        let subject = StatementSubject::for_all_versions(HISTORY_SUBJECT.0, HISTORY_SUBJECT.1);
         for statement in self.statements.iter().filter(|one| one.subject == subject) {
             let fields = [&mut all.compromised_below, &mut all.last_accounted_rotation, &mut all.highest];
             for (field, bytes) in fields.into_iter().zip(statement.value.as_chunks().0) {
@@ -50,12 +50,18 @@ impl Restrictions {
     }
 
     /// Records the active version together with the history. Versions numbered below `ended` have no grace period.
-    fn activate(&mut self, writer: StatementAuthor, active: ActiveVersion, ended: u64, history: History) {
+    fn record_active_version(
+        &mut self,
+        writer: StatementAuthor,
+        active: ActiveVersion,
+        ended: u64,
+        history: RotationHistory,
+    ) {
         self.set_active_record(writer, active.number, active.id, ended);
-        let subject = Subject::of_all(HISTORY.0, HISTORY.1);
+        let subject = StatementSubject::for_all_versions(HISTORY_SUBJECT.0, HISTORY_SUBJECT.1);
         self.statements.retain(|one| one.subject != subject);
         let value = [history.compromised_below, ended, history.highest.max(active.number)];
-        self.add(writer, subject, value.map(u64::to_be_bytes).as_flattened(), Vec::new());
+        self.add_statement(writer, subject, value.map(u64::to_be_bytes).as_flattened(), Vec::new());
     }
 
     /// Records a rotation that retires all earlier versions immediately. `compromised` means that their key material
@@ -65,7 +71,7 @@ impl Restrictions {
         if compromised {
             history.compromised_below = history.compromised_below.max(active.number);
         }
-        self.activate(writer, active, active.number, history);
+        self.record_active_version(writer, active, active.number, history);
     }
 
     /// Records that a restore made this version active. `known` holds the key's restrictions from before the restore
@@ -79,11 +85,16 @@ impl Restrictions {
         let (mut history, mut ended) = (self.history(), 0);
         for other in known {
             history.compromised_below = history.compromised_below.max(other.compromised_below());
-            history.highest = history.highest.max(other.highest_number());
+            history.highest = history.highest.max(other.highest_version_number());
             let record = other.active_record().filter(|record| record.version == active.id);
             ended = record.map_or(ended, |record| record.ended_below.max(ended));
         }
-        self.activate(writer, active, ended.max(history.compromised_below.min(active.number)), history);
+        self.record_active_version(
+            writer,
+            active,
+            ended.max(history.compromised_below.min(active.number)),
+            history,
+        );
     }
 
     /// The active version, if a rotation or a restore recorded one.
@@ -97,29 +108,29 @@ impl Restrictions {
     }
 
     /// The highest number that an active version ever had; 0 if none is recorded.
-    pub fn highest_number(&self) -> u64 {
+    pub fn highest_version_number(&self) -> u64 {
         self.history().highest
     }
 
     /// Returns whether a version is explicitly marked as retired. Such a version may have a higher number than the
     /// active version.
     pub fn is_marked_retired(&self, version: RawId) -> bool {
-        let subject = Subject { kind: HISTORY.0, user: HISTORY.1, version };
+        let subject = StatementSubject { kind: HISTORY_SUBJECT.0, user: HISTORY_SUBJECT.1, version };
         let values = self.statements.iter().filter(|one| one.subject == subject).map(|one| &one.value[..]);
-        values.reduce(|one, other| Stricter::Greater.pick(one, other)) == Some(&[1])
+        values.reduce(|one, other| StricterValue::Greater.pick_stricter(one, other)) == Some(&[1])
     }
 
     pub fn mark_retired(&mut self, writer: StatementAuthor, version: RawId, retired: bool) {
         if self.is_marked_retired(version) != retired {
-            let subject = Subject { kind: HISTORY.0, user: HISTORY.1, version };
+            let subject = StatementSubject { kind: HISTORY_SUBJECT.0, user: HISTORY_SUBJECT.1, version };
             self.statements.retain(|one| one.subject != subject);
-            self.add(writer, subject, &[u8::from(retired)], Vec::new());
+            self.add_statement(writer, subject, &[u8::from(retired)], Vec::new());
         }
     }
 
     /// Suspends one key version by recording a restriction statement, without changing the key's attributes. This is
     /// for callers that cannot decrypt the key object.
     pub fn suspend(&mut self, writer: StatementAuthor, version: RawId) {
-        self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, ALL), version, &[1]);
+        self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, WILDCARD_ID), version, &[1]);
     }
 }

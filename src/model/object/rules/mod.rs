@@ -54,7 +54,7 @@ pub const MODIFIABLE: u32 = 16;
 /// C_CopyObject may change the attribute.
 pub const MODIFIABLE_ON_COPY: u32 = 32;
 /// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7).
-pub const HIDDEN: u32 = 64;
+pub const SECRET_MATERIAL: u32 = 64;
 /// The attribute cannot be changed back once it is true (footnote 11 of the PKCS#11 attribute tables).
 pub const STAYS_TRUE: u32 = 128;
 /// The attribute cannot be changed back once it is false (footnote 12 of the PKCS#11 attribute tables).
@@ -66,7 +66,7 @@ pub const OFFICER_ONLY: u32 = 512;
 /// §4.10.2).
 pub const ERASABLE: u32 = 1024;
 /// A permission to use the key. While the key is trusted, only an officer may add one.
-pub const USAGE: u32 = 2048;
+pub const IS_KEY_USAGE: u32 = 2048;
 
 impl AttributeRule {
     pub const fn has(&self, flag: u32) -> bool {
@@ -100,11 +100,15 @@ const fn flag(kind: AttributeType, default: bool, flags: u32) -> AttributeRule {
     rule(kind, Default::Flag(default), flags)
 }
 
-const fn follows(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
+const fn rule_following_flag(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
     rule(kind, Default::Follows(other), flags)
 }
 
-const fn unless(kind: AttributeType, others: &'static [AttributeType], flags: u32) -> AttributeRule {
+const fn rule_true_unless(
+    kind: AttributeType,
+    others: &'static [AttributeType],
+    flags: u32,
+) -> AttributeRule {
     rule(kind, Default::Unless(others), flags)
 }
 
@@ -114,20 +118,20 @@ const fn number(kind: AttributeType, default: u64, flags: u32) -> AttributeRule 
 
 /// The rules for the objects of a class and key type.
 #[derive(Clone, Copy, Debug)]
-pub struct AttributeRules(&'static table::Table);
+pub struct AttributeRules(&'static table::RuleTable);
 
 impl AttributeRules {
     /// Returns the rules for a class and key type. Fails with `AttributeValueInvalid` if either is unknown, and with
     /// `TemplateIncomplete` for a key without a key type.
     pub fn new(class: u64, key_type: Option<u64>) -> Result<AttributeRules> {
-        if let Some(table) = rows::of_class(class) {
+        if let Some(table) = rows::table_for_class(class) {
             return Ok(AttributeRules(table));
         }
         if !matches!(class, CKO_PUBLIC_KEY | CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
             return Err(Error::AttributeValueInvalid);
         }
         let key_type = key_type.ok_or(Error::TemplateIncomplete)?;
-        rows::of_key(class, key_type).map(AttributeRules).ok_or(Error::AttributeValueInvalid)
+        rows::table_for_key_type(class, key_type).map(AttributeRules).ok_or(Error::AttributeValueInvalid)
     }
 
     pub fn of(object: &Object) -> Result<AttributeRules> {
@@ -157,11 +161,11 @@ impl AttributeRules {
     /// Like [`read`], for an object that these rules apply to, and without copying the value.
     pub fn read_borrowed<'a>(&self, object: &'a Object, kind: AttributeType) -> Result<Cow<'a, Value>> {
         let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
-        if rule.has(HIDDEN) && object.is_hidden() {
+        if rule.has(SECRET_MATERIAL) && object.is_sensitive_or_unextractable() {
             return Err(Error::AttributeSensitive);
         }
         let default_value = || match kind {
-            CKA_CHECK_VALUE => check_value::default_for(object),
+            CKA_CHECK_VALUE => check_value::default_check_value(object),
             CKA_UNIQUE_ID => Value::Bytes(object.unique_id().into_owned()),
             _ => rule.default_value(),
         };
@@ -185,5 +189,6 @@ pub fn read(object: &Object, kind: AttributeType) -> Result<Value> {
 /// Whether an attribute of this object is key material (footnote 7), even if the object is neither sensitive nor
 /// unextractable.
 pub fn is_key_material(object: &Object, kind: AttributeType) -> bool {
-    AttributeRules::of(object).is_ok_and(|rules| rules.find(kind).is_some_and(|rule| rule.has(HIDDEN)))
+    AttributeRules::of(object)
+        .is_ok_and(|rules| rules.find(kind).is_some_and(|rule| rule.has(SECRET_MATERIAL)))
 }

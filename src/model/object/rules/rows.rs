@@ -1,13 +1,13 @@
 //! The attribute rules for each object class and key type, and the tables built from them.
 //!
 //! Where the standard says "token specific", the comment at the row gives the choice and its reason. To add a key type,
-//! add its rows, a line in `tables!`, and a line in [`of_key`].
+//! add its rows, a line in `tables!`, and a line in [`table_for_key_type`].
 
-use super::table::{Table, tables};
+use super::table::{RuleTable, tables};
 use super::{
-    AttributeRule, COMPUTED, ERASABLE, HIDDEN, MODIFIABLE, MODIFIABLE_ON_COPY, OFFICER_ONLY,
-    REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, SET_BY_MECHANISM, STAYS_FALSE, STAYS_TRUE, bytes, flag,
-    follows, number, unless,
+    AttributeRule, COMPUTED, ERASABLE, MODIFIABLE, MODIFIABLE_ON_COPY, OFFICER_ONLY, REQUIRED_ON_CREATE,
+    REQUIRED_ON_GENERATE, SECRET_MATERIAL, SET_BY_MECHANISM, STAYS_FALSE, STAYS_TRUE, bytes, flag, number,
+    rule_following_flag, rule_true_unless,
 };
 use crate::object::AttributeType;
 use crate::object::attribute::{
@@ -18,7 +18,7 @@ use crate::object::attribute::{
 use cryptoki_sys::*;
 
 /// The rule flags of a usage attribute such as CKA_SIGN.
-const USAGE_FLAGS: u32 = MODIFIABLE | MODIFIABLE_ON_COPY | super::USAGE;
+const USAGE_FLAGS: u32 = MODIFIABLE | MODIFIABLE_ON_COPY | super::IS_KEY_USAGE;
 
 /// Key wrapping usages. If a template requests one of them, usages such as sign and decrypt default to false instead of
 /// true, and must be requested explicitly.
@@ -28,7 +28,7 @@ const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 const KEY_MANAGEMENT_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
 /// The attribute rules that all objects share (PKCS#11 3.2 §4.3, §4.4).
-const STORAGE: &[AttributeRule] = &[
+const STORAGE_RULES: &[AttributeRule] = &[
     bytes(CKA_CLASS, REQUIRED_ON_CREATE),
     flag(CKA_TOKEN, false, MODIFIABLE_ON_COPY),
     flag(CKA_PRIVATE, false, MODIFIABLE_ON_COPY | STAYS_TRUE),
@@ -44,14 +44,14 @@ const STORAGE: &[AttributeRule] = &[
 ];
 
 /// Data objects (§4.5).
-const DATA: &[AttributeRule] = &[
+const DATA_RULES: &[AttributeRule] = &[
     bytes(CKA_APPLICATION, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_OBJECT_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_VALUE, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
 /// Certificates (§4.6). Subject, issuer and serial number are read from the certificate if they are not given.
-const CERTIFICATE: &[AttributeRule] = &[
+const CERTIFICATE_RULES: &[AttributeRule] = &[
     bytes(CKA_CERTIFICATE_TYPE, REQUIRED_ON_CREATE),
     flag(CKA_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | OFFICER_ONLY),
     number(CKA_CERTIFICATE_CATEGORY, CK_CERTIFICATE_CATEGORY_UNSPECIFIED, 0),
@@ -77,7 +77,7 @@ const CERTIFICATE: &[AttributeRule] = &[
 const TRUST_UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 
 /// Trust objects (§4.7). `object/trust.rs` has their other rules.
-const TRUST: &[AttributeRule] = &[
+const TRUST_RULES: &[AttributeRule] = &[
     bytes(CKA_ISSUER, REQUIRED_ON_CREATE),
     bytes(CKA_SERIAL_NUMBER, REQUIRED_ON_CREATE),
     bytes(CKA_HASH_OF_CERTIFICATE, 0),
@@ -92,10 +92,10 @@ const TRUST: &[AttributeRule] = &[
 ];
 
 /// The attribute rules for profile objects (PKCS#11 3.2 §4.14).
-const PROFILE: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
+const PROFILE_RULES: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
 
 /// Validation objects. Only the `fips` build has one (`token/objects/profile.rs`).
-const VALIDATION: &[AttributeRule] = &[
+const VALIDATION_RULES: &[AttributeRule] = &[
     bytes(CKA_VALIDATION_TYPE, 0),
     bytes(CKA_VALIDATION_VERSION, 0),
     bytes(CKA_VALIDATION_LEVEL, 0),
@@ -110,7 +110,7 @@ const VALIDATION: &[AttributeRule] = &[
 ];
 
 /// The attribute rules that all keys share (PKCS#11 3.2 §4.7).
-const KEY: &[AttributeRule] = &[
+const COMMON_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_KEY_TYPE, REQUIRED_ON_CREATE),
     bytes(CKA_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_START_DATE, MODIFIABLE | MODIFIABLE_ON_COPY),
@@ -130,7 +130,7 @@ const KEY: &[AttributeRule] = &[
 ];
 
 /// Public keys (§4.8). They verify and encrypt by default. Wrapping must be asked for.
-const PUBLIC_KEY: &[AttributeRule] = &[
+const PUBLIC_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_ENCRYPT, true, USAGE_FLAGS),
     flag(CKA_VERIFY, true, USAGE_FLAGS),
@@ -148,12 +148,12 @@ const PUBLIC_KEY: &[AttributeRule] = &[
 
 /// Private keys (§4.9). By default they are private, sensitive and non-extractable. CKA_SIGN_RECOVER defaults to false,
 /// because otherwise a key could still sign after its CKA_SIGN was cleared.
-const PRIVATE_KEY: &[AttributeRule] = &[
+const PRIVATE_KEY_RULES: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
-    unless(CKA_DECRYPT, WRAP_USAGES, USAGE_FLAGS),
-    unless(CKA_SIGN, WRAP_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_DECRYPT, WRAP_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_SIGN, WRAP_USAGES, USAGE_FLAGS),
     flag(CKA_SIGN_RECOVER, false, USAGE_FLAGS),
     flag(CKA_UNWRAP, false, USAGE_FLAGS),
     flag(CKA_DERIVE, false, USAGE_FLAGS),
@@ -174,13 +174,13 @@ const PRIVATE_KEY: &[AttributeRule] = &[
 
 /// Secret keys (§4.10). Like private keys, but encrypt, decrypt, sign and verify are all on by default; wrapping must
 /// be requested. A session key imported for derivation is readable by default (`template.rs`).
-const SECRET_KEY: &[AttributeRule] = &[
+const SECRET_KEY_RULES: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
     flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
-    unless(CKA_ENCRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
-    unless(CKA_DECRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
-    unless(CKA_SIGN, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
-    unless(CKA_VERIFY, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_ENCRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_DECRYPT, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_SIGN, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_VERIFY, KEY_MANAGEMENT_USAGES, USAGE_FLAGS),
     flag(CKA_WRAP, false, USAGE_FLAGS),
     flag(CKA_UNWRAP, false, USAGE_FLAGS),
     flag(CKA_DERIVE, false, USAGE_FLAGS),
@@ -193,7 +193,7 @@ const SECRET_KEY: &[AttributeRule] = &[
     bytes(CKA_WRAP_TEMPLATE, 0),
     bytes(CKA_UNWRAP_TEMPLATE, 0),
     bytes(CKA_DERIVE_TEMPLATE, 0),
-    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
     // The length of an imported key follows from its value. If it is given, it must agree.
     bytes(CKA_VALUE_LEN, 0),
     bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
@@ -201,55 +201,55 @@ const SECRET_KEY: &[AttributeRule] = &[
 
 /// RSA public keys (§6.1.2). CKA_VERIFY_RECOVER defaults to the value of CKA_VERIFY, because SunPKCS11 creates these
 /// keys without any usage attribute and then uses them for verify-recover (Cipher with a public key, NONEwithRSA).
-const RSA_PUBLIC: &[AttributeRule] = &[
+const RSA_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_MODULUS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_MODULUS_BITS, REQUIRED_ON_GENERATE),
     bytes(CKA_PUBLIC_EXPONENT, REQUIRED_ON_CREATE),
-    follows(CKA_VERIFY_RECOVER, CKA_VERIFY, USAGE_FLAGS),
+    rule_following_flag(CKA_VERIFY_RECOVER, CKA_VERIFY, USAGE_FLAGS),
 ];
 
 /// RSA private keys (§6.1.3). An import may leave out the primes if it has n, e and d.
-const RSA_PRIVATE: &[AttributeRule] = &[
+const RSA_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_MODULUS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_PUBLIC_EXPONENT, SET_BY_MECHANISM),
-    bytes(CKA_PRIVATE_EXPONENT, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_PRIME_1, SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_PRIME_2, SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_EXPONENT_1, SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_EXPONENT_2, SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_COEFFICIENT, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_PRIVATE_EXPONENT, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_PRIME_1, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_PRIME_2, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_EXPONENT_1, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_EXPONENT_2, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_COEFFICIENT, SET_BY_MECHANISM | SECRET_MATERIAL),
 ];
 
 /// Public keys of elliptic curves (§6.3.3). Such key pairs are for signatures and key agreement, not for
 /// encryption.
-const EC_PUBLIC: &[AttributeRule] = &[
+const EC_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_EC_PARAMS, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
     bytes(CKA_EC_POINT, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
 /// Additional rules for Edwards private keys (§6.3.5). These keys only sign, so CKA_DERIVE defaults to false.
-const EDWARDS_PRIVATE: &[AttributeRule] = &[flag(CKA_DERIVE, false, USAGE_FLAGS)];
+const EDWARDS_PRIVATE_RULES: &[AttributeRule] = &[flag(CKA_DERIVE, false, USAGE_FLAGS)];
 
 /// Additional rules for Montgomery keys (§6.3.7). These keys only perform key agreement, so signing and verifying
 /// default to false.
-const MONTGOMERY_PUBLIC: &[AttributeRule] = &[flag(CKA_VERIFY, false, USAGE_FLAGS)];
+const MONTGOMERY_PUBLIC_RULES: &[AttributeRule] = &[flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
-const MONTGOMERY_PRIVATE: &[AttributeRule] = &[flag(CKA_SIGN, false, USAGE_FLAGS)];
+const MONTGOMERY_PRIVATE_RULES: &[AttributeRule] = &[flag(CKA_SIGN, false, USAGE_FLAGS)];
 
 /// Private keys of elliptic curves (§6.3.4). SunPKCS11 and NSS generate ECDH keys without CKA_DERIVE, so it is true
 /// by default, unless the key unwraps others.
-const EC_PRIVATE: &[AttributeRule] = &[
+const EC_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_EC_PARAMS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
-    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
     // Not in the standard, but some clients send and read it on private keys, too.
     bytes(CKA_EC_POINT, SET_BY_MECHANISM),
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
-    unless(CKA_DERIVE, WRAP_USAGES, USAGE_FLAGS),
+    rule_true_unless(CKA_DERIVE, WRAP_USAGES, USAGE_FLAGS),
 ];
 
 /// Public keys of Diffie-Hellman (§6.4.2), for key agreement only.
-const DH_PUBLIC: &[AttributeRule] = &[
+const DH_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_PRIME, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
     bytes(CKA_BASE, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
@@ -258,10 +258,10 @@ const DH_PUBLIC: &[AttributeRule] = &[
 ];
 
 /// Private keys of Diffie-Hellman (§6.4.4). CKA_DERIVE is true by default, as for elliptic curves.
-const DH_PRIVATE: &[AttributeRule] = &[
+const DH_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_PRIME, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_BASE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
-    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
     bytes(CKA_VALUE_BITS, 0),
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
     flag(CKA_SIGN, false, USAGE_FLAGS),
@@ -270,7 +270,7 @@ const DH_PRIVATE: &[AttributeRule] = &[
 
 /// Rules for the public keys of algorithms that have a parameter set: ML-DSA (§6.67.3), ML-KEM (§6.68.3) and SLH-DSA
 /// (§6.69.3).
-const PARAMETER_SET_PUBLIC: &[AttributeRule] = &[
+const POST_QUANTUM_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | REQUIRED_ON_GENERATE),
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     flag(CKA_ENCRYPT, false, USAGE_FLAGS),
@@ -278,22 +278,22 @@ const PARAMETER_SET_PUBLIC: &[AttributeRule] = &[
 
 /// Private keys of ML-DSA and ML-KEM (§6.67.4, §6.68.4). An import needs the value, or the seed that it is computed
 /// from.
-const PARAMETER_SET_PRIVATE: &[AttributeRule] = &[
+const SEEDED_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
-    bytes(CKA_SEED, SET_BY_MECHANISM | HIDDEN),
-    bytes(CKA_VALUE, SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_SEED, SET_BY_MECHANISM | SECRET_MATERIAL),
+    bytes(CKA_VALUE, SET_BY_MECHANISM | SECRET_MATERIAL),
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
 ];
 
 /// Private keys of SLH-DSA (§6.69.4). They have a value and no seed.
-const SLH_DSA_PRIVATE: &[AttributeRule] = &[
+const SLH_DSA_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_PARAMETER_SET, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
-    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | HIDDEN),
+    bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
 ];
 
 /// Rules for HSS public keys (§6.65.2), which can only verify. The CKA_HSS_ attributes are parsed from CKA_VALUE.
-const HSS_PUBLIC: &[AttributeRule] = &[
+const HSS_PUBLIC_RULES: &[AttributeRule] = &[
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_HSS_LEVELS, COMPUTED),
     bytes(CKA_HSS_LMS_TYPE, COMPUTED),
@@ -302,14 +302,14 @@ const HSS_PUBLIC: &[AttributeRule] = &[
 ];
 
 /// ML-KEM keys are for encapsulation only, so that is their default.
-const ENCAPSULATING: &[AttributeRule] =
+const ML_KEM_PUBLIC_RULES: &[AttributeRule] =
     &[flag(CKA_ENCAPSULATE, true, USAGE_FLAGS), flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
-const DECAPSULATING: &[AttributeRule] =
+const ML_KEM_PRIVATE_RULES: &[AttributeRule] =
     &[flag(CKA_DECAPSULATE, true, USAGE_FLAGS), flag(CKA_SIGN, false, USAGE_FLAGS)];
 
 /// Generic secrets are for MACs and derivation.
-const GENERIC_SECRET: &[AttributeRule] =
+const GENERIC_SECRET_RULES: &[AttributeRule] =
     &[flag(CKA_ENCRYPT, false, USAGE_FLAGS), flag(CKA_DECRYPT, false, USAGE_FLAGS)];
 
 /// The key types for HMAC with one hash. They have the same rules as a generic secret.
@@ -333,35 +333,35 @@ pub const HMAC_KEY_TYPES: &[u64] = &[
 ];
 
 tables! {
-    DATA_OBJECT: DATA, STORAGE;
-    CERTIFICATE_OBJECT: CERTIFICATE, STORAGE;
-    TRUST_OBJECT: TRUST, STORAGE;
-    PROFILE_OBJECT: PROFILE, STORAGE;
-    VALIDATION_OBJECT: VALIDATION, STORAGE;
-    RSA_PUBLIC_KEY: RSA_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    RSA_PRIVATE_KEY: RSA_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    EC_PUBLIC_KEY: EC_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    EC_PRIVATE_KEY: EC_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    EDWARDS_PRIVATE_KEY: EDWARDS_PRIVATE, EC_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    MONTGOMERY_PUBLIC_KEY: MONTGOMERY_PUBLIC, EC_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    MONTGOMERY_PRIVATE_KEY: MONTGOMERY_PRIVATE, EC_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    DH_PUBLIC_KEY: DH_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    DH_PRIVATE_KEY: DH_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    PARAMETER_SET_PUBLIC_KEY: PARAMETER_SET_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    HSS_PUBLIC_KEY: HSS_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    ML_DSA_PRIVATE_KEY: PARAMETER_SET_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    SLH_DSA_PRIVATE_KEY: SLH_DSA_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    ML_KEM_PUBLIC_KEY: ENCAPSULATING, PARAMETER_SET_PUBLIC, PUBLIC_KEY, KEY, STORAGE;
-    ML_KEM_PRIVATE_KEY: DECAPSULATING, PARAMETER_SET_PRIVATE, PRIVATE_KEY, KEY, STORAGE;
-    AES_KEY: SECRET_KEY, KEY, STORAGE;
-    GENERIC_SECRET_KEY: GENERIC_SECRET, SECRET_KEY, KEY, STORAGE;
+    DATA_OBJECT: DATA_RULES, STORAGE_RULES;
+    CERTIFICATE_OBJECT: CERTIFICATE_RULES, STORAGE_RULES;
+    TRUST_OBJECT: TRUST_RULES, STORAGE_RULES;
+    PROFILE_OBJECT: PROFILE_RULES, STORAGE_RULES;
+    VALIDATION_OBJECT: VALIDATION_RULES, STORAGE_RULES;
+    RSA_PUBLIC_KEY: RSA_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    RSA_PRIVATE_KEY: RSA_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    EC_PUBLIC_KEY: EC_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    EC_PRIVATE_KEY: EC_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    EDWARDS_PRIVATE_KEY: EDWARDS_PRIVATE_RULES, EC_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    MONTGOMERY_PUBLIC_KEY: MONTGOMERY_PUBLIC_RULES, EC_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    MONTGOMERY_PRIVATE_KEY: MONTGOMERY_PRIVATE_RULES, EC_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    DH_PUBLIC_KEY: DH_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    DH_PRIVATE_KEY: DH_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    PARAMETER_SET_PUBLIC_KEY: POST_QUANTUM_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    HSS_PUBLIC_KEY: HSS_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    ML_DSA_PRIVATE_KEY: SEEDED_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    SLH_DSA_PRIVATE_KEY: SLH_DSA_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    ML_KEM_PUBLIC_KEY: ML_KEM_PUBLIC_RULES, POST_QUANTUM_PUBLIC_RULES, PUBLIC_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    ML_KEM_PRIVATE_KEY: ML_KEM_PRIVATE_RULES, SEEDED_PRIVATE_RULES, PRIVATE_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    AES_KEY: SECRET_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
+    GENERIC_SECRET_KEY: GENERIC_SECRET_RULES, SECRET_KEY_RULES, COMMON_KEY_RULES, STORAGE_RULES;
 }
 
 /// Returns the rule table for an object class that is not a key class.
 ///
 /// CKO_HW_FEATURE is not supported, because the token uses the host's clock. CKO_MECHANISM is not needed, because every
 /// parameter set is supported. CKO_DOMAIN_PARAMETERS and CKO_OTP_KEY belong to unsupported mechanisms.
-pub(super) fn of_class(class: u64) -> Option<&'static Table> {
+pub(super) fn table_for_class(class: u64) -> Option<&'static RuleTable> {
     match class {
         CKO_DATA => Some(&DATA_OBJECT),
         CKO_CERTIFICATE => Some(&CERTIFICATE_OBJECT),
@@ -373,7 +373,7 @@ pub(super) fn of_class(class: u64) -> Option<&'static Table> {
 }
 
 /// Returns the table of a key, or `None` for an unsupported key type.
-pub(super) fn of_key(class: u64, key_type: u64) -> Option<&'static Table> {
+pub(super) fn table_for_key_type(class: u64, key_type: u64) -> Option<&'static RuleTable> {
     match (class, key_type) {
         (CKO_PUBLIC_KEY, CKK_RSA) => Some(&RSA_PUBLIC_KEY),
         (CKO_PRIVATE_KEY, CKK_RSA) => Some(&RSA_PRIVATE_KEY),

@@ -6,7 +6,7 @@ use crate::object::AttributeType;
 /// The rules of a class and key type, sorted by attribute and without duplicates, plus precomputed defaults for new
 /// objects.
 #[derive(Debug)]
-pub struct Table {
+pub struct RuleTable {
     pub rows: &'static [AttributeRule],
     /// Two bit masks (see `attribute::bit`): the CK_BBOOL attributes that have a fixed default, and those whose
     /// default is true.
@@ -84,7 +84,7 @@ const fn needs_evaluation(rule: &AttributeRule) -> bool {
     !plain || rule.has(REQUIRED_ON_CREATE) || rule.has(REQUIRED_ON_GENERATE)
 }
 
-pub const fn count_more(rows: &[AttributeRule]) -> usize {
+pub const fn count_evaluated_rules(rows: &[AttributeRule]) -> usize {
     let (mut row, mut count) = (0, 0);
     while row < rows.len() {
         count += needs_evaluation(&rows[row]) as usize;
@@ -93,7 +93,7 @@ pub const fn count_more(rows: &[AttributeRule]) -> usize {
     count
 }
 
-pub const fn more<const COUNT: usize>(rows: &[AttributeRule]) -> [AttributeRule; COUNT] {
+pub const fn collect_evaluated_rules<const COUNT: usize>(rows: &[AttributeRule]) -> [AttributeRule; COUNT] {
     let mut table = [bytes(0, 0); COUNT];
     let (mut row, mut count) = (0, 0);
     while row < rows.len() {
@@ -121,11 +121,11 @@ pub const fn flags(rows: &[AttributeRule]) -> (u32, u32) {
 
 macro_rules! tables {
     ($($name:ident: $($part:ident),+;)*) => {
-        $(static $name: Table = {
-            use $crate::object::rules::table::{count, count_more, flags, merge, more};
+        $(static $name: RuleTable = {
+            use $crate::object::rules::table::{count, count_evaluated_rules, flags, merge, collect_evaluated_rules};
             const ROWS: [AttributeRule; count(&[$($part),+])] = merge(&[$($part),+]);
-            const MORE: [AttributeRule; count_more(&ROWS)] = more(&ROWS);
-            Table { rows: &ROWS, flags: flags(&ROWS), evaluated_rows: &MORE }
+            const MORE: [AttributeRule; count_evaluated_rules(&ROWS)] = collect_evaluated_rules(&ROWS);
+            RuleTable { rows: &ROWS, flags: flags(&ROWS), evaluated_rows: &MORE }
         };)*
     };
 }

@@ -47,7 +47,7 @@ fn rules_are_sorted_and_name_known_attributes() {
             );
             // Key material must be held as a secret, and can never be changed.
             assert!(
-                !rule.has(HIDDEN)
+                !rule.has(SECRET_MATERIAL)
                     || shape == AttributeShape::Secret && !rule.has(MODIFIABLE | MODIFIABLE_ON_COPY),
                 "{context}"
             );
@@ -115,7 +115,7 @@ fn defaults_match_client_expectations() {
 fn only_secret_key_components_are_protected_from_reading() {
     let hidden = |class, key_type| {
         let rules = AttributeRules::new(class, key_type).unwrap();
-        rules.iter().filter(|rule| rule.has(HIDDEN)).map(|rule| rule.kind).collect::<Vec<_>>()
+        rules.iter().filter(|rule| rule.has(SECRET_MATERIAL)).map(|rule| rule.kind).collect::<Vec<_>>()
     };
     let rsa =
         [CKA_PRIVATE_EXPONENT, CKA_PRIME_1, CKA_PRIME_2, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_COEFFICIENT];

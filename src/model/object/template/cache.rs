@@ -16,20 +16,22 @@ pub struct CacheKey {
     pub template: Template,
 }
 
-const CACHE_SIZE: usize = 4;
+const TEMPLATE_CACHE_SIZE: usize = 4;
 
 struct TemplateCache {
-    validated_templates: [Option<(CacheKey, Object)>; CACHE_SIZE],
+    validated_templates: [Option<(CacheKey, Object)>; TEMPLATE_CACHE_SIZE],
     next_eviction_index: usize,
 }
 
 /// Only ever accessed with `try_lock`, because a forked child may inherit it locked forever.
-static CACHE: Mutex<TemplateCache> =
-    Mutex::new(TemplateCache { validated_templates: [const { None }; CACHE_SIZE], next_eviction_index: 0 });
+static TEMPLATE_CACHE: Mutex<TemplateCache> = Mutex::new(TemplateCache {
+    validated_templates: [const { None }; TEMPLATE_CACHE_SIZE],
+    next_eviction_index: 0,
+});
 
 /// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
 pub fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
-    let Ok(recent) = CACHE.try_lock() else { return Err(cache_key) };
+    let Ok(recent) = TEMPLATE_CACHE.try_lock() else { return Err(cache_key) };
     match recent.validated_templates.iter().flatten().find(|(before, _)| *before == cache_key) {
         Some((_, object)) => Ok(ObjectBuilder {
             object: object.clone_into_buffer(cache_key.template),
@@ -46,10 +48,10 @@ pub fn is_cacheable(template: &Template) -> bool {
 
 pub fn insert(cache_key: CacheKey, builder: &ObjectBuilder) {
     if builder.object.class() == CKO_SECRET_KEY
-        && let Ok(mut recent) = CACHE.try_lock()
+        && let Ok(mut recent) = TEMPLATE_CACHE.try_lock()
     {
         let index = recent.next_eviction_index;
         recent.validated_templates[index] = Some((cache_key, builder.object.clone()));
-        recent.next_eviction_index = (index + 1) % CACHE_SIZE;
+        recent.next_eviction_index = (index + 1) % TEMPLATE_CACHE_SIZE;
     }
 }

@@ -149,7 +149,7 @@ fn required_attributes_are_necessary_and_sufficient() {
         let object = create(template.clone()).unwrap_or_else(|e| panic!("{class} {key_type:?}: {e}"));
         for kind in valid_attributes(class, key_type) {
             let result = rules::read(&object, kind);
-            let hidden = AttributeRules::of(&object).unwrap().find(kind).unwrap().has(rules::HIDDEN);
+            let hidden = AttributeRules::of(&object).unwrap().find(kind).unwrap().has(rules::SECRET_MATERIAL);
             let expected = if hidden { Some(Error::AttributeSensitive) } else { None };
             assert_eq!(result.err(), expected, "{class} {key_type:?} {}", attribute_label(kind));
         }
@@ -167,7 +167,7 @@ fn required_attributes_are_necessary_and_sufficient() {
 }
 
 /// Returns an arbitrary value of the right data type for an attribute.
-fn some_value(kind: AttributeType) -> Value {
+fn sample_value_for(kind: AttributeType) -> Value {
     use super::super::AttributeShape;
     match attribute::shape(kind).unwrap() {
         AttributeShape::Bool => Value::Bool(true),
@@ -191,7 +191,7 @@ fn caller_cannot_set_computed_attributes() {
             template.iter().filter(|(kind, _)| matches!(*kind, CKA_CLASS | CKA_KEY_TYPE)).cloned().collect();
         for rule in AttributeRules::new(class, key_type).unwrap().iter() {
             let context = format!("{class} {key_type:?} {}", attribute_label(rule.kind));
-            let extra = (rule.kind, some_value(rule.kind));
+            let extra = (rule.kind, sample_value_for(rule.kind));
             if rule.has(rules::COMPUTED) {
                 computed += 1;
                 let mut more = template.clone();
@@ -229,10 +229,10 @@ fn key_material_is_immutable() {
         }
         let object = create(template.clone()).unwrap();
         for rule in AttributeRules::new(class, key_type).unwrap().iter() {
-            if rule.has(rules::REQUIRED_ON_CREATE | rules::SET_BY_MECHANISM | rules::HIDDEN) {
+            if rule.has(rules::REQUIRED_ON_CREATE | rules::SET_BY_MECHANISM | rules::SECRET_MATERIAL) {
                 for change in [modify, copy] {
                     let result =
-                        change(&object, vec![(rule.kind, some_value(rule.kind))], CallerRole::Officer);
+                        change(&object, vec![(rule.kind, sample_value_for(rule.kind))], CallerRole::Officer);
                     assert_eq!(
                         result.err(),
                         Some(Error::AttributeReadOnly),
@@ -395,7 +395,7 @@ mod never_weaker {
     use super::*;
     use proptest::prelude::*;
 
-    const FLAGS: [AttributeType; 12] = [
+    const TESTED_FLAGS: [AttributeType; 12] = [
         CKA_TOKEN,
         CKA_PRIVATE,
         CKA_MODIFIABLE,
@@ -410,8 +410,8 @@ mod never_weaker {
         CKA_TRUSTED,
     ];
 
-    fn flags() -> impl Strategy<Value = Template> {
-        let some = proptest::sample::subsequence(FLAGS.to_vec(), 0..=5);
+    fn random_flag_templates() -> impl Strategy<Value = Template> {
+        let some = proptest::sample::subsequence(TESTED_FLAGS.to_vec(), 0..=5);
         (some, any::<u16>()).prop_map(|(kinds, bits)| {
             let value = |index: usize| Value::Bool(bits >> index & 1 == 1);
             kinds.into_iter().enumerate().map(|(index, kind)| (kind, value(index))).collect()
@@ -419,7 +419,7 @@ mod never_weaker {
     }
 
     /// Checks that an object which a user modified or copied is at least as well protected as the original.
-    fn check(before: &Object, after: &Object) -> std::result::Result<(), TestCaseError> {
+    fn assert_not_weakened(before: &Object, after: &Object) -> std::result::Result<(), TestCaseError> {
         for kind in [CKA_PRIVATE, CKA_SENSITIVE, CKA_WRAP_WITH_TRUSTED, CKA_TRUSTED] {
             prop_assert!(!before.flag(kind) || after.flag(kind), "{}", attribute_label(kind));
         }
@@ -450,9 +450,9 @@ mod never_weaker {
     proptest! {
         #[test]
         fn user_changes_never_weaken_protection(
-            first in flags(),
+            first in random_flag_templates(),
             trusted in any::<bool>(),
-            steps in prop::collection::vec((any::<bool>(), flags()), 1..12),
+            steps in prop::collection::vec((any::<bool>(), random_flag_templates()), 1..12),
         ) {
             let mut template = secret(first);
             template.retain(|(kind, _)| *kind != CKA_TRUSTED);
@@ -462,7 +462,7 @@ mod never_weaker {
             for (by_copy, changes) in steps {
                 let change = if by_copy { copy } else { modify };
                 if let Ok(next) = change(&object, changes, CallerRole::User) {
-                    check(&object, &next)?;
+                    assert_not_weakened(&object, &next)?;
                     object = next;
                 }
             }

@@ -11,56 +11,56 @@ use strongroom_model::mechanism::{Params, find};
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Role;
 
-const OFFICER: &[u8] = b"officer-1";
-const PIN: &[u8] = b"pw-user";
+const OFFICER_PIN: &[u8] = b"officer-1";
+const USER_PIN: &[u8] = b"pw-user";
 
 /// Creates a host in a temporary directory, with an initialised token and one user.
-fn host() -> (tempfile::TempDir, ApplicationHost) {
+fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
     let directory = tempfile::tempdir().unwrap();
-    let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
-    let initializer = initialized_application(&host);
-    let refused = initializer.run(|| Library::current().unwrap().init_token(0, OFFICER, "a client's"));
+    let create_initialized_host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
+    let initializer = initialized_application(&create_initialized_host);
+    let refused = initializer.run(|| Library::current().unwrap().init_token(0, OFFICER_PIN, "a client's"));
     assert_eq!(refused, Err(Error::ActionProhibited));
     initializer.mark_privileged();
     initializer.run(|| {
         let library = Library::current().unwrap();
-        library.init_token(0, OFFICER, "shared").unwrap();
+        library.init_token(0, OFFICER_PIN, "shared").unwrap();
         let session = library.open_session(0, true).unwrap();
-        library.login(session, CKU_SO, None, OFFICER).unwrap();
-        library.init_pin(session, PIN).unwrap();
+        library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
+        library.init_pin(session, USER_PIN).unwrap();
     });
     drop(initializer);
-    (directory, host)
+    (directory, create_initialized_host)
 }
 
 fn initialized_application(host: &ApplicationHost) -> Application<'_> {
-    let application = host.application().unwrap();
+    let application = host.create_application().unwrap();
     application.initialize().unwrap();
     application
 }
 
 /// Runs `f` in the context of an application.
-fn call<T>(application: &Application<'_>, f: impl FnOnce(&'static Library) -> T) -> T {
+fn call_as_application<T>(application: &Application<'_>, f: impl FnOnce(&'static Library) -> T) -> T {
     application.run(|| f(Library::current().unwrap()))
 }
 
-fn session(application: &Application<'_>) -> u64 {
-    call(application, |library| library.open_session(0, true).unwrap())
+fn open_session(application: &Application<'_>) -> u64 {
+    call_as_application(application, |library| library.open_session(0, true).unwrap())
 }
 
 fn log_in(application: &Application<'_>, session: u64) {
-    call(application, |library| library.login(session, CKU_USER, None, PIN).unwrap());
+    call_as_application(application, |library| library.login(session, CKU_USER, None, USER_PIN).unwrap());
 }
 
-fn new_key(application: &Application<'_>, session: u64, more: Template) -> Result<u64> {
+fn generate_aes_key(application: &Application<'_>, session: u64, more: Template) -> Result<u64> {
     let template = [vec![(CKA_VALUE_LEN, Value::Ulong(32))], more].concat();
     let row = find(CKM_AES_KEY_GEN).unwrap();
-    call(application, |library| library.generate_key(session, row, Params::None, template))
+    call_as_application(application, |library| library.generate_key(session, row, Params::None, template))
 }
 
 fn find_secret_keys(application: &Application<'_>, session: u64) -> Vec<u64> {
     let secret = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
-    call(application, |library| {
+    call_as_application(application, |library| {
         library.find_init(session, secret).unwrap();
         let found = library.find(session, 100).unwrap();
         library.find_final(session).unwrap();
@@ -68,9 +68,9 @@ fn find_secret_keys(application: &Application<'_>, session: u64) -> Vec<u64> {
     })
 }
 
-fn can_encrypt(application: &Application<'_>, session: u64, key: u64) -> Result<()> {
+fn try_start_encryption(application: &Application<'_>, session: u64, key: u64) -> Result<()> {
     let row = find(CKM_AES_ECB).unwrap();
-    call(application, |library| {
+    call_as_application(application, |library| {
         library.start(session, Purpose::Encrypt, row, &mut Params::None, Some(key))?;
         library.stop(session, Purpose::Encrypt)
     })
@@ -78,70 +78,74 @@ fn can_encrypt(application: &Application<'_>, session: u64, key: u64) -> Result<
 
 #[test]
 fn logins_sessions_and_session_objects_are_isolated() {
-    let (_directory, host) = host();
+    let (_directory, host) = create_initialized_host();
     let (first, second) = (initialized_application(&host), initialized_application(&host));
-    let (one, other) = (session(&first), session(&second));
+    let (one, other) = (open_session(&first), open_session(&second));
     log_in(&first, one);
-    let logged_in = |application| call(application, |library| library.current_login(0).unwrap().is_some());
+    let logged_in =
+        |application| call_as_application(application, |library| library.current_login(0).unwrap().is_some());
     assert!(logged_in(&first) && !logged_in(&second));
 
-    let key = new_key(&first, one, vec![]).unwrap();
+    let key = generate_aes_key(&first, one, vec![]).unwrap();
     assert_eq!(find_secret_keys(&first, one), [key]);
-    assert_eq!(new_key(&second, other, vec![]).err(), Some(Error::UserNotLoggedIn));
+    assert_eq!(generate_aes_key(&second, other, vec![]).err(), Some(Error::UserNotLoggedIn));
     log_in(&second, other);
     assert!(find_secret_keys(&second, other).is_empty(), "the same user, and still another's session object");
-    assert_eq!(can_encrypt(&second, other, key).err(), Some(Error::KeyHandleInvalid));
+    assert_eq!(try_start_encryption(&second, other, key).err(), Some(Error::KeyHandleInvalid));
     // A session handle that only the first application has.
-    let more = session(&first);
-    assert_eq!(can_encrypt(&second, more, key).err(), Some(Error::SessionHandleInvalid));
+    let more = open_session(&first);
+    assert_eq!(try_start_encryption(&second, more, key).err(), Some(Error::SessionHandleInvalid));
 
-    let own = new_key(&second, other, vec![]).unwrap();
-    let generation = || second.library.slots.read()[0].token.generation();
+    let own = generate_aes_key(&second, other, vec![]).unwrap();
+    let generation = || second.library.slots.read()[0].token.key_cache_generation();
     let before = generation();
-    call(&first, |library| library.logout(one).unwrap());
-    assert_eq!(can_encrypt(&first, one, key).err(), Some(Error::KeyHandleInvalid));
-    assert_eq!((can_encrypt(&second, other, own), generation()), (Ok(()), before));
+    call_as_application(&first, |library| library.logout(one).unwrap());
+    assert_eq!(try_start_encryption(&first, one, key).err(), Some(Error::KeyHandleInvalid));
+    assert_eq!((try_start_encryption(&second, other, own), generation()), (Ok(()), before));
 
-    call(&first, |library| library.close_all_sessions(0).unwrap());
-    assert_eq!(can_encrypt(&second, other, own), Ok(()));
+    call_as_application(&first, |library| library.close_all_sessions(0).unwrap());
+    assert_eq!(try_start_encryption(&second, other, own), Ok(()));
     drop(first);
-    assert_eq!(can_encrypt(&second, other, own), Ok(()));
+    assert_eq!(try_start_encryption(&second, other, own), Ok(()));
 }
 
 #[test]
 fn token_objects_are_shared_between_applications() {
-    let (_directory, host) = host();
+    let (_directory, host) = create_initialized_host();
     let (first, second) = (initialized_application(&host), initialized_application(&host));
-    let (one, other) = (session(&first), session(&second));
+    let (one, other) = (open_session(&first), open_session(&second));
     log_in(&first, one);
     log_in(&second, other);
-    let key = new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
+    let key = generate_aes_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
     let seen = find_secret_keys(&second, other);
-    assert_eq!((seen.len(), can_encrypt(&second, other, seen[0])), (1, Ok(())));
-    call(&first, |library| library.destroy_object(one, key).unwrap());
+    assert_eq!((seen.len(), try_start_encryption(&second, other, seen[0])), (1, Ok(())));
+    call_as_application(&first, |library| library.destroy_object(one, key).unwrap());
     assert!(find_secret_keys(&second, other).is_empty());
-    assert_eq!(can_encrypt(&second, other, seen[0]).err(), Some(Error::KeyHandleInvalid));
+    assert_eq!(try_start_encryption(&second, other, seen[0]).err(), Some(Error::KeyHandleInvalid));
 
     // The token is reinitialised while the second application is using it.
     first.mark_privileged();
-    new_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
+    generate_aes_key(&first, one, vec![(CKA_TOKEN, Value::Bool(true))]).unwrap();
     let old = find_secret_keys(&second, other)[0];
-    call(&first, |library| {
+    call_as_application(&first, |library| {
         library.close_all_sessions(0).unwrap();
-        library.init_token(0, OFFICER, "new").unwrap();
+        library.init_token(0, OFFICER_PIN, "new").unwrap();
     });
     assert!(find_secret_keys(&second, other).is_empty());
-    assert!(can_encrypt(&second, other, old).is_err());
-    assert!(call(&second, |library| library.current_login(0).unwrap()).is_none(), "the user is gone");
+    assert!(try_start_encryption(&second, other, old).is_err());
+    assert!(
+        call_as_application(&second, |library| library.current_login(0).unwrap()).is_none(),
+        "the user is gone"
+    );
 }
 
 #[test]
 fn saved_state_is_bound_to_its_application() {
-    let (_directory, host) = host();
+    let (_directory, host) = create_initialized_host();
     let (first, second) = (initialized_application(&host), initialized_application(&host));
-    let (one, other) = (session(&first), session(&second));
+    let (one, other) = (open_session(&first), open_session(&second));
     let mut state_bytes = [0; 1024];
-    let saved = call(&first, |library| {
+    let saved = call_as_application(&first, |library| {
         let digest = find(CKM_SHA256).unwrap();
         library.start(one, Purpose::Digest, digest, &mut Params::None, None).unwrap();
         let mut output = OperationOutput { buffer: Some(&mut state_bytes), length: 0 };
@@ -149,7 +153,9 @@ fn saved_state_is_bound_to_its_application() {
         output.length
     });
     let restore = |application, session| {
-        call(application, |library: &Library| library.restore_state(session, &state_bytes[..saved], 0, 0))
+        call_as_application(application, |library: &Library| {
+            library.restore_state(session, &state_bytes[..saved], 0, 0)
+        })
     };
     assert_eq!(restore(&second, other).err(), Some(Error::SavedStateInvalid));
     assert_eq!(restore(&first, one), Ok(()));
@@ -157,34 +163,34 @@ fn saved_state_is_bound_to_its_application() {
 
 #[test]
 fn library_is_reset_and_reused_after_application_ends() {
-    let (_directory, host) = host();
+    let (_directory, host) = create_initialized_host();
     let first = initialized_application(&host);
-    let one = session(&first);
+    let one = open_session(&first);
     log_in(&first, one);
-    let key = new_key(&first, one, vec![]).unwrap();
+    let key = generate_aes_key(&first, one, vec![]).unwrap();
     let library = std::ptr::from_ref(first.library);
     drop(first);
-    let second = host.application().unwrap();
+    let second = host.create_application().unwrap();
     assert!(std::ptr::eq(second.library, library));
     assert_eq!(second.run(|| Library::current().err()), Some(Error::CryptokiNotInitialized));
     second.initialize().unwrap();
     assert_eq!(second.initialize().err(), Some(Error::CryptokiAlreadyInitialized));
-    assert_eq!(can_encrypt(&second, one, key).err(), Some(Error::SessionHandleInvalid));
-    let other = session(&second);
+    assert_eq!(try_start_encryption(&second, one, key).err(), Some(Error::SessionHandleInvalid));
+    let other = open_session(&second);
     assert!(find_secret_keys(&second, other).is_empty());
-    assert!(call(&second, |library| library.current_login(0).unwrap()).is_none());
+    assert!(call_as_application(&second, |library| library.current_login(0).unwrap()).is_none());
     log_in(&second, other);
-    assert_ne!(new_key(&second, other, vec![]), Ok(key), "an old handle never becomes another key");
+    assert_ne!(generate_aes_key(&second, other, vec![]), Ok(key), "an old handle never becomes another key");
     assert!(size_of::<Library>() < 1024, "a thousand clients have one each");
 }
 
 /// Threat model, "The service": the program's account, without a PIN
 #[test]
 fn application_can_log_in_only_as_permitted_users() {
-    let (_directory, host) = host();
+    let (_directory, host) = create_initialized_host();
     let officer = initialized_application(&host);
-    let here = session(&officer);
-    call(&officer, |library| library.login(here, CKU_SO, None, OFFICER).unwrap());
+    let here = open_session(&officer);
+    call_as_application(&officer, |library| library.login(here, CKU_SO, None, OFFICER_PIN).unwrap());
     officer.run(|| {
         let library = Library::current().unwrap();
         let (token, login) = (library.token(0).unwrap(), library.current_login(0).unwrap());
@@ -193,15 +199,16 @@ fn application_can_log_in_only_as_permitted_users() {
     });
     let client = initialized_application(&host);
     client.restrict_to_users(&["web".into()]);
-    let there = session(&client);
-    let log_in = |name, pin: &[u8]| call(&client, |library| library.login(there, CKU_USER, name, pin));
+    let there = open_session(&client);
+    let log_in =
+        |name, pin: &[u8]| call_as_application(&client, |library| library.login(there, CKU_USER, name, pin));
     for _ in 0..6 {
         assert_eq!(log_in(None, b"user:wrong"), Err(Error::PinIncorrect));
         assert_eq!(log_in(Some("user"), b"wrong"), Err(Error::ActionProhibited));
-        assert_eq!(log_in(Some("user"), PIN), Err(Error::ActionProhibited));
+        assert_eq!(log_in(Some("user"), USER_PIN), Err(Error::ActionProhibited));
     }
     assert_eq!(
-        log_in(None, PIN),
+        log_in(None, USER_PIN),
         Err(Error::PinIncorrect),
         "a PIN without a name is the client's own user's"
     );
@@ -209,18 +216,18 @@ fn application_can_log_in_only_as_permitted_users() {
     // No user was locked out, and the next application is unrestricted again.
     drop(client);
     let next = initialized_application(&host);
-    let session = session(&next);
-    call(&next, |library| library.login(session, CKU_USER, None, PIN).unwrap());
+    let session = open_session(&next);
+    call_as_application(&next, |library| library.login(session, CKU_USER, None, USER_PIN).unwrap());
 }
 
 /// A privileged client that connects and never initialises must not pass its privileges to the next application.
 #[test]
 fn reused_library_does_not_inherit_privileges() {
-    let (_directory, host) = host();
-    let privileged = host.application().unwrap();
+    let (_directory, host) = create_initialized_host();
+    let privileged = host.create_application().unwrap();
     privileged.mark_privileged();
     drop(privileged);
     let next = initialized_application(&host);
-    let made = call(&next, |library| library.init_token(0, OFFICER, "mine"));
+    let made = call_as_application(&next, |library| library.init_token(0, OFFICER_PIN, "mine"));
     assert_eq!(made, Err(Error::ActionProhibited));
 }

@@ -6,14 +6,14 @@ use crate::token::{Access, AuditFilter, Token};
 use strongroom_model::config::SlotConfig;
 
 const OFFICER_PIN: &[u8] = b"officer-1";
-const PIN: &[u8] = b"pw-user";
+const USER_PIN: &[u8] = b"pw-user";
 
 /// Counts the user's logins and logouts in the audit log, including aggregated ones.
-fn audited_logins_and_logouts(token: &Token) -> (u64, u64) {
+fn count_audited_logins_and_logouts(token: &Token) -> (u64, u64) {
     // Repeated logins are counted in memory, and written together with the next entry.
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).expect("officer");
     let access = Access { login: Some(&officer), write: true, session: 0 };
-    token.audit_checkpoint(access).expect("checkpoint");
+    token.create_audit_checkpoint(access).expect("checkpoint");
     let user = token.resolve_audit_user(access, "user").expect("the user");
     let wanted = AuditFilter { user: Some(user), ..AuditFilter::default() };
     let (mut logins, mut logouts) = (0, 0);
@@ -25,7 +25,7 @@ fn audited_logins_and_logouts(token: &Token) -> (u64, u64) {
         }
         true
     };
-    token.audit_lines(access, 1, visit).expect("log");
+    token.read_audit_log(access, 1, visit).expect("log");
     (logins, logouts)
 }
 
@@ -34,29 +34,29 @@ fn login_fails_if_state_changes_during_password_check() {
     let directory = tempfile::tempdir().unwrap();
     // Avoid the global library: application tests run in parallel, and their calls would go to it.
     let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
-    let application = host.application().unwrap();
+    let application = host.create_application().unwrap();
     application.initialize().unwrap();
     let library = application.library();
     let token = library.token(0).unwrap();
     token.initialize(OFFICER_PIN, "test").unwrap();
     let session = library.open_session(0, true).unwrap();
     library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
-    library.init_pin(session, PIN).unwrap();
+    library.init_pin(session, USER_PIN).unwrap();
     library.logout(session).unwrap();
     let now = |handle| library.session(handle).unwrap();
     let logged_in = || library.current_login(0).unwrap();
 
     // Another login completes during the password check: first a login with the same role, then one with a different
     // role.
-    let authenticate = || token.log_in(Role::User, None, PIN);
-    let late = library.log_in(now(session), Role::User, || {
-        library.login(session, CKU_USER, None, PIN).unwrap();
+    let authenticate = || token.log_in(Role::User, None, USER_PIN);
+    let late = library.authenticate_and_set_login(now(session), Role::User, || {
+        library.login(session, CKU_USER, None, USER_PIN).unwrap();
         authenticate()
     });
     assert_eq!(late.err(), Some(Error::UserAlreadyLoggedIn));
     assert!(logged_in().is_some());
     library.logout(session).unwrap();
-    let late = library.log_in(now(session), Role::User, || {
+    let late = library.authenticate_and_set_login(now(session), Role::User, || {
         let login = authenticate();
         library.login(session, CKU_SO, None, OFFICER_PIN).unwrap();
         login
@@ -70,7 +70,7 @@ fn login_fails_if_state_changes_during_password_check() {
     for others in 0..2 {
         let closing = library.open_session(0, true).unwrap();
         (0..others).for_each(|_| assert!(library.open_session(0, true).is_ok()));
-        let late = library.log_in(now(closing), Role::User, || {
+        let late = library.authenticate_and_set_login(now(closing), Role::User, || {
             let login = authenticate();
             library.close_session(closing).unwrap();
             login
@@ -83,7 +83,7 @@ fn login_fails_if_state_changes_during_password_check() {
     // A read-only session is opened while an officer's password is checked.
     let session = library.open_session(0, true).unwrap();
     let mut reader = None;
-    let late = library.log_in(now(session), Role::Officer, || {
+    let late = library.authenticate_and_set_login(now(session), Role::Officer, || {
         reader = Some(library.open_session(0, false).unwrap());
         token.log_in(Role::Officer, None, OFFICER_PIN)
     });
@@ -93,8 +93,8 @@ fn login_fails_if_state_changes_during_password_check() {
 
     // After a logged-in user is deleted, the stale login must not block a new login. The cleanup of stale logins must
     // not end a valid login.
-    library.login(session, CKU_USER, None, PIN).unwrap();
-    assert!(!library.log_out_where(now(session), Login::has_ended), "the user still exists");
+    library.login(session, CKU_USER, None, USER_PIN).unwrap();
+    assert!(!library.log_out_if(now(session), Login::has_ended), "the user still exists");
     assert!(logged_in().is_some());
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let access = Access { login: Some(&officer), write: true, session: 0 };
@@ -105,6 +105,6 @@ fn login_fails_if_state_changes_during_password_check() {
     library.logout(session).unwrap();
     assert_eq!(library.logout(session).err(), Some(Error::UserNotLoggedIn));
 
-    let (logins, logouts) = audited_logins_and_logouts(token);
+    let (logins, logouts) = count_audited_logins_and_logouts(token);
     assert_eq!((logins, logouts), (6, 6), "each one that the log tells of ends in it");
 }

@@ -5,19 +5,19 @@ use super::*;
 
 const PAGE_SIZE: usize = 4096;
 
-fn long_text(text: &str) -> String {
+fn repeat_text(text: &str) -> String {
     text.repeat(60)
 }
 
 /// Returns the file's bytes after a full checkpoint.
-fn checkpointed_file_bytes(config: &SlotConfig, store: &Store) -> Vec<u8> {
+fn checkpoint_and_read_file(config: &SlotConfig, store: &Store) -> Vec<u8> {
     store.close_for_fork();
-    raw_connection(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+    open_raw_connection(config).query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     std::fs::read(&config.path).unwrap()
 }
 
 /// Writes `bytes` as a token file in a new directory, with the seal key of `config`.
-fn copy_of(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig) {
+fn write_token_file_copy(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig) {
     let directory = tempfile::tempdir().unwrap();
     let mut copy = config.clone();
     copy.path = directory.path().join("token.db");
@@ -30,7 +30,7 @@ type ExpectedContents = Vec<(u8, Option<String>)>;
 
 /// Asserts that every read either returns the expected content or fails, and that `verify` reports a fault if any read
 /// failed. Returns whether tampering was detected.
-fn assert_never_altered(config: &SlotConfig, expected: &ExpectedContents, what: &str) -> bool {
+fn assert_reads_are_correct_or_fail(config: &SlotConfig, expected: &ExpectedContents, what: &str) -> bool {
     let Ok(store) = Store::open(config) else { return true };
     let mut refused = false;
     for (id, wanted) in expected {
@@ -59,22 +59,22 @@ fn assert_never_altered(config: &SlotConfig, expected: &ExpectedContents, what: 
 
 #[test]
 fn rolled_back_pages_never_yield_stale_records() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     for id in 1..=24 {
-        put(&store, id, 1, &long_text(&format!("old text {id} "))).unwrap();
+        put_text_record(&store, id, 1, &repeat_text(&format!("old text {id} "))).unwrap();
     }
-    let older = checkpointed_file_bytes(&config, &store);
+    let older = checkpoint_and_read_file(&config, &store);
     let mut expected: ExpectedContents =
-        (1..=25).map(|id| (id, Some(long_text(&format!("old text {id} "))))).collect();
+        (1..=25).map(|id| (id, Some(repeat_text(&format!("old text {id} "))))).collect();
     for id in [2, 9, 17] {
-        let changed = long_text(&format!("new text {id} "));
-        put(&store, id, 2, &changed).unwrap();
+        let changed = repeat_text(&format!("new text {id} "));
+        put_text_record(&store, id, 2, &changed).unwrap();
         expected[usize::from(id) - 1].1 = Some(changed);
     }
     store.write(|change| change.remove(RecordKind::Object, Id([5; 16]))).unwrap();
     expected[4].1 = None;
-    put(&store, 25, 1, &long_text("old text 25 ")).unwrap();
-    let newer = checkpointed_file_bytes(&config, &store);
+    put_text_record(&store, 25, 1, &repeat_text("old text 25 ")).unwrap();
+    let newer = checkpoint_and_read_file(&config, &store);
 
     let common = older.len().min(newer.len()) / PAGE_SIZE;
     let differ: Vec<usize> = (0..common)
@@ -89,9 +89,9 @@ fn rolled_back_pages_never_yield_stale_records() {
                 mixed[page * PAGE_SIZE..][..PAGE_SIZE]
                     .copy_from_slice(&older[page * PAGE_SIZE..][..PAGE_SIZE]);
             }
-            let (_copy_directory, copy) = copy_of(&config, &mixed);
+            let (_copy_directory, copy) = write_token_file_copy(&config, &mixed);
             let what = format!("pages {first} and {second}");
-            refused += usize::from(assert_never_altered(&copy, &expected, &what));
+            refused += usize::from(assert_reads_are_correct_or_fail(&copy, &expected, &what));
         }
     }
     assert!(refused > differ.len(), "only {refused} of the mixed files were noticed");

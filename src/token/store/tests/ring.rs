@@ -23,34 +23,36 @@ fn load_row(store: &Store, id: u8) -> RecordRow {
     store.write(|change| change.full_record(Id([id; 16]))).unwrap().unwrap()
 }
 
-fn put_private(store: &Store, id: u8, key: &Secret) {
+fn put_private_object(store: &Store, id: u8, key: &Secret) {
     store
-        .write(|change| change.put(record(id, 1, Id([8; 16])), BodyKey::Data(key), b"private", &[]))
+        .write(|change| {
+            change.put(build_object_header(id, 1, Id([8; 16])), BodyKey::Data(key), b"private", &[])
+        })
         .unwrap();
 }
 
 #[test]
 fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let (other, key) = (Store::open(&config).unwrap(), Secret::random(32).unwrap());
     for id in 1..=5 {
-        put(&store, id, 1, "text").unwrap();
+        put_text_record(&store, id, 1, "text").unwrap();
     }
-    put_private(&store, 6, &key);
+    put_private_object(&store, 6, &key);
     let (old, before) = (store.ring().clone(), load_row(&store, 1));
-    assert_eq!((old.current_epoch(), store.stale()), (1, Ok(0)));
+    assert_eq!((old.current_epoch(), store.stale_records()), (1, Ok(0)));
     assert_ne!(old.root, old.epochs[&1]);
     add_epoch(&store, 2);
-    assert_eq!(store.stale(), Ok(5));
+    assert_eq!(store.stale_records(), Ok(5));
     // Another process uses the new epoch from its next transaction on, and can read both epochs.
-    put(&other, 7, 1, "new").unwrap();
+    put_text_record(&other, 7, 1, "new").unwrap();
     assert_eq!(load_row(&store, 7).record.header.epoch, 2);
     assert_eq!(read_text(&other, 1).unwrap().as_deref(), Some("text"));
     assert_eq!(store.write(|change| change.drop_old_epochs()), Ok(vec![]), "not while records need it");
     // If the process is killed after the first batch, the next process restarts the scan.
     store.write(|change| change.reencrypt_batch(ReencryptCursor::default(), 2)).unwrap();
     let again = Store::open(&config).unwrap();
-    assert_eq!((again.stale(), reencrypt_all(&again), again.stale()), (Ok(3), 2, Ok(0)));
+    assert_eq!((again.stale_records(), reencrypt_all(&again), again.stale_records()), (Ok(3), 2, Ok(0)));
     assert_eq!(again.write(|change| change.drop_old_epochs()), Ok(vec![1]));
     again.refresh().unwrap();
     for store in [&store, &other, &again, &Store::open(&config).unwrap()] {
@@ -76,13 +78,13 @@ fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
 
 #[test]
 fn reencryption_is_deterministic_across_hosts() {
-    let (_directory, _config, one) = new_store();
-    put(&one, 1, 1, "text").unwrap();
-    put(&one, 2, 1, "more").unwrap();
+    let (_directory, _config, one) = create_test_store();
+    put_text_record(&one, 1, 1, "text").unwrap();
+    put_text_record(&one, 2, 1, "more").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
     let rows = [load_row(&one, 1), load_row(&one, 2)];
-    let two = Store::create_from(&config, one.token_id(), one.ring().clone(), |change| {
+    let two = Store::create_replica(&config, one.token_id(), one.ring().clone(), |change| {
         rows.iter().try_for_each(|row| change.apply_remote(row))
     })
     .unwrap();
@@ -97,12 +99,12 @@ fn reencryption_is_deterministic_across_hosts() {
 
 #[test]
 fn tampered_or_missing_key_ring_is_rejected() {
-    let (_directory, config, _store) = new_store();
-    let row: Vec<u8> = raw_connection(&config)
+    let (_directory, config, _store) = create_test_store();
+    let row: Vec<u8> = open_raw_connection(&config)
         .query_row("SELECT value FROM meta WHERE name = 'ring'", [], |row| row.get(0))
         .unwrap();
     let altered = |row: &[u8]| {
-        raw_connection(&config).execute("UPDATE meta SET value = ? WHERE name = 'ring'", [row]).unwrap()
+        open_raw_connection(&config).execute("UPDATE meta SET value = ? WHERE name = 'ring'", [row]).unwrap()
     };
     for at in [0, 20, row.len() - 1] {
         let mut other = row.clone();
@@ -112,7 +114,7 @@ fn tampered_or_missing_key_ring_is_rejected() {
     }
     altered(&row);
     assert!(Store::open(&config).is_ok());
-    raw_connection(&config).execute("DELETE FROM meta WHERE name = 'ring'", []).unwrap();
+    open_raw_connection(&config).execute("DELETE FROM meta WHERE name = 'ring'", []).unwrap();
     assert_eq!(Store::open(&config).err(), Some(Error::DeviceError));
 }
 

@@ -14,10 +14,10 @@ fn files_containing(config: &SlotConfig, bytes: &[u8]) -> Vec<String> {
 
 #[test]
 fn export_is_a_snapshot_and_concurrent_deletions_are_purged_afterwards() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let other = Store::open(&config).unwrap();
     for id in 1..=40 {
-        put(&store, id, 1, &format!("text of {id} ").repeat(100)).unwrap();
+        put_text_record(&store, id, 1, &format!("text of {id} ").repeat(100)).unwrap();
     }
     let record = store.load(RecordKind::Object, Id([7; 16])).unwrap().unwrap();
     let deleted = record.body[16..48].to_vec();
@@ -33,7 +33,7 @@ fn export_is_a_snapshot_and_concurrent_deletions_are_purged_afterwards() {
                 let write_concurrently = move || {
                     let store = Store::open(&config).unwrap();
                     store.write(|change| change.remove(RecordKind::Object, Id([7; 16]))).unwrap();
-                    put(&store, 50, 1, "made meanwhile").unwrap();
+                    put_text_record(&store, 50, 1, "made meanwhile").unwrap();
                 };
                 // Use another thread, because this one holds the export's locks.
                 std::thread::spawn(write_concurrently).join().unwrap();

@@ -9,60 +9,67 @@ fn try_open(config: &SlotConfig, seal: &SealConfig) -> Result<()> {
     Store::open(&SlotConfig { seal: seal.clone(), ..config.clone() }).map(drop)
 }
 
-fn add(store: &Store, seal: &SealConfig) -> Result<u32> {
+fn add_seal_for_config(store: &Store, seal: &SealConfig) -> Result<u32> {
     let wrapping = KeySlotKey::from_config(seal)?;
     store.write(|change| change.add_seal(&wrapping))
 }
 
 fn begin_rotation(store: &Store, seal: &SealConfig) -> Result<SealRotation> {
-    let opened = store.opened_by(seal)?.ok_or(Error::TokenNotRecognized)?;
+    let opened = store.unlock_key_slot(seal)?.ok_or(Error::TokenNotRecognized)?;
     SealRotation::begin(opened, seal, None)
 }
 
-fn rotate(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
+fn rotate_seal_key(store: &Store, seal: &SealConfig) -> Result<(u32, Vec<u32>)> {
     let rotation = begin_rotation(store, seal)?;
-    let number = store.write(|change| rotation.add(change))?;
+    let number = store.write(|change| rotation.add_new_key_slot(change))?;
     store.write(|change| rotation.finish(change, seal, Some(number)))
 }
 
-fn remove(store: &Store, seal: &SealConfig, number: u32, force: bool) -> Result<()> {
-    let opened = store.opened_by(seal)?;
+fn remove_numbered_seal(store: &Store, seal: &SealConfig, number: u32, force: bool) -> Result<()> {
+    let opened = store.unlock_key_slot(seal)?;
     store.write(|change| change.remove_seal(number, opened.as_ref(), seal, force))
 }
 
 fn seal_states(store: &Store, seal: &SealConfig) -> Vec<(u32, SealState)> {
-    let opened = store.opened_by(seal).unwrap_or_default();
-    store.seals(opened.as_ref()).unwrap().iter().map(|seal| (seal.number, seal.state)).collect()
+    let opened = store.unlock_key_slot(seal).unwrap_or_default();
+    store.list_seals(opened.as_ref()).unwrap().iter().map(|seal| (seal.number, seal.state)).collect()
 }
 
 fn key_file_config(directory: &tempfile::TempDir, name: &str) -> SealConfig {
     SealConfig::KeyFile(directory.path().join(name))
 }
 
-fn passphrase_config(directory: &tempfile::TempDir, passphrase: &str) -> SealConfig {
+fn write_passphrase_file(directory: &tempfile::TempDir, passphrase: &str) -> SealConfig {
     let file = directory.path().join("words");
     std::fs::write(&file, passphrase).unwrap();
     SealConfig::Passphrase(PassphraseSource::File(file))
 }
 
 #[test]
-fn each_seal_opens_and_a_removed_one_does_not() {
-    let (directory, config, store) = new_store();
+fn every_seal_opens_the_token_until_removed() {
+    let (directory, config, store) = create_test_store();
     let (second, passphrase) =
-        (key_file_config(&directory, "second"), passphrase_config(&directory, "correct horse\n"));
+        (key_file_config(&directory, "second"), write_passphrase_file(&directory, "correct horse\n"));
     assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized), "no key file is made to open");
-    assert_eq!((add(&store, &second), add(&store, &passphrase)), (Ok(2), Ok(3)));
+    assert_eq!(
+        (add_seal_for_config(&store, &second), add_seal_for_config(&store, &passphrase)),
+        (Ok(2), Ok(3))
+    );
     for seal in [&config.seal, &second, &passphrase] {
         assert_eq!(try_open(&config, seal), Ok(()), "{seal:?}");
     }
     use SealState::*;
     assert_eq!(seal_states(&store, &second), [(1, Intact), (2, InUse), (3, Intact)]);
-    assert_eq!(remove(&store, &second, 2, false), Err(Error::ActionProhibited), "in use");
-    assert_eq!(remove(&store, &second, 9, true), Err(Error::ArgumentsBad));
-    remove(&store, &second, 1, false).unwrap();
+    assert_eq!(remove_numbered_seal(&store, &second, 2, false), Err(Error::ActionProhibited), "in use");
+    assert_eq!(remove_numbered_seal(&store, &second, 9, true), Err(Error::ArgumentsBad));
+    remove_numbered_seal(&store, &second, 1, false).unwrap();
     assert_eq!(try_open(&config, &config.seal), Err(Error::TokenNotRecognized));
-    remove(&store, &second, 2, true).unwrap();
-    assert_eq!(remove(&store, &passphrase, 3, true), Err(Error::ActionProhibited), "the last one");
+    remove_numbered_seal(&store, &second, 2, true).unwrap();
+    assert_eq!(
+        remove_numbered_seal(&store, &passphrase, 3, true),
+        Err(Error::ActionProhibited),
+        "the last one"
+    );
     assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized));
     assert_eq!(try_open(&config, &passphrase), Ok(()));
     assert!(store.verify().unwrap().faults.is_empty());
@@ -71,7 +78,7 @@ fn each_seal_opens_and_a_removed_one_does_not() {
 /// A credential has the same content as a key file, so switching between them needs no new seal.
 #[test]
 fn credential_opens_a_key_file_seal() {
-    let (directory, config, _store) = new_store();
+    let (directory, config, _store) = create_test_store();
     let held = directory.path().join("credentials");
     std::fs::create_dir(&held).unwrap();
     let credential = |directory| SealConfig::Credential { name: "token".into(), directory: Some(directory) };
@@ -97,14 +104,15 @@ fn credential_opens_a_key_file_seal() {
 /// same token. The other seal keeps working.
 #[test]
 fn tampered_seal_is_reported_and_others_still_open() {
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     let second = key_file_config(&directory, "second");
-    add(&store, &second).unwrap();
-    let read =
-        |name: &str| super::super::connection::read_meta(&raw_connection(&config), name).unwrap().unwrap();
+    add_seal_for_config(&store, &second).unwrap();
+    let read = |name: &str| {
+        super::super::connection::read_meta(&open_raw_connection(&config), name).unwrap().unwrap()
+    };
     let write = |name: &str, row: &[u8]| {
         let query = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
-        raw_connection(&config).execute(query, rusqlite::params![name, row]).unwrap();
+        open_raw_connection(&config).execute(query, rusqlite::params![name, row]).unwrap();
     };
     let good = read("seal-1");
     for position in 0..good.len() {
@@ -124,7 +132,7 @@ fn tampered_seal_is_reported_and_others_still_open() {
     write("seal-1", &good[..40]);
     assert_eq!(try_open(&config, &second), Ok(()));
     assert_eq!(
-        remove(&store, &second, 2, true),
+        remove_numbered_seal(&store, &second, 2, true),
         Err(Error::ActionProhibited),
         "the altered one opens nothing"
     );
@@ -132,34 +140,34 @@ fn tampered_seal_is_reported_and_others_still_open() {
     write("seal-1", &good);
     write("seal-7", &good);
     write("seal-x", &good);
-    let (_elsewhere, foreign, _) = new_store();
+    let (_elsewhere, foreign, _) = create_test_store();
     write(
         "seal-8",
-        &super::super::connection::read_meta(&raw_connection(&foreign), "seal-1").unwrap().unwrap(),
+        &super::super::connection::read_meta(&open_raw_connection(&foreign), "seal-1").unwrap().unwrap(),
     );
     let altered = |(number, state)| (state == SealState::Altered).then_some(number);
     let named: Vec<u32> = seal_states(&store, &second).into_iter().filter_map(altered).collect();
     assert_eq!(named, [0, 7, 8]);
     assert_eq!(try_open(&config, &foreign.seal), Err(Error::TokenNotRecognized));
-    remove(&store, &second, 7, false).unwrap();
+    remove_numbered_seal(&store, &second, 7, false).unwrap();
     assert_eq!(try_open(&config, &second), Ok(()));
 }
 
 #[test]
 fn reinitialised_token_has_one_seal() {
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     let second = key_file_config(&directory, "second");
-    add(&store, &second).unwrap();
+    add_seal_for_config(&store, &second).unwrap();
     let again = Store::create(&config, |_| Ok(())).unwrap();
     assert_eq!(seal_states(&again, &config.seal), [(1, SealState::InUse)]);
     assert_eq!(try_open(&config, &second), Err(Error::TokenNotRecognized));
 }
 
 #[test]
-fn a_removed_seal_leaves_no_bytes() {
-    let (directory, config, store) = new_store();
-    add(&store, &key_file_config(&directory, "second")).unwrap();
-    let row = super::super::connection::read_meta(&raw_connection(&config), "seal-2").unwrap().unwrap();
+fn removed_seal_is_erased_from_disk() {
+    let (directory, config, store) = create_test_store();
+    add_seal_for_config(&store, &key_file_config(&directory, "second")).unwrap();
+    let row = super::super::connection::read_meta(&open_raw_connection(&config), "seal-2").unwrap().unwrap();
     let traces = || {
         let files = std::fs::read_dir(directory.path()).unwrap();
         let bytes = files.map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
@@ -168,35 +176,41 @@ fn a_removed_seal_leaves_no_bytes() {
             .count()
     };
     assert!(traces() > 0);
-    remove(&store, &config.seal, 2, false).unwrap();
+    remove_numbered_seal(&store, &config.seal, 2, false).unwrap();
     assert_eq!(traces(), 0);
 }
 
 #[test]
 fn seal_count_is_limited() {
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     for number in 2..=8 {
-        assert_eq!(add(&store, &key_file_config(&directory, &format!("key{number}"))), Ok(number));
+        assert_eq!(
+            add_seal_for_config(&store, &key_file_config(&directory, &format!("key{number}"))),
+            Ok(number)
+        );
     }
-    assert_eq!(add(&store, &key_file_config(&directory, "one more")), Err(Error::ActionProhibited));
-    assert_eq!(rotate(&store, &config.seal), Ok((9, vec![1])), "an exchange adds none");
-    remove(&store, &config.seal, 8, false).unwrap();
-    assert_eq!(add(&store, &key_file_config(&directory, "one more")), Ok(10));
+    assert_eq!(
+        add_seal_for_config(&store, &key_file_config(&directory, "one more")),
+        Err(Error::ActionProhibited)
+    );
+    assert_eq!(rotate_seal_key(&store, &config.seal), Ok((9, vec![1])), "an exchange adds none");
+    remove_numbered_seal(&store, &config.seal, 8, false).unwrap();
+    assert_eq!(add_seal_for_config(&store, &key_file_config(&directory, "one more")), Ok(10));
 }
 
 /// The old key opens a copy of the file made before the rotation, but not a copy made after it.
 /// Threat model, "An old seal key": a copy of the file from after the rotation
 /// Threat model, "An old seal key": a copy of the file from before the rotation
 #[test]
-fn rotated_key_opens_only_older_copies() {
-    let (directory, config, store) = new_store();
-    put(&store, 1, 1, "kept").unwrap();
+fn old_seal_key_opens_only_copies_from_before_rotation() {
+    let (directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "kept").unwrap();
     let old = key_file_config(&directory, "old");
     std::fs::copy(directory.path().join("token.seal"), directory.path().join("old")).unwrap();
     store.close_for_fork();
     let past = SlotConfig { path: directory.path().join("past.db"), ..config.clone() };
     std::fs::copy(&config.path, &past.path).unwrap();
-    assert_eq!(rotate(&store, &config.seal), Ok((2, vec![1])));
+    assert_eq!(rotate_seal_key(&store, &config.seal), Ok((2, vec![1])));
     assert_eq!(try_open(&config, &config.seal), Ok(()));
     assert_eq!(try_open(&config, &old), Err(Error::TokenNotRecognized));
     assert_eq!(try_open(&past, &old), Ok(()));
@@ -210,42 +224,46 @@ fn rotated_key_opens_only_older_copies() {
 
 #[test]
 fn passphrase_can_be_rotated() {
-    let (directory, mut config, _) = new_store();
+    let (directory, mut config, _) = create_test_store();
     config.path = directory.path().join("other.db");
-    config.seal = passphrase_config(&directory, "correct horse\n");
+    config.seal = write_passphrase_file(&directory, "correct horse\n");
     let store = Store::create(&config, |_| Ok(())).unwrap();
     let begin = |passphrase: Option<&[u8]>| {
-        let opened = store.opened_by(&config.seal).unwrap().unwrap();
+        let opened = store.unlock_key_slot(&config.seal).unwrap().unwrap();
         SealRotation::begin(opened, &config.seal, passphrase.map(Secret::from))
     };
     assert_eq!(begin(Some(b"correct horse")).err(), Some(Error::ActionProhibited), "the same");
     let salt = begin(None).unwrap();
     assert_eq!(store.write(|change| salt.finish(change, &config.seal, None)), Ok((2, vec![1])));
     let passphrase = begin(Some(b"battery staple")).unwrap();
-    let number = store.write(|change| passphrase.add(change)).unwrap();
+    let number = store.write(|change| passphrase.add_new_key_slot(change)).unwrap();
     assert_eq!(store.write(|change| passphrase.finish(change, &config.seal, Some(number))), Ok((3, vec![2])));
     assert_eq!(std::fs::read(directory.path().join("words")).unwrap(), b"battery staple\n");
     assert_eq!(try_open(&config, &config.seal), Ok(()));
-    passphrase_config(&directory, "correct horse");
+    write_passphrase_file(&directory, "correct horse");
     assert_eq!(try_open(&config, &config.seal), Err(Error::TokenNotRecognized));
 }
 
 /// Covers rotations interrupted before and after the new key file was installed.
 #[test]
-fn next_rotation_cleans_up_interrupted_one() {
+fn next_seal_rotation_cleans_up_interrupted_rotation() {
     use SealState::*;
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     let rotation = begin_rotation(&store, &config.seal).unwrap();
-    assert_eq!(store.write(|change| rotation.add(change)), Ok(2));
+    assert_eq!(store.write(|change| rotation.add_new_key_slot(change)), Ok(2));
     assert_eq!(seal_states(&store, &config.seal), [(1, InUse), (2, LeftOver)]);
-    assert_eq!(remove(&store, &config.seal, 1, true), Err(Error::ActionProhibited), "its key never came");
+    assert_eq!(
+        remove_numbered_seal(&store, &config.seal, 1, true),
+        Err(Error::ActionProhibited),
+        "its key never came"
+    );
     drop(rotation);
     assert_eq!(try_open(&config, &config.seal), Ok(()));
-    assert_eq!(rotate(&store, &config.seal), Ok((3, vec![1, 2])));
+    assert_eq!(rotate_seal_key(&store, &config.seal), Ok((3, vec![1, 2])));
     assert_eq!(seal_states(&store, &config.seal), [(3, InUse)]);
     // The new key file was installed, but the transaction was not committed.
     let rotation = begin_rotation(&store, &config.seal).unwrap();
-    store.write(|change| rotation.add(change)).unwrap();
+    store.write(|change| rotation.add_new_key_slot(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
         rotation.finish(change, &config.seal, Some(4))?;
         Err(Error::FunctionCanceled)
@@ -254,7 +272,7 @@ fn next_rotation_cleans_up_interrupted_one() {
     assert!(rotation.may_be_installed(&config.seal));
     assert_eq!(seal_states(&store, &config.seal), [(3, LeftOver), (4, InUse)]);
     assert_eq!(try_open(&config, &config.seal), Ok(()));
-    assert_eq!(rotate(&store, &config.seal), Ok((5, vec![3, 4])));
+    assert_eq!(rotate_seal_key(&store, &config.seal), Ok((5, vec![3, 4])));
     let file_names = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(file_names.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
 }
@@ -262,21 +280,21 @@ fn next_rotation_cleans_up_interrupted_one() {
 /// A rotation or removal aborts safely if the seals were changed concurrently.
 #[test]
 fn concurrent_seal_changes_are_safe() {
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     let late = begin_rotation(&store, &config.seal).unwrap();
-    let number = store.write(|change| late.add(change)).unwrap();
-    let seen = store.opened_by(&config.seal).unwrap();
-    rotate(&store, &config.seal).unwrap();
+    let number = store.write(|change| late.add_new_key_slot(change)).unwrap();
+    let seen = store.unlock_key_slot(&config.seal).unwrap();
+    rotate_seal_key(&store, &config.seal).unwrap();
     let finished = store.write(|change| late.finish(change, &config.seal, Some(number)));
     assert_eq!(finished, Err(Error::FunctionFailed));
     assert!(!late.may_be_installed(&config.seal));
-    let later = store.write(|change| late.add(change));
+    let later = store.write(|change| late.add_new_key_slot(change));
     assert_eq!(
         later,
         Err(Error::FunctionFailed),
         "the wrapping under a key that never comes would look good"
     );
-    add(&store, &key_file_config(&directory, "second")).unwrap();
+    add_seal_for_config(&store, &key_file_config(&directory, "second")).unwrap();
     let removed = store.write(|change| change.remove_seal(3, seen.as_ref(), &config.seal, false));
     assert_eq!(removed, Err(Error::FunctionFailed));
     assert_eq!(try_open(&config, &config.seal), Ok(()));
@@ -285,7 +303,7 @@ fn concurrent_seal_changes_are_safe() {
             scope.spawn(|| {
                 let store = Store::open(&config).unwrap();
                 for _ in 0..15 {
-                    match rotate(&store, &config.seal) {
+                    match rotate_seal_key(&store, &config.seal) {
                         Ok(_) | Err(Error::FunctionFailed) => {}
                         Err(error) => panic!("{error:?}"),
                     }
@@ -294,14 +312,14 @@ fn concurrent_seal_changes_are_safe() {
         }
     });
     assert_eq!(try_open(&config, &config.seal), Ok(()));
-    rotate(&store, &config.seal).unwrap();
+    rotate_seal_key(&store, &config.seal).unwrap();
     let used = seal_states(&store, &config.seal).into_iter().filter(|(_, state)| *state == SealState::InUse);
     assert_eq!(used.count(), 1);
 }
 
 #[test]
 fn token_opens_throughout_repeated_rotations() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let (done, openings) = (AtomicBool::new(false), AtomicU32::new(0));
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -313,7 +331,7 @@ fn token_opens_throughout_repeated_rotations() {
             });
         }
         for _ in 0..100 {
-            rotate(&store, &config.seal).unwrap();
+            rotate_seal_key(&store, &config.seal).unwrap();
         }
         done.store(true, Ordering::Relaxed);
     });
@@ -326,20 +344,27 @@ fn token_opens_throughout_repeated_rotations() {
 #[test]
 fn leftover_seal_does_not_allow_removing_last_valid_seal() {
     use SealState::*;
-    let (directory, config, store) = new_store();
+    let (directory, config, store) = create_test_store();
     let rotation = begin_rotation(&store, &config.seal).unwrap();
-    let number = store.write(|change| rotation.add(change)).unwrap();
+    let number = store.write(|change| rotation.add_new_key_slot(change)).unwrap();
     let broken: Result<()> = store.write(|change| {
         rotation.finish(change, &config.seal, Some(number))?;
         Err(Error::FunctionCanceled)
     });
     assert_eq!(broken, Err(Error::FunctionCanceled));
     assert_eq!(seal_states(&store, &config.seal), [(1, LeftOver), (2, InUse)]);
-    assert_eq!(remove(&store, &config.seal, 2, true), Err(Error::ActionProhibited), "the last good one");
+    assert_eq!(
+        remove_numbered_seal(&store, &config.seal, 2, true),
+        Err(Error::ActionProhibited),
+        "the last good one"
+    );
     let second = key_file_config(&directory, "second");
-    assert_eq!(add(&store, &second), Ok(3));
-    assert_eq!(remove(&store, &config.seal, 2, true), Ok(()), "seal 3 is good");
-    assert_eq!((try_open(&config, &second), remove(&store, &second, 1, false)), (Ok(()), Ok(())));
+    assert_eq!(add_seal_for_config(&store, &second), Ok(3));
+    assert_eq!(remove_numbered_seal(&store, &config.seal, 2, true), Ok(()), "seal 3 is good");
+    assert_eq!(
+        (try_open(&config, &second), remove_numbered_seal(&store, &second, 1, false)),
+        (Ok(()), Ok(()))
+    );
     assert_eq!(seal_states(&store, &second), [(3, InUse)]);
 }
 
@@ -347,17 +372,18 @@ fn leftover_seal_does_not_allow_removing_last_valid_seal() {
 /// lock.
 #[test]
 fn reinitialisation_fails_if_seal_key_was_rotated() {
-    let (_directory, config, store) = new_store();
-    put(&store, 1, 1, "kept").unwrap();
-    let read = super::super::provider::material(&config.seal).unwrap();
-    rotate(&store, &config.seal).unwrap();
+    let (_directory, config, store) = create_test_store();
+    put_text_record(&store, 1, 1, "kept").unwrap();
+    let read = super::super::provider::load_key_material(&config.seal).unwrap();
+    rotate_seal_key(&store, &config.seal).unwrap();
     let again = |material: &Secret| {
-        Store::create_sealed_with(&config, StoreKeys::random().unwrap(), material, |_| Ok(())).map(drop)
+        Store::create_with_seal_material(&config, StoreKeys::random().unwrap(), material, |_| Ok(()))
+            .map(drop)
     };
     assert_eq!(again(&read), Err(Error::FunctionFailed));
     let present = Store::open(&config).unwrap();
     assert_eq!(present.token_id(), store.token_id());
     assert_eq!(read_text(&present, 1).unwrap().as_deref(), Some("kept"));
-    assert_eq!(again(&super::super::provider::material(&config.seal).unwrap()), Ok(()));
+    assert_eq!(again(&super::super::provider::load_key_material(&config.seal).unwrap()), Ok(()));
     assert_ne!(Store::open(&config).unwrap().token_id(), store.token_id());
 }

@@ -6,7 +6,7 @@ use super::*;
 /// successful writes share one commit.
 #[test]
 fn queued_writers_share_one_commit() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let other = Store::open(&config).unwrap();
     let all_wait = || {
         while store.waiting_writers.load(Ordering::SeqCst) < 4 {
@@ -17,7 +17,7 @@ fn queued_writers_share_one_commit() {
         let first = scope.spawn(|| {
             store.write(|change| {
                 all_wait();
-                put_in(change, 1, 1, "text")
+                put_text_record_in_transaction(change, 1, 1, "text")
             })
         });
         while store.writer.try_lock().is_some() {
@@ -31,16 +31,18 @@ fn queued_writers_share_one_commit() {
                     let seen =
                         std::thread::scope(|scope| scope.spawn(|| read_text(other, 1)).join().unwrap());
                     assert_eq!(seen, Ok(None), "nobody has seen the first one's yet");
-                    put_in(change, id, 1, "text")
+                    put_text_record_in_transaction(change, id, 1, "text")
                 })
             })
         });
         let fails = scope.spawn(|| {
-            store.write(|change| put_in(change, 4, 1, "text").and(Err::<(), _>(Error::FunctionFailed)))
+            store.write(|change| {
+                put_text_record_in_transaction(change, 4, 1, "text").and(Err::<(), _>(Error::FunctionFailed))
+            })
         });
         let panics = scope.spawn(|| {
             store.write(|change| -> Result<()> {
-                put_in(change, 5, 1, "text")?;
+                put_text_record_in_transaction(change, 5, 1, "text")?;
                 panic!("on purpose")
             })
         });
@@ -52,14 +54,14 @@ fn queued_writers_share_one_commit() {
     let there = [1, 2, 3, 4, 5].map(|id| read_text(&other, id).unwrap().is_some());
     assert_eq!(there, [true, true, true, false, false]);
     assert!(other.verify().unwrap().faults.is_empty());
-    put(&store, 6, 1, "and one goes on").unwrap();
+    put_text_record(&store, 6, 1, "and one goes on").unwrap();
 }
 
 /// A process that writes continuously must not starve another. With SQLite's default backoff, it would commit thousands
 /// of times before the other got the lock.
 #[test]
 fn continuous_writer_does_not_starve_others() {
-    let (_directory, config, store) = new_store();
+    let (_directory, config, store) = create_test_store();
     let (other, stop, commits) = (Store::open(&config).unwrap(), AtomicBool::new(false), AtomicU32::new(0));
     let mut meanwhile: Vec<u32> = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -67,13 +69,13 @@ fn continuous_writer_does_not_starve_others() {
                 if stop.load(Ordering::Relaxed) {
                     break;
                 }
-                put(&store, 1, version, "again").unwrap();
+                put_text_record(&store, 1, version, "again").unwrap();
                 commits.fetch_add(1, Ordering::Relaxed);
             }
         });
         let turns = (2..60).map(|id| {
             let before = commits.load(Ordering::Relaxed);
-            put(&other, id, 1, "text").unwrap();
+            put_text_record(&other, id, 1, "text").unwrap();
             commits.load(Ordering::Relaxed) - before
         });
         let turns = turns.collect();

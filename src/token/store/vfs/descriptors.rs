@@ -46,16 +46,16 @@ struct DescriptorTable {
 static DESCRIPTORS: RwLock<DescriptorTable> =
     RwLock::new(DescriptorTable { open: Vec::new(), opened: 0, generation: 0 });
 
-fn table() -> RwLockReadGuard<'static, DescriptorTable> {
+fn read_descriptor_table() -> RwLockReadGuard<'static, DescriptorTable> {
     DESCRIPTORS.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn table_mut() -> RwLockWriteGuard<'static, DescriptorTable> {
+fn write_descriptor_table() -> RwLockWriteGuard<'static, DescriptorTable> {
     DESCRIPTORS.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl TrackedDescriptor {
-    fn is_ours(&self) -> bool {
+    fn still_refers_to_sqlite_file(&self) -> bool {
         // SAFETY: the call takes no pointers. It only reads the offset, so it is harmless even on an application's
         // descriptor.
         self.offset == Some(unsafe { libc::lseek(self.fd, 0, libc::SEEK_CUR) })
@@ -63,7 +63,7 @@ impl TrackedDescriptor {
 
     /// Closes the descriptor if it is still ours.
     fn close(&mut self) {
-        if self.is_ours() {
+        if self.still_refers_to_sqlite_file() {
             // SAFETY: SQLite opened this descriptor, and can no longer use it.
             unsafe { libc::close(self.fd) };
         }
@@ -77,8 +77,9 @@ impl DescriptorTable {
     }
 
     /// Revokes all descriptors if the application has closed any of them.
-    fn revoke_if_lost(&mut self) {
-        if self.open.iter().any(|tracked| tracked.offset.is_some() && !tracked.is_ours()) {
+    fn revoke_all_if_any_was_closed(&mut self) {
+        if self.open.iter().any(|tracked| tracked.offset.is_some() && !tracked.still_refers_to_sqlite_file())
+        {
             self.revoke();
         }
     }
@@ -100,7 +101,7 @@ impl DescriptorTable {
 
     /// Returns a new file offset with which to tag a descriptor. The sequence starts at a random value, so that another
     /// copy of this library in the process uses different tags.
-    fn next_offset(&mut self) -> i64 {
+    fn next_tag_offset(&mut self) -> i64 {
         if self.opened == 0 {
             let mut start = [0; 4];
             let _ = random::fill(&mut start);
@@ -113,35 +114,36 @@ impl DescriptorTable {
 
 /// Returns how many times the descriptors have been revoked. State that was cached under an earlier count is invalid.
 pub fn generation() -> u32 {
-    table().generation
+    read_descriptor_table().generation
 }
 
 /// Checks all descriptors, and revokes them all if the application has closed any of them.
 pub fn check_all() {
-    table_mut().revoke_if_lost();
+    write_descriptor_table().revoke_all_if_any_was_closed();
 }
 
-/// Closes all descriptors, so that every store opens its files again. The caller holds `FORK_GATE` for writing.
+/// Closes all descriptors, so that every store opens its files again. The caller holds `FORK_LOCK` for writing.
 pub fn revoke_all() {
-    table_mut().revoke();
+    write_descriptor_table().revoke();
 }
 
 /// Returns false if this descriptor has been revoked. This only looks at the table and makes no system call, so it does
 /// not detect a newly closed descriptor.
-pub fn is_live(fd: RawFd) -> bool {
-    table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
+pub fn is_not_revoked(fd: RawFd) -> bool {
+    read_descriptor_table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
 }
 
 /// Returns whether all descriptors of the token that `fd` belongs to are still valid, and so still hold their locks. If
 /// any is not, revokes all descriptors.
-pub fn is_intact(fd: RawFd) -> bool {
-    let table = table();
+pub fn are_token_descriptors_valid(fd: RawFd) -> bool {
+    let table = read_descriptor_table();
     let Some(this) = table.find(fd) else { return true };
     if this.offset.is_none() {
         return false;
     }
-    let is_lost =
-        |other: &TrackedDescriptor| other.token == this.token && other.offset.is_some() && !other.is_ours();
+    let is_lost = |other: &TrackedDescriptor| {
+        other.token == this.token && other.offset.is_some() && !other.still_refers_to_sqlite_file()
+    };
     let lost = table.open.iter().any(is_lost);
     drop(table);
     if lost {
@@ -159,20 +161,22 @@ pub fn is_revoked(connection: &Connection) -> bool {
     unsafe {
         let to = (&raw mut file).cast();
         ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
-        !file.is_null() && !(*file).pMethods.is_null() && !is_intact(wal_hooks::descriptor(file))
+        !file.is_null()
+            && !(*file).pMethods.is_null()
+            && !are_token_descriptors_valid(wal_hooks::raw_descriptor_of(file))
     }
 }
 
 /// Calls `open` on SQLite's behalf and tracks the new descriptor. `name` is the path that SQLite requested.
-pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
-    let mut table = table_mut();
-    table.revoke_if_lost();
+pub fn open_and_track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
+    let mut table = write_descriptor_table();
+    table.revoke_all_if_any_was_closed();
     let reserved = table.reserve_descriptor_numbers();
     let fd = open();
     let error = errno();
     drop(reserved);
     if fd < 0 {
-        return fail(error);
+        return fail_with_errno(error);
     }
     if table.find(fd).is_some() {
         // The new file got a descriptor number that is still in the table, so another application thread must have just
@@ -180,18 +184,18 @@ pub fn track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
         table.revoke();
         // SAFETY: the descriptor was opened above and has not been shared.
         unsafe { libc::close(fd) };
-        return fail(libc::EBADF);
+        return fail_with_errno(libc::EBADF);
     }
-    let offset = table.next_offset();
+    let offset = table.next_tag_offset();
     // SQLite also briefly opens directories and /dev/urandom, which are not tracked.
     // SAFETY: the call takes no pointers, and the descriptor was opened above.
-    if is_regular(fd) && unsafe { libc::lseek(fd, offset, libc::SEEK_SET) } == offset {
+    if is_regular_file(fd) && unsafe { libc::lseek(fd, offset, libc::SEEK_SET) } == offset {
         table.open.push(TrackedDescriptor { fd, offset: Some(offset), token: token_path_hash(name) });
     }
     fd
 }
 
-fn is_regular(fd: RawFd) -> bool {
+fn is_regular_file(fd: RawFd) -> bool {
     // SAFETY: the caller has just opened `fd`, so it is a valid descriptor.
     let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
     rustix::fs::fstat(file).is_ok_and(|file| file.st_mode & libc::S_IFMT == libc::S_IFREG)
@@ -209,7 +213,7 @@ fn errno() -> c_int {
 }
 
 /// Sets `errno` and returns -1, like a failed system call.
-fn fail<T: From<i8>>(error: c_int) -> T {
+fn fail_with_errno<T: From<i8>>(error: c_int) -> T {
     // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = error };
     T::from(-1)
@@ -217,29 +221,29 @@ fn fail<T: From<i8>>(error: c_int) -> T {
 
 /// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
 pub fn call_if_descriptor_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
-    guarded_in_generation(fd, |_| call())
+    call_with_generation_if_valid(fd, |_| call())
 }
 
-fn guarded_in_generation<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) -> T) -> T {
-    let table = table();
-    if table.find(fd).is_none_or(TrackedDescriptor::is_ours) {
+fn call_with_generation_if_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) -> T) -> T {
+    let table = read_descriptor_table();
+    if table.find(fd).is_none_or(TrackedDescriptor::still_refers_to_sqlite_file) {
         let (result, error) = (call(table.generation), errno());
         drop(table);
-        fail::<c_int>(error);
+        fail_with_errno::<c_int>(error);
         return result;
     }
     drop(table);
     check_all();
-    fail(libc::EBADF)
+    fail_with_errno(libc::EBADF)
 }
 
 unsafe extern "C" fn close(fd: c_int) -> c_int {
-    let mut table = table_mut();
+    let mut table = write_descriptor_table();
     let Some(at) = table.open.iter().position(|tracked| tracked.fd == fd) else {
         // SAFETY: SQLite opened this untracked descriptor itself, and is now closing it.
         return unsafe { libc::close(fd) };
     };
-    if table.open[at].offset.is_some() && !table.open[at].is_ours() {
+    if table.open[at].offset.is_some() && !table.open[at].still_refers_to_sqlite_file() {
         table.revoke();
     }
     table.open.swap_remove(at).close();
@@ -254,7 +258,7 @@ fn tag_device_with_generation(file: &mut libc::stat, generation: u32) {
 
 unsafe extern "C" fn fstat(fd: c_int, file: *mut libc::stat) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged. The structure is read only after a successful call.
-    guarded_in_generation(fd, |generation| unsafe {
+    call_with_generation_if_valid(fd, |generation| unsafe {
         let result = libc::fstat(fd, file);
         if result == 0 {
             tag_device_with_generation(&mut *file, generation);
@@ -322,7 +326,7 @@ guarded_calls! {
 ///
 /// # Safety
 /// `unix` must be SQLite's "unix" VFS, and must not have opened any file yet.
-pub unsafe fn install(unix: *mut ffi::sqlite3_vfs) -> bool {
+pub unsafe fn install_system_call_overrides(unix: *mut ffi::sqlite3_vfs) -> bool {
     let calls: [(&CStr, *const ()); 12] = [
         (c"close", close as _),
         (c"stat", stat as _),

@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 /// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
 const FRAME_HEADER_LENGTH: usize = 24;
 /// Flush threshold in bytes. The "unix" VFS accepts less than 128 KiB per write.
-const FLUSH_THRESHOLD: usize = 100 << 10;
+const FLUSH_THRESHOLD_BYTES: usize = 100 << 10;
 
 /// Buffered frames that are contiguous in the WAL.
 #[derive(Default)]
@@ -55,7 +55,7 @@ pub unsafe fn enable_buffering(file: *mut ffi::sqlite3_file) {
             xRead: Some(read),
             xWrite: Some(write),
             xTruncate: Some(truncate),
-            xSync: Some(sync),
+            xSync: Some(sync_wal_file),
             xFileSize: Some(size),
             ..**original
         });
@@ -69,18 +69,23 @@ fn buffer_pointer(file: *mut ffi::sqlite3_file) -> *mut *mut FrameBuffer {
 }
 
 /// Writes the buffered frames to the file.
-unsafe fn flush(file: *mut ffi::sqlite3_file, frames: &mut FrameBuffer) -> c_int {
+unsafe fn flush_frames(file: *mut ffi::sqlite3_file, frames: &mut FrameBuffer) -> c_int {
     if frames.bytes.is_empty() {
         return ffi::SQLITE_OK;
     }
     let (start, length) = (frames.bytes.as_ptr().cast(), frames.bytes.len() as c_int);
     // SAFETY: `start` points to `length` readable bytes.
-    let code = unsafe { write_through(file, start, length, frames.start) };
+    let code = unsafe { write_unbuffered(file, start, length, frames.start) };
     frames.bytes.clear();
     code
 }
 
-unsafe fn write_through(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, at: i64) -> c_int {
+unsafe fn write_unbuffered(
+    file: *mut ffi::sqlite3_file,
+    from: *const c_void,
+    length: c_int,
+    at: i64,
+) -> c_int {
     match ORIGINAL_METHODS.get().and_then(|original| original.xWrite) {
         // SAFETY: the caller guarantees arguments that are valid for `xWrite`.
         Some(write) => unsafe { write(file, from, length, at) },
@@ -103,13 +108,13 @@ unsafe extern "C" fn write(
     let is_contiguous = !frames.bytes.is_empty() && frames.start + frames.bytes.len() as i64 == at;
     if !is_contiguous {
         // SAFETY: `file` is the open WAL that SQLite passed in, and `frames` is its buffer.
-        let code = unsafe { flush(file, frames) };
+        let code = unsafe { flush_frames(file, frames) };
         if code != ffi::SQLITE_OK {
             return code;
         }
         if bytes.len() != FRAME_HEADER_LENGTH {
             // SAFETY: SQLite's arguments are forwarded unchanged.
-            return unsafe { write_through(file, from, length, at) };
+            return unsafe { write_unbuffered(file, from, length, at) };
         }
         frames.start = at;
     }
@@ -119,9 +124,9 @@ unsafe extern "C" fn write(
         frames.is_commit_frame = size != [0; 4];
         return ffi::SQLITE_OK;
     }
-    let should_flush = frames.is_commit_frame || frames.bytes.len() >= FLUSH_THRESHOLD;
+    let should_flush = frames.is_commit_frame || frames.bytes.len() >= FLUSH_THRESHOLD_BYTES;
     // SAFETY: `file` is the open WAL that SQLite passed in, and `frames` is its buffer.
-    if should_flush { unsafe { flush(file, frames) } } else { ffi::SQLITE_OK }
+    if should_flush { unsafe { flush_frames(file, frames) } } else { ffi::SQLITE_OK }
 }
 
 /// Defines methods that flush the buffer and then call SQLite's original method.
@@ -131,7 +136,7 @@ macro_rules! after_flush {
             // SAFETY: `enable_buffering` initialised the file's buffer, SQLite uses the file from one thread at a time,
             // and SQLite's arguments are forwarded unchanged.
             unsafe {
-                match (flush(file, &mut **buffer_pointer(file)), ORIGINAL_METHODS.get().and_then(|theirs| theirs.$theirs)) {
+                match (flush_frames(file, &mut **buffer_pointer(file)), ORIGINAL_METHODS.get().and_then(|theirs| theirs.$theirs)) {
                     (ffi::SQLITE_OK, Some(method)) => method(file, $($argument),*),
                     (ffi::SQLITE_OK, None) => ffi::$broken,
                     (code, _) => code,
@@ -149,14 +154,14 @@ after_flush! {
 }
 
 /// `xSync`: syncs the WAL's data but not its timestamps.
-unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
+unsafe extern "C" fn sync_wal_file(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: `enable_buffering` initialised the file's buffer, and SQLite uses the file from one thread at a time.
     unsafe {
         let frames = &mut **buffer_pointer(file);
         if !std::mem::replace(&mut frames.synced, true) {
             return sync_all(file, flags);
         }
-        match flush(file, frames) {
+        match flush_frames(file, frames) {
             ffi::SQLITE_OK => super::sync_data(file),
             code => code,
         }

@@ -11,8 +11,8 @@ use std::os::fd::RawFd;
 const MARKER_RANGE_START: i64 = 1 << 40;
 /// The size of the byte range reserved for each pair of WAL and WAL index. A lock starts at the beginning of its pair's
 /// range, and its length encodes the path by which the token file was opened.
-const OFFSETS_PER_PAIR: i64 = 1 << 24;
-const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (OFFSETS_PER_PAIR << 32);
+const LOCK_RANGE_BYTES_PER_WAL: i64 = 1 << 24;
+const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (LOCK_RANGE_BYTES_PER_WAL << 32);
 
 /// A byte-range lock on the token file. Its start offset encodes which WAL and WAL index a process uses, and its length
 /// encodes the path by which the process opened the file.
@@ -27,11 +27,11 @@ impl MarkerLock {
     /// file name by which the token file was opened.
     pub fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
-        let start = MARKER_RANGE_START + i64::from(hash(&pair)) * OFFSETS_PER_PAIR;
-        MarkerLock { start, length: 1 + i64::from(hash(location) % 0x00ff_fffe) }
+        let start = MARKER_RANGE_START + i64::from(fnv_hash(&pair)) * LOCK_RANGE_BYTES_PER_WAL;
+        MarkerLock { start, length: 1 + i64::from(fnv_hash(location) % 0x00ff_fffe) }
     }
 
-    pub fn has_same_pair(self, other: MarkerLock) -> bool {
+    pub fn refers_to_same_wal_files(self, other: MarkerLock) -> bool {
         self.start == other.start
     }
 
@@ -41,23 +41,25 @@ impl MarkerLock {
 }
 
 /// FNV-1a folded to 32 bits. Must be stable, because different builds interpret each other's locks.
-fn hash(bytes: &[u8]) -> u32 {
-    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
-    (hash ^ (hash >> 32)) as u32
+fn fnv_hash(bytes: &[u8]) -> u32 {
+    let mix = |fnv_hash: u64, byte: &u8| (fnv_hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    let fnv_hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
+    (fnv_hash ^ (fnv_hash >> 32)) as u32
 }
 
 /// Takes this process's marker lock on an open token file.
-pub fn acquire(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
+pub fn acquire_marker_lock(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
     fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
 /// Returns a marker lock held by another process, and that process's PID (0 if it is in another container). Locks that
 /// refer to the same WAL and WAL index as `except` are ignored.
-pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
+pub fn find_lock_of_other_process(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
     let ranges = match except {
         None => [(MARKER_RANGE_START, MARKER_RANGE_END), (MARKER_RANGE_END, MARKER_RANGE_END)],
-        Some(mark) => [(MARKER_RANGE_START, mark.start), (mark.start + OFFSETS_PER_PAIR, MARKER_RANGE_END)],
+        Some(mark) => {
+            [(MARKER_RANGE_START, mark.start), (mark.start + LOCK_RANGE_BYTES_PER_WAL, MARKER_RANGE_END)]
+        }
     };
     ranges.into_iter().filter(|(from, to)| from < to).find_map(|(from, to)| {
         // Ignore errors: if locks cannot be queried, SQLite's own locking will also fail and report the problem.
@@ -70,7 +72,7 @@ pub fn find_other(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock
 /// Returns whether another process has the token file open. Must be called only by a process that does not have the
 /// token open itself.
 pub fn is_used_by_others(file: RawFd) -> bool {
-    find_other(file, None).is_some()
+    find_lock_of_other_process(file, None).is_some()
 }
 
 fn fcntl_lock(
@@ -103,11 +105,11 @@ mod tests {
     fn lock_offsets_are_stable() {
         let mark = MarkerLock::new(&[1, 2, 3, 4], b"place");
         assert_eq!(mark, MarkerLock::new(&[1, 2, 3, 4], b"place"));
-        assert!(mark.has_same_pair(MarkerLock::new(&[1, 2, 3, 4], b"other")));
+        assert!(mark.refers_to_same_wal_files(MarkerLock::new(&[1, 2, 3, 4], b"other")));
         assert!(mark.has_same_location(MarkerLock::new(&[4, 3, 2, 1], b"place")));
-        assert!(!mark.has_same_pair(MarkerLock::new(&[4, 3, 2, 1], b"place")));
+        assert!(!mark.refers_to_same_wal_files(MarkerLock::new(&[4, 3, 2, 1], b"place")));
         assert!(!mark.has_same_location(MarkerLock::new(&[1, 2, 3, 4], b"other")));
         assert!(mark.start >= MARKER_RANGE_START && mark.start + mark.length < MARKER_RANGE_END);
-        assert_eq!((hash(b""), hash(b"a")), (0x4fd0_bfc1, 0x2962_30c0));
+        assert_eq!((fnv_hash(b""), fnv_hash(b"a")), (0x4fd0_bfc1, 0x2962_30c0));
     }
 }

@@ -22,18 +22,18 @@ use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 
 /// The file ids of a WAL and its index.
-type WalPair = [FileId; 2];
+type WalFileIds = [FileId; 2];
 type WalPaths = [PathBuf; 2];
 /// The result of looking up which WAL and WAL index to use: their file ids, and `/proc` paths to them if they can no
 /// longer be reached by their normal paths.
-type PairLookup = (Option<WalPair>, Option<WalPaths>);
+type WalFilesLookup = (Option<WalFileIds>, Option<WalPaths>);
 
 /// The suffixes that SQLite appends to the database path to name the WAL and the WAL index.
 const WAL_FILE_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
 /// How long to wait for a non-dumpable process, such as the service, to close a deleted WAL and WAL index.
 /// `POLL_INTERVAL` is the time between checks.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const WAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A connection to a token's file.
@@ -49,7 +49,7 @@ struct OpenConnection {
     paths: WalPaths,
     /// The file ids of the WAL and WAL index in use. `None` until this connection has opened both, unless they are
     /// already known from another connection.
-    pair: Option<WalPair>,
+    pair: Option<WalFileIds>,
     /// Alternative `/proc` paths to the WAL and WAL index, for when `paths` no longer refer to the files in use.
     redirect: Option<WalPaths>,
 }
@@ -86,7 +86,7 @@ impl WalConflict {
 
 /// Determines which WAL and WAL index a connection must use, before it opens them. The connection already holds
 /// SQLite's shared lock on the database, so an exiting process cannot delete these files.
-pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
+pub fn select_wal_files(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
     let Some(name) = log.as_os_str().as_bytes().strip_suffix(WAL_FILE_SUFFIXES[0].as_bytes()) else {
         return Ok(());
     };
@@ -97,8 +97,8 @@ pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), Wal
     connections.retain(|entry| entry.connection != connection);
     // `F_GETLK` does not report this process's own locks, so first check this process's list of open connections.
     let (pair, redirect) = match connections.iter().find(|entry| entry.file == id && entry.pair.is_some()) {
-        Some(entry) => pair_of_this_process(entry, &paths)?,
-        None => await_pair_of_others(file, &token, &paths)?,
+        Some(entry) => find_wal_files_of_this_process(entry, &paths)?,
+        None => wait_for_wal_files_of_other_processes(file, &token, &paths)?,
     };
     let generation = descriptors::generation();
     connections.push(OpenConnection {
@@ -114,27 +114,34 @@ pub fn select_pair(connection: usize, file: RawFd, log: &Path) -> Result<(), Wal
     Ok(())
 }
 
-fn pair_of_this_process(entry: &OpenConnection, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
-    if pair_of(paths) == entry.pair {
+fn find_wal_files_of_this_process(
+    entry: &OpenConnection,
+    paths: &WalPaths,
+) -> Result<WalFilesLookup, WalConflict> {
+    if read_wal_file_ids(paths) == entry.pair {
         return Ok((entry.pair, None));
     }
     if entry.paths != *paths {
         return Err(WalConflict::OtherName(std::process::id() as i32));
     }
-    find_pair_open_in("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
+    find_wal_files_open_in_process("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
 }
 
 /// Like [`find_wal_files_of_other_processes`], but retries for a while if the WAL was deleted and the process using it
 /// is non-dumpable. That process's descriptors cannot be opened through `/proc`, so this waits for it to close the
 /// deleted files.
-fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
+fn wait_for_wal_files_of_other_processes(
+    file: RawFd,
+    token: &Path,
+    paths: &WalPaths,
+) -> Result<WalFilesLookup, WalConflict> {
+    let deadline = Instant::now() + WAL_RELEASE_TIMEOUT;
     let is_non_dumpable = |process: i32| {
         fs::read_link(format!("/proc/{process}/cwd"))
             .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     };
     loop {
-        match pair_of_others(file, token, paths) {
+        match find_wal_files_of_other_processes(file, token, paths) {
             Err(WalConflict::WalUnlinked(process))
                 if is_non_dumpable(process) && Instant::now() < deadline => {}
             found => return found,
@@ -145,17 +152,23 @@ fn await_pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<P
 
 /// Returns the WAL and WAL index that other processes use. If no other process has the token open, returns neither, and
 /// the caller uses the files at the normal paths.
-fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLookup, WalConflict> {
-    let Some(other) = marker_locks::find_other(file, None) else { return Ok((None, None)) };
-    let is_in_use_by_others = |pair: WalPair| marker_lock_for(pair, paths).has_same_pair(other.0);
-    if let Some(pair) = pair_of(paths).filter(|pair| is_in_use_by_others(*pair)) {
+fn find_wal_files_of_other_processes(
+    file: RawFd,
+    token: &Path,
+    paths: &WalPaths,
+) -> Result<WalFilesLookup, WalConflict> {
+    let Some(other) = marker_locks::find_lock_of_other_process(file, None) else { return Ok((None, None)) };
+    let is_in_use_by_others =
+        |pair: WalFileIds| marker_lock_for(pair, paths).refers_to_same_wal_files(other.0);
+    if let Some(pair) = read_wal_file_ids(paths).filter(|pair| is_in_use_by_others(*pair)) {
         return Ok((Some(pair), None));
     }
-    match WalConflict::of(marker_lock_for(WalPair::default(), paths), other) {
+    match WalConflict::of(marker_lock_for(WalFileIds::default(), paths), other) {
         WalConflict::WalUnlinked(process) if process > 0 => {
             // The process that holds the marker lock may be non-dumpable, like the service, which makes its descriptors
             // inaccessible. So also try the other processes that have the token open.
-            let open = |process: u32| find_pair_open_in(&process.to_string(), is_in_use_by_others);
+            let open =
+                |process: u32| find_wal_files_open_in_process(&process.to_string(), is_in_use_by_others);
             let found = open(process.unsigned_abs())
                 .or_else(|| other_processes_using(token).into_iter().find_map(open));
             found.ok_or(WalConflict::WalUnlinked(process))
@@ -166,20 +179,20 @@ fn pair_of_others(file: RawFd, token: &Path, paths: &WalPaths) -> Result<PairLoo
 
 /// Tells other processes, with a marker lock, which WAL and WAL index this connection uses. Then checks that no other
 /// process has meanwhile opened different files. Called after the WAL index is opened and before it is read.
-pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict> {
+pub fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConflict> {
     let mut connections = connections();
     let Some(entry) = connections.iter_mut().find(|entry| entry.connection == connection) else {
         return Ok(());
     };
-    let pair = entry.pair.or_else(|| pair_of(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
+    let pair = entry.pair.or_else(|| read_wal_file_ids(&entry.paths)).ok_or(WalConflict::WalUnlinked(0))?;
     let mark = marker_lock_for(pair, &entry.paths);
-    if let Err(error) = marker_locks::acquire(file, mark) {
+    if let Err(error) = marker_locks::acquire_marker_lock(file, mark) {
         log::warn!(
             "{}: cannot take the lock that tells other processes which WAL is in use: {error}",
             entry.paths[0].display()
         );
     }
-    match marker_locks::find_other(file, Some(mark)) {
+    match marker_locks::find_lock_of_other_process(file, Some(mark)) {
         Some(other) => Err(WalConflict::of(mark, other)),
         None => {
             entry.pair = Some(pair);
@@ -189,12 +202,12 @@ pub fn advertise_pair(connection: usize, file: RawFd) -> Result<(), WalConflict>
 }
 
 /// Unregisters a connection that has closed its WAL and index.
-pub fn unregister(connection: usize) {
+pub fn unregister_connection(connection: usize) {
     connections().retain(|entry| entry.connection != connection);
 }
 
 /// Returns the path to open instead of `name`, or `None` if `name` is correct.
-pub fn redirect(name: &Path) -> Option<PathBuf> {
+pub fn find_redirected_path(name: &Path) -> Option<PathBuf> {
     let connections = connections();
     let location = |entry: &OpenConnection| {
         let at = entry.paths.iter().position(|known| known == name)?;
@@ -228,20 +241,20 @@ pub fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     // This scans all descriptors of the process, so the result is cached.
     let refers_to_wal = |redirected: &WalPaths| file_id(&redirected[0]).is_ok_and(|log| log == pair[0]);
     if !entry.redirect.as_ref().is_some_and(refers_to_wal) {
-        entry.redirect = find_pair_open_in("self", |found| found == pair)?.1;
+        entry.redirect = find_wal_files_open_in_process("self", |found| found == pair)?.1;
     }
     Some((entry.paths[0].clone(), entry.redirect.as_ref()?[0].clone()))
 }
 
 /// Returns whether this process is the only user of a `wanted` file whose WAL or WAL index has been unlinked.
-pub fn holds_unlinked_wal_alone(wanted: impl Fn(FileId) -> bool) -> bool {
+pub fn is_only_user_of_unlinked_wal(wanted: impl Fn(FileId) -> bool) -> bool {
     let has_lost = |name: &PathBuf, file: FileId| {
         file_id(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
     };
     connections().iter().filter(|entry| wanted(entry.file)).any(|entry| {
         entry.pair.is_some_and(|pair| entry.paths.iter().zip(pair).any(|(name, file)| has_lost(name, file)))
             && file_id(&entry.token).ok() == Some(entry.file)
-            && descriptors::is_intact(entry.descriptor)
+            && descriptors::are_token_descriptors_valid(entry.descriptor)
             && !marker_locks::is_used_by_others(entry.descriptor)
     })
 }
@@ -254,13 +267,13 @@ fn wal_paths_of(file: &Path) -> WalPaths {
     })
 }
 
-fn pair_of(paths: &WalPaths) -> Option<WalPair> {
+fn read_wal_file_ids(paths: &WalPaths) -> Option<WalFileIds> {
     Some([file_id(&paths[0]).ok()?, file_id(&paths[1]).ok()?])
 }
 
 /// Computes the marker lock for a WAL and its index. The lock also encodes the token file's location: the directory's
 /// inode, which is independent of the path used, and the file name.
-fn marker_lock_for(pair: WalPair, paths: &WalPaths) -> MarkerLock {
+fn marker_lock_for(pair: WalFileIds, paths: &WalPaths) -> MarkerLock {
     let directory = paths[0].parent().and_then(|directory| file_id(directory).ok()).unwrap_or_default();
     let name = paths[0].file_name().unwrap_or_default();
     let location = [&directory.0.to_le_bytes()[..], &directory.1.to_le_bytes(), name.as_bytes()].concat();
@@ -269,7 +282,10 @@ fn marker_lock_for(pair: WalPair, paths: &WalPaths) -> MarkerLock {
 
 /// Searches a process's open descriptors for a WAL and WAL index that match `wanted`. Returns their file ids, and
 /// `/proc` paths that work even after the files were unlinked.
-fn find_pair_open_in(process: &str, wanted: impl Fn(WalPair) -> bool) -> Option<PairLookup> {
+fn find_wal_files_open_in_process(
+    process: &str,
+    wanted: impl Fn(WalFileIds) -> bool,
+) -> Option<WalFilesLookup> {
     let mut open = WAL_FILE_SUFFIXES.map(|_| Vec::new());
     for entry in fs::read_dir(format!("/proc/{process}/fd")).ok()?.flatten() {
         let path = entry.path();

@@ -32,14 +32,14 @@ pub unsafe fn install_open_hook(unix: *mut ffi::sqlite3_vfs) -> bool {
 pub fn with_wal_hooks(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
     ffi::sqlite3_io_methods {
         xLock: Some(lock),
-        xShmLock: Some(lock_index),
-        xShmMap: Some(map),
-        xShmUnmap: Some(unmap),
+        xShmLock: Some(lock_wal_index),
+        xShmMap: Some(map_wal_index),
+        xShmUnmap: Some(unmap_wal_index),
         ..methods
     }
 }
 
-/// Returns whether a token's WAL may be opened under this name. If not, [`conflict`] returns the reason.
+/// Returns whether a token's WAL may be opened under this name. If not, [`last_wal_conflict`] returns the reason.
 ///
 /// # Safety
 /// `name` must be the name that SQLite passed to `xOpen` for a WAL.
@@ -48,8 +48,9 @@ pub unsafe fn may_open_wal(name: ffi::sqlite3_filename) -> bool {
     unsafe {
         let token = ffi::sqlite3_database_file_object(name);
         let log = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
-        let number = descriptor(token);
-        descriptors::is_intact(number) && record_outcome(shared_wal::select_pair(token.addr(), number, log))
+        let number = raw_descriptor_of(token);
+        descriptors::are_token_descriptors_valid(number)
+            && remember_conflict_and_check_ok(shared_wal::select_wal_files(token.addr(), number, log))
     }
 }
 
@@ -58,9 +59,9 @@ pub unsafe fn may_open_wal(name: ffi::sqlite3_filename) -> bool {
 unsafe extern "C" fn open_hook(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: SQLite passes a NUL-terminated path.
     let name = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
-    let redirect = shared_wal::redirect(name)
+    let redirect = shared_wal::find_redirected_path(name)
         .and_then(|redirected| CString::new(redirected.into_os_string().into_vec()).ok());
-    descriptors::track(name, || match redirect {
+    descriptors::open_and_track(name, || match redirect {
         // SAFETY: SQLite's arguments are forwarded unchanged.
         None => unsafe { libc::open(path, flags, mode) },
         // SAFETY: `redirected` is a NUL-terminated path (a `/proc` link to an existing file), and the other arguments
@@ -76,7 +77,9 @@ unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
     // SAFETY: SQLite's arguments are forwarded to its original method.
     unsafe {
         match IO_METHODS.get().and_then(|(original, _)| original.xLock) {
-            Some(lock) if descriptors::is_intact(descriptor(file)) => lock(file, level),
+            Some(lock) if descriptors::are_token_descriptors_valid(raw_descriptor_of(file)) => {
+                lock(file, level)
+            }
             _ => ffi::SQLITE_IOERR_LOCK,
         }
     }
@@ -84,19 +87,19 @@ unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
 
 /// Implements `xShmLock` for the database file, failing at once if the descriptors were revoked. SQLite's original
 /// method would report that failure as "busy", and the lock would be retried for ten seconds.
-unsafe extern "C" fn lock_index(
+unsafe extern "C" fn lock_wal_index(
     file: *mut ffi::sqlite3_file,
     first: c_int,
     count: c_int,
     flags: c_int,
 ) -> c_int {
-    const WRITE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
-    const READ: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
+    const EXCLUSIVE_LOCK_FLAGS: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
+    const SHARED_LOCK_FLAGS: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
     // SAFETY: SQLite's arguments are forwarded to its original method.
     unsafe {
         let allowed = match flags {
-            WRITE => descriptors::is_intact(descriptor(file)),
-            READ => descriptors::is_live(descriptor(file)),
+            EXCLUSIVE_LOCK_FLAGS => descriptors::are_token_descriptors_valid(raw_descriptor_of(file)),
+            SHARED_LOCK_FLAGS => descriptors::is_not_revoked(raw_descriptor_of(file)),
             _ => true,
         };
         match IO_METHODS.get().and_then(|(original, _)| original.xShmLock) {
@@ -107,7 +110,7 @@ unsafe extern "C" fn lock_index(
 }
 
 /// `xShmMap` for the database file. Mapping page 0 opens the WAL index.
-unsafe extern "C" fn map(
+unsafe extern "C" fn map_wal_index(
     file: *mut ffi::sqlite3_file,
     page: c_int,
     size: c_int,
@@ -120,9 +123,10 @@ unsafe extern "C" fn map(
     unsafe {
         let code = open(file, page, size, extend, to);
         let is_open = matches!(code & 0xff, ffi::SQLITE_OK | ffi::SQLITE_READONLY);
-        let number = descriptor(file);
+        let number = raw_descriptor_of(file);
         let joins = || {
-            descriptors::is_intact(number) && record_outcome(shared_wal::advertise_pair(file.addr(), number))
+            descriptors::are_token_descriptors_valid(number)
+                && remember_conflict_and_check_ok(shared_wal::advertise_wal_files(file.addr(), number))
         };
         if page == 0 && is_open && !joins() {
             *to = std::ptr::null_mut();
@@ -133,8 +137,8 @@ unsafe extern "C" fn map(
 }
 
 /// Implements `xShmUnmap` for the database file, and unregisters the connection from `shared_wal`.
-unsafe extern "C" fn unmap(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int {
-    shared_wal::unregister(file.addr());
+unsafe extern "C" fn unmap_wal_index(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int {
+    shared_wal::unregister_connection(file.addr());
     match IO_METHODS.get().and_then(|(original, _)| original.xShmUnmap) {
         // SAFETY: SQLite's arguments are forwarded to its original method.
         Some(close) => unsafe { close(file, remove) },
@@ -144,7 +148,7 @@ unsafe extern "C" fn unmap(file: *mut ffi::sqlite3_file, remove: c_int) -> c_int
 
 /// Returns the file descriptor of a file opened by the "unix" VFS. In `struct unixFile`, the descriptor is the field
 /// after the first three pointers.
-pub(super) unsafe fn descriptor(file: *mut ffi::sqlite3_file) -> RawFd {
+pub(super) unsafe fn raw_descriptor_of(file: *mut ffi::sqlite3_file) -> RawFd {
     // SAFETY: the caller passes a `unixFile`. A test checks the field's offset.
     unsafe { file.cast::<*const c_void>().add(3).cast::<c_int>().read() }
 }
@@ -161,21 +165,21 @@ thread_local! {
     static LAST_CONFLICT: Cell<Option<WalConflict>> = const { Cell::new(None) };
 }
 
-fn record_outcome(outcome: std::result::Result<(), WalConflict>) -> bool {
+fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>) -> bool {
     LAST_CONFLICT.set(outcome.err());
     outcome.is_ok()
 }
 
 /// Takes the reason for this thread's last SQLite error, if it was that other processes use a different WAL or a
 /// different name for the file.
-pub fn conflict() -> Option<Error> {
-    let conflict = LAST_CONFLICT.take()?;
+pub fn last_wal_conflict() -> Option<Error> {
+    let last_wal_conflict = LAST_CONFLICT.take()?;
     let process = |number: i32| match number {
         0 => "a process in another container or on another host".to_owned(),
         number => format!("process {number}"),
     };
-    Some(match conflict {
-        WalConflict::WalUnlinked(number) => location::setup_error(
+    Some(match last_wal_conflict {
+        WalConflict::WalUnlinked(number) => location::report_setup_error(
             Error::DeviceRemoved,
             format!(
                 "the token's -wal or -shm file was removed while {} was using it: restart that process; no data \
@@ -183,7 +187,7 @@ pub fn conflict() -> Option<Error> {
                 process(number)
             ),
         ),
-        WalConflict::OtherName(number) => location::setup_error(
+        WalConflict::OtherName(number) => location::report_setup_error(
             Error::TokenNotRecognized,
             format!(
                 "{} has the token file open under another name: using two names would corrupt it, so give all \
@@ -214,7 +218,7 @@ mod tests {
                 ffi::SQLITE_FCNTL_FILE_POINTER,
                 to,
             );
-            device_and_inode(descriptor(file))
+            device_and_inode(raw_descriptor_of(file))
         };
         assert_eq!(found, location::file_id(&path).ok());
     }

@@ -43,7 +43,8 @@ impl Token {
     }
 
     pub(in crate::token) fn officer_failure_source(&self, name: &str) -> Option<FailureSource> {
-        FailureSource::of_caller().filter(|_| !self.allowed_users.read().iter().any(|one| one == name))
+        FailureSource::for_current_caller()
+            .filter(|_| !self.allowed_users.read().iter().any(|one| one == name))
     }
 
     /// Fails with `ActionProhibited` if this application may not log in as the user.

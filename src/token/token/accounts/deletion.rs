@@ -7,7 +7,7 @@ use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::token::ReadTokenRecord;
-use crate::token::records::user::{ReadUsers, no_such_user};
+use crate::token::records::user::{ReadUsers, build_no_such_user_error};
 use crate::token::resets::reset_key::prepare_officer_deletion;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
@@ -26,7 +26,7 @@ impl Token {
         let policy = store.reset_policy()?;
         let destroyed = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            let user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             let id = user.header.id;
             if id == officer.user {
                 return Err(

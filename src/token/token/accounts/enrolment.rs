@@ -20,7 +20,7 @@ use strongroom_model::Id;
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum length of a client name, which is the limit for a certificate's common name.
-const MAX_NAME_LENGTH: usize = 64;
+const MAX_CLIENT_NAME_LENGTH: usize = 64;
 
 /// Returns the Unix time in seconds, the only clock that hosts have in common.
 pub fn unix_time() -> u64 {
@@ -33,14 +33,14 @@ impl Client {
         [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_time())
     }
 
-    fn audit_entry(&self, event: Event) -> PendingAuditEntry {
+    fn build_audit_entry(&self, event: Event) -> PendingAuditEntry {
         PendingAuditEntry::of(event).object(self.id).detail("client", &self.name)
     }
 }
 
 /// Returns the digest of an invitation code. It includes this host's public key, so only this host accepts the code.
-fn invitation_digest(store: &Store, code: &EnrolmentCode) -> Result<Vec<u8>> {
-    let host = host::load(store)?.ok_or(Error::TokenNotRecognized)?;
+fn hash_invitation_code(store: &Store, code: &EnrolmentCode) -> Result<Vec<u8>> {
+    let host = host::load_host_identity(store)?.ok_or(Error::TokenNotRecognized)?;
     Ok(Hash::Sha256.digest(&[&code[..], &host.public].concat()).to_vec())
 }
 
@@ -50,7 +50,7 @@ impl Token {
     ///
     /// Requires an officer. Fails with `ArgumentsBad` for an invalid name or an unknown user, and with
     /// `ActionProhibited` if a client with this name is enrolled.
-    pub fn invite(
+    pub fn invite_client(
         &self,
         access: Access<'_>,
         name: &str,
@@ -61,7 +61,7 @@ impl Token {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-        if !is_plain || !(1..=MAX_NAME_LENGTH).contains(&name.len()) {
+        if !is_plain || !(1..=MAX_CLIENT_NAME_LENGTH).contains(&name.len()) {
             return Err(Error::ArgumentsBad.because(
                 "a client name must be 1 to 64 characters long, and contain only letters, digits and the \
                  characters -._",
@@ -78,12 +78,12 @@ impl Token {
             users: users.iter().map(id_of).collect::<Result<_>>()?,
             invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
             valid_until: valid.map(|valid| unix_time().saturating_add(valid.as_secs())),
-            credential_digest: invitation_digest(&store, code)?,
+            credential_digest: hash_invitation_code(&store, code)?,
             ticket_secret: Secret::random(32)?.to_vec(),
         };
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            for earlier in clients_named(change, name)? {
+            for earlier in find_clients_by_name(change, name)? {
                 if earlier.invited_until.is_none() && !earlier.has_expired() {
                     return Err(Error::ActionProhibited);
                 }
@@ -92,20 +92,20 @@ impl Token {
             client.save(change)?;
             change.audit(
                 access.login,
-                client.audit_entry(Event::ClientInvited).detail("users", users.join(" ")),
+                client.build_audit_entry(Event::ClientInvited).detail("users", users.join(" ")),
             )
         })
     }
 
     /// Redeems an invitation code, and returns the certificate issued by `certify`. Fails with `PinIncorrect` if this
     /// host has no such invitation, and with `PinExpired` if it has expired.
-    pub fn enroll(
+    pub fn enroll_client(
         &self,
         code: &EnrolmentCode,
         certify: impl FnOnce(&Client) -> Result<Vec<u8>>,
     ) -> Result<Vec<u8>> {
         let store = self.store()?;
-        let proof = invitation_digest(&store, code)?;
+        let proof = hash_invitation_code(&store, code)?;
         // Unauthenticated callers can try codes, so reject a wrong one without taking the write lock.
         let invited = Client::find_by_credential(&*store, &proof)?.ok_or(Error::PinIncorrect)?;
         if invited.has_expired() {
@@ -122,7 +122,7 @@ impl Token {
             client.save(change)?;
             change.append_audit_entry(
                 client
-                    .audit_entry(Event::ClientEnrolled)
+                    .build_audit_entry(Event::ClientEnrolled)
                     .detail("certificate", hex(&client.credential_digest)),
             )
         });
@@ -135,15 +135,15 @@ impl Token {
     }
 
     /// Revokes a client or its invitation. Requires an officer. Fails with `ArgumentsBad` if no client has this name.
-    pub fn revoke(&self, access: Access<'_>, name: &str) -> Result<()> {
+    pub fn revoke_client(&self, access: Access<'_>, name: &str) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let clients = clients_named(change, name)?;
+            let clients = find_clients_by_name(change, name)?;
             for client in &clients {
                 change.remove(RecordKind::Object, client.id)?;
-                change.audit(access.login, client.audit_entry(Event::ClientRevoked))?;
+                change.audit(access.login, client.build_audit_entry(Event::ClientRevoked))?;
             }
             if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }
         })
@@ -167,7 +167,7 @@ impl Token {
 
     /// Returns the names of the users that a client may log in as. A deleted user is listed as `deleted:<id>`, which
     /// cannot match a real user name.
-    pub fn users_of(&self, client: &Client) -> Result<Vec<String>> {
+    pub fn allowed_user_names(&self, client: &Client) -> Result<Vec<String>> {
         let store = self.store()?;
         let name = |id: &Id| Ok(store.user(*id)?.map_or_else(|| format!("deleted:{id}"), |user| user.name));
         client.users.iter().map(name).collect()
@@ -175,6 +175,6 @@ impl Token {
 }
 
 /// Returns all clients with this name. There can be several if partitioned hosts each invited one.
-fn clients_named(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
+fn find_clients_by_name(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
     Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
 }

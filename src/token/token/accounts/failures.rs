@@ -14,32 +14,33 @@ use strongroom_model::Id;
 
 /// Limits the total number of guesses at an officer's password, across all callers, to this multiple of `max_failures`.
 /// A per-caller limit is not enough, because one attacker may control many accounts.
-const TOTAL_FAILURES_MULTIPLIER: u32 = 20;
+const ALL_SOURCES_FAILURE_LIMIT_FACTOR: u32 = 20;
 
-const SOURCE_LENGTH: usize = 8;
-const ENTRY_LENGTH: usize = SOURCE_LENGTH + size_of::<FailureTag>();
+const FAILURE_SOURCE_LENGTH: usize = 8;
+const FAILURE_ENTRY_LENGTH: usize = FAILURE_SOURCE_LENGTH + size_of::<FailureTag>();
 
 /// Returns a tag that identifies a wrong password. It is derived from the Argon2id output, so a stored tag is not a
 /// fast hash of a password that may be one typo away from the correct one.
-pub(super) fn failure_tag(kek: &Secret) -> FailureTag {
+pub(super) fn derive_wrong_password_tag(kek: &Secret) -> FailureTag {
     Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
 }
 
 /// An origin of login attempts whose failures are counted separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(in crate::token) struct FailureSource([u8; SOURCE_LENGTH]);
+pub(in crate::token) struct FailureSource([u8; FAILURE_SOURCE_LENGTH]);
 
 impl FailureSource {
     /// Returns a separate failure source for this caller's `name:password` PINs in which the name matches no user. Such
     /// a PIN is tried, as a whole, as the default user's password.
-    pub fn of_unknown_names() -> FailureSource {
+    pub fn for_unknown_user_names() -> FailureSource {
         FailureSource(
-            FailureSource::of_caller().map_or([0; SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
+            FailureSource::for_current_caller()
+                .map_or([0; FAILURE_SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
         )
     }
 
     /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
-    pub fn of_caller() -> Option<FailureSource> {
+    pub fn for_current_caller() -> Option<FailureSource> {
         let AuditProcess { client, account, .. } = AuditProcess::client()?;
         let name = match client {
             Some(client) => format!("client {client}"),
@@ -57,16 +58,17 @@ impl FailureSource {
 #[derive(Clone, Default)]
 pub(in crate::token) struct LocalFailures(Vec<(FailureSource, FailureTag)>);
 
-fn row_name(user: Id) -> String {
+fn failures_row_name(user: Id) -> String {
     format!("failures-{user}")
 }
 
 impl LocalFailures {
     pub fn load(records: &impl ReadRecords, user: &User) -> Result<LocalFailures> {
-        let row = records.local_value(&row_name(user.header.id))?.unwrap_or_default();
+        let row = records.local_value(&failures_row_name(user.header.id))?.unwrap_or_default();
         let entries = row.strip_prefix(&user.header.strictness().to_be_bytes()).unwrap_or_default();
-        let decode =
-            |entry: &[u8; ENTRY_LENGTH]| Some((FailureSource(*entry.first_chunk()?), *entry.last_chunk()?));
+        let decode = |entry: &[u8; FAILURE_ENTRY_LENGTH]| {
+            Some((FailureSource(*entry.first_chunk()?), *entry.last_chunk()?))
+        };
         Ok(LocalFailures(entries.as_chunks().0.iter().filter_map(decode).collect()))
     }
 
@@ -75,16 +77,16 @@ impl LocalFailures {
         for (source, tag) in &self.0 {
             row.extend(source.0.iter().chain(tag));
         }
-        change.set_local(&row_name(user.header.id), &row)
+        change.set_local(&failures_row_name(user.header.id), &row)
     }
 
     pub fn clear(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-        change.set_local(&row_name(user), &[])
+        change.set_local(&failures_row_name(user), &[])
     }
 
     /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
     pub fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
-        if self.0.len() >= (TOTAL_FAILURES_MULTIPLIER * max_failures) as usize {
+        if self.0.len() >= (ALL_SOURCES_FAILURE_LIMIT_FACTOR * max_failures) as usize {
             return max_failures;
         }
         self.0.iter().filter(|(from, _)| *from == source).count() as u32
@@ -116,15 +118,15 @@ impl FailureCounter {
     }
 
     pub fn count(&self) -> u32 {
-        self.count_of_source().max(self.user.failures)
+        self.source_failure_count().max(self.user.failures)
     }
 
-    pub fn count_of_source(&self) -> u32 {
+    pub fn source_failure_count(&self) -> u32 {
         self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
     }
 
     /// Returns whether further attempts are rejected, because the user is locked or the source is blocked.
-    pub fn is_exhausted(&self) -> bool {
+    pub fn is_limit_reached(&self) -> bool {
         self.count() >= self.max_failures
     }
 
@@ -132,7 +134,7 @@ impl FailureCounter {
         self.user.failures >= self.max_failures
     }
 
-    pub fn has_counted(&self, tag: FailureTag) -> bool {
+    pub fn is_already_counted(&self, tag: FailureTag) -> bool {
         match &self.local {
             Some((source, all)) => all.0.contains(&(*source, tag)),
             None => self.user.failure_tags.contains(&tag),
@@ -141,7 +143,7 @@ impl FailureCounter {
 
     /// Counts a wrong password, unless the same password has already been counted. Returns whether the count increased.
     pub fn add(&mut self, tag: FailureTag) -> bool {
-        if self.has_counted(tag) {
+        if self.is_already_counted(tag) {
             return false;
         }
         match &mut self.local {
@@ -163,7 +165,7 @@ impl FailureCounter {
     }
 
     /// Saves this host's per-source failure counts. Does not save the user's record.
-    pub fn save_local(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+    pub fn save_local_failures(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.local.iter().try_for_each(|(_, all)| all.save(change, &self.user))
     }
 }

@@ -20,7 +20,7 @@ use crate::token::records::user_keys::{UserKeys, encrypt_data_key_for};
 use crate::token::resets::reset_key::{self, ResetKey};
 use crate::token::resets::{approvals, shareholders};
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result, succeeds};
+use strongroom_base::error::{Error, Result, succeeds_without_logging};
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
@@ -42,7 +42,7 @@ pub fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
 ///
 /// If escrow is not possible, the keys are unchanged and the password still counts as temporary; with `end_logins` this
 /// fails with `ActionProhibited`.
-pub fn renew_keys_for_own_password(
+pub fn renew_keys_on_password_change(
     change: &mut WriteTransaction<'_>,
     policy: ResetPolicy,
     user: &mut User,
@@ -57,7 +57,7 @@ pub fn renew_keys_for_own_password(
         // This user has no escrowed keys, because the account was restored from a backup whose reset key no longer
         // exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
-            succeeds(|| reset_key::escrow_to_public_key(change, user, &keys))
+            succeeds_without_logging(|| reset_key::escrow_to_public_key(change, user, &keys))
         }
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::distribute_shares(change, user, &keys, threshold) {
@@ -76,7 +76,7 @@ pub fn renew_keys_for_own_password(
     };
     if end_logins && !is_escrowed {
         let reason = "has no usable reset key; to end all logins, have another officer reset the password";
-        return Err(approvals::prohibited(&user.name, reason));
+        return Err(approvals::build_prohibited_error(&user.name, reason));
     }
     if !(renews && is_escrowed) {
         return Ok(None);
@@ -89,8 +89,8 @@ pub fn renew_keys_for_own_password(
         // Keep the old keys recoverable, because data may still be encrypted for them. Another host may use the old
         // keys until it receives this change. Also, an officer's Shamir shares of users' reset keys stay encrypted for
         // the officer's old keys until those users get a new password.
-        let earlier = user.earlier_keys.open(login.user, &login.keys);
-        user.earlier_keys.renew(login.user, (&login.keys, &earlier), &keys.public)?;
+        let earlier = user.earlier_keys.decrypt_history(login.user, &login.keys);
+        user.earlier_keys.record_key_renewal(login.user, (&login.keys, &earlier), &keys.public)?;
     }
     Ok(Some(keys))
 }

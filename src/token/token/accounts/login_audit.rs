@@ -8,7 +8,7 @@ use crate::store::{Store, with_short_timeout};
 use crate::token::Token;
 use crate::token::accounts::failures::FailureSource;
 use crate::token::accounts::passwords::is_transient_write_error;
-use crate::token::records::login::now;
+use crate::token::records::login::seconds_since_boot;
 use crate::token::records::user::User;
 use crate::token::transaction::WriteDurability;
 use std::collections::HashMap;
@@ -17,11 +17,11 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 
 /// The interval in seconds after which a repeating event is logged again.
-const REPEAT_INTERVAL: u64 = 3600;
+const AUDIT_REPEAT_INTERVAL_SECS: u64 = 3600;
 
 /// The number of identical rejections that are logged individually. After these, only the 10th, the 100th and so on are
 /// logged.
-const UNTHROTTLED_REJECTIONS: u64 = 3;
+const MAX_UNTHROTTLED_REJECTIONS: u64 = 3;
 
 /// The maximum number of distinct kinds of rejected login that are counted separately. All further kinds share one
 /// counter.
@@ -71,17 +71,17 @@ pub struct RecentAuditEvents {
 
 impl RecentAuditEvents {
     /// Counts an event. If it should be logged, returns the number of events suppressed since the previous entry.
-    fn admit(&mut self, caller: Option<FailureSource>, subject: String, now: u64) -> Option<u64> {
+    fn apply_rate_limit(&mut self, caller: Option<FailureSource>, subject: String, now: u64) -> Option<u64> {
         let mut kind = Some((caller, subject));
         if self.rejections.len() >= MAX_TRACKED_REJECTIONS && !self.rejections.contains_key(&kind) {
-            self.rejections.retain(|_, seen| now < seen.last_entry + 24 * REPEAT_INTERVAL);
+            self.rejections.retain(|_, seen| now < seen.last_entry + 24 * AUDIT_REPEAT_INTERVAL_SECS);
             kind = kind.filter(|_| self.rejections.len() < MAX_TRACKED_REJECTIONS);
         }
         let seen = self.rejections.entry(kind).or_default();
         seen.total += 1;
         let is_milestone =
-            seen.total <= UNTHROTTLED_REJECTIONS || seen.total == 10u64.pow(seen.total.ilog10());
-        if !is_milestone && now < seen.last_entry + REPEAT_INTERVAL {
+            seen.total <= MAX_UNTHROTTLED_REJECTIONS || seen.total == 10u64.pow(seen.total.ilog10());
+        if !is_milestone && now < seen.last_entry + AUDIT_REPEAT_INTERVAL_SECS {
             seen.suppressed += 1;
             return None;
         }
@@ -90,23 +90,23 @@ impl RecentAuditEvents {
     }
 }
 
-pub(super) fn login_failed_audit_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
+pub(super) fn build_login_failed_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
     PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
 }
 
 /// Returns whether the end of the audit log has a recent, identical entry from the same program.
-fn is_in_log(store: &Store, audit_entry: &PendingAuditEntry) -> Result<bool> {
+fn has_recent_duplicate_entry(store: &Store, audit_entry: &PendingAuditEntry) -> Result<bool> {
     let content = |entry: AuditEntry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
     };
     let new = content(AuditEntry::new(audit_entry.clone(), AuditTip::default(), SystemTime::now()));
-    let lines = store.lines(
+    let lines = store.audit_lines(
         (store.audit_log_end()?.tip.sequence + 1).saturating_sub(DUPLICATE_SEARCH_DEPTH),
         DUPLICATE_SEARCH_DEPTH as usize,
     )?;
     let is_recent = |entry: &AuditEntry| {
         let age = humantime::parse_rfc3339(&entry.time).ok().and_then(|time| time.elapsed().ok());
-        age.is_some_and(|age| age.as_secs() < REPEAT_INTERVAL)
+        age.is_some_and(|age| age.as_secs() < AUDIT_REPEAT_INTERVAL_SECS)
     };
     let entries = lines.iter().rev().filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?));
     // After an unlock or a password change, rejections are logged again.
@@ -142,10 +142,10 @@ impl Token {
         let kind = self.login_dedup_key(store, user, method)?;
         let is_due = kind.as_ref().map_or(is_first, |kind| {
             let last = self.verifiers.read().recent.logins.get(kind).copied();
-            last.is_none_or(|last| now() >= last + REPEAT_INTERVAL)
+            last.is_none_or(|last| seconds_since_boot() >= last + AUDIT_REPEAT_INTERVAL_SECS)
         });
         let audit_entry = || {
-            let audit_entry = PendingAuditEntry::of(Event::Login).by(Some(user.audit_principal()));
+            let audit_entry = PendingAuditEntry::of(Event::Login).with_actor(Some(user.audit_principal()));
             match method {
                 AuthenticationMethod::Password => audit_entry,
                 AuthenticationMethod::Ticket => audit_entry.detail("via", "ticket"),
@@ -153,10 +153,10 @@ impl Token {
             }
         };
         if !is_due || !with_short_timeout(|| self.try_write_audit_entry(store, audit_entry()))? {
-            self.pending_login_counts.write().count(user.header.id, user.audit_principal(), true);
+            self.pending_login_counts.write().record_event(user.header.id, user.audit_principal(), true);
         } else if let Some(kind) = kind {
-            let (now, logins) = (now(), &mut self.verifiers.write().recent.logins);
-            logins.retain(|_, last| now < *last + REPEAT_INTERVAL);
+            let (now, logins) = (seconds_since_boot(), &mut self.verifiers.write().recent.logins);
+            logins.retain(|_, last| now < *last + AUDIT_REPEAT_INTERVAL_SECS);
             logins.insert(kind, now);
         }
         Ok(())
@@ -169,7 +169,7 @@ impl Token {
         user: &User,
         method: AuthenticationMethod,
     ) -> Result<Option<LoginDedupKey>> {
-        let Some(caller) = FailureSource::of_caller() else { return Ok(None) };
+        let Some(caller) = FailureSource::for_current_caller() else { return Ok(None) };
         let address = AuditProcess::client().filter(|one| one.client.is_some()).map(|one| one.program);
         let generation = (
             user.credential_version,
@@ -186,13 +186,13 @@ impl Token {
         subject: String,
         audit_entry: PendingAuditEntry,
     ) -> Result<Option<PendingAuditEntry>> {
-        let caller = FailureSource::of_caller();
-        let admitted = self.verifiers.write().recent.admit(caller, subject, now());
+        let caller = FailureSource::for_current_caller();
+        let admitted = self.verifiers.write().recent.apply_rate_limit(caller, subject, seconds_since_boot());
         Ok(match admitted {
             None => None,
             // Each worker process of a forking server has its own counters, so also check the audit log for a
             // duplicate.
-            Some(0) if caller.is_none() && is_in_log(&*self.store()?, &audit_entry)? => None,
+            Some(0) if caller.is_none() && has_recent_duplicate_entry(&*self.store()?, &audit_entry)? => None,
             Some(0) => Some(audit_entry),
             Some(suppressed) => Some(audit_entry.detail("more", suppressed)),
         })
@@ -206,7 +206,7 @@ impl Token {
         self.record_rejection(
             store,
             subject,
-            login_failed_audit_entry(user.audit_principal(), error).detail("counted", false),
+            build_login_failed_entry(user.audit_principal(), error).detail("counted", false),
         )?;
         Err(error)
     }
@@ -214,7 +214,7 @@ impl Token {
     /// Audits an attempt with an unknown user name, and fails with `error`.
     pub(super) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
         let typed = AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() };
-        self.record_rejection(store, "unknown name".into(), login_failed_audit_entry(typed, error))?;
+        self.record_rejection(store, "unknown name".into(), build_login_failed_entry(typed, error))?;
         Err(error)
     }
 
@@ -231,17 +231,18 @@ mod tests {
     #[test]
     fn flood_is_throttled_and_suppressed_events_are_counted() {
         let mut recent = RecentAuditEvents::default();
-        let entries: Vec<_> = (0..100_000).filter_map(|_| recent.admit(None, "same".into(), 0)).collect();
+        let entries: Vec<_> =
+            (0..100_000).filter_map(|_| recent.apply_rate_limit(None, "same".into(), 0)).collect();
         assert_eq!(entries, [0, 0, 0, 6, 89, 899, 8_999, 89_999]);
-        assert_eq!(recent.admit(None, "same".into(), REPEAT_INTERVAL - 1), None);
-        assert_eq!(recent.admit(None, "same".into(), REPEAT_INTERVAL), Some(1));
+        assert_eq!(recent.apply_rate_limit(None, "same".into(), AUDIT_REPEAT_INTERVAL_SECS - 1), None);
+        assert_eq!(recent.apply_rate_limit(None, "same".into(), AUDIT_REPEAT_INTERVAL_SECS), Some(1));
     }
 
     #[test]
     fn rejections_beyond_the_tracking_limit_share_one_counter() {
         let mut recent = RecentAuditEvents::default();
         let entries = (0..3 * MAX_TRACKED_REJECTIONS)
-            .filter_map(|kind| recent.admit(None, kind.to_string(), 0))
+            .filter_map(|kind| recent.apply_rate_limit(None, kind.to_string(), 0))
             .count();
         assert_eq!(
             (entries, recent.rejections.len()),

@@ -10,12 +10,12 @@ pub mod key_renewal;
 mod login_audit;
 mod logouts;
 mod officers;
+mod password_cache;
 mod passwords;
 pub mod resumable_logins;
 mod tickets;
 mod unknown_users;
 mod users;
-mod verifiers;
 
 pub(in crate::token) use failures::LocalFailures;
-pub(in crate::token) use verifiers::PasswordCache;
+pub(in crate::token) use password_cache::PasswordCache;

@@ -8,11 +8,11 @@ use crate::token::objects::sharing::remove_user_objects;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::resets::ShareholderStatus;
-use crate::token::records::token::{ReadTokenRecord, token_fields};
-use crate::token::records::user::{AUDIT_KEY, ReadUsers, User, no_such_user};
+use crate::token::records::token::{ReadTokenRecord, build_token_fields};
+use crate::token::records::user::{AUDIT_KEY_FIELD, ReadUsers, User, build_no_such_user_error};
 use crate::token::records::user_keys::{KdfParams, UserKeys};
 use crate::token::records::{client, host};
-use crate::token::resets::reset_key::{self, ResetKey, reset_key};
+use crate::token::resets::reset_key::{self, ResetKey, load_reset_key};
 use crate::token::resets::{approvals, shareholders};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, MAX_PIN_LENGTH, Token};
@@ -26,20 +26,20 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
-const MAX_NAME_LENGTH: usize = 64;
+const MAX_USER_NAME_LENGTH: usize = 64;
 
-pub fn check_name(name: &str) -> Result<()> {
+pub fn validate_user_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-    if name.is_empty() || name.len() > MAX_NAME_LENGTH || !name.chars().all(is_allowed) {
+    if name.is_empty() || name.len() > MAX_USER_NAME_LENGTH || !name.chars().all(is_allowed) {
         return Err(Error::ArgumentsBad.because("a user name must be 1 to 64 characters long, and contain only letters, digits and the characters . _ - @"));
     }
     if Id::parse(name.as_bytes()).is_some() {
         return Err(Error::ArgumentsBad.because("a user name must not have the format of a user id"));
     }
-    if name == host::NAME { Err(no_such_user(name)) } else { Ok(()) }
+    if name == host::NAME { Err(build_no_such_user_error(name)) } else { Ok(()) }
 }
 
-fn name_taken_error(name: &str) -> Error {
+fn build_name_taken_error(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("a user named {name} already exists"))
 }
 
@@ -60,7 +60,12 @@ struct PasswordResetOptions {
 
 impl NewPassword {
     /// Stores the password and these keys in a user record, and escrows the keys as the reset policy requires.
-    fn set(&self, change: &mut WriteTransaction<'_>, user: &mut User, keys: &UserKeys) -> Result<()> {
+    fn apply_to_user(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        user: &mut User,
+        keys: &UserKeys,
+    ) -> Result<()> {
         user.set_password(self.kdf_params, &self.kek, keys)?;
         user.has_temporary_password = true;
         match (self.policy, user.role) {
@@ -69,7 +74,7 @@ impl NewPassword {
                 if role == Role::Officer {
                     reset.grant_to_officer(user, &keys.public)
                 } else {
-                    reset.escrow(user, keys)
+                    reset.escrow_user_keys(user, keys)
                 }
             }
             (ResetPolicy::Quorum { threshold }, Role::User) => {
@@ -85,7 +90,7 @@ impl NewPassword {
 
     /// Sets the password and generates new keys for the user, which ends the user's logins. Re-encrypts the user's
     /// objects from the old keys, held by `former`, to the new ones. Returns the audit entry.
-    fn renew(
+    fn apply_with_new_keys(
         &self,
         change: &mut WriteTransaction<'_>,
         mut user: User,
@@ -95,11 +100,11 @@ impl NewPassword {
         let in_cluster = change.member_id().is_some();
         let skip_unreadable = in_cluster || !user.earlier_keys.unlinked.is_empty();
         if in_cluster {
-            let earlier = user.earlier_keys.open(former.user, &former.keys);
-            user.earlier_keys.renew(former.user, (&former.keys, &earlier), &keys.public)?;
+            let earlier = user.earlier_keys.decrypt_history(former.user, &former.keys);
+            user.earlier_keys.record_key_renewal(former.user, (&former.keys, &earlier), &keys.public)?;
         }
         user.escrowed_keys.clear();
-        self.set(change, &mut user, &keys)?;
+        self.apply_to_user(change, &mut user, &keys)?;
         client::increment_logout_counter(change, former.user)?;
         user.save(change)?;
         let audit_entry = PendingAuditEntry::of(Event::PasswordReset).user(user.audit_principal());
@@ -125,7 +130,7 @@ impl NewPassword {
     /// Returns an existing user's keys after the reset, and the ids of destroyed objects. The keys are recovered if the
     /// reset policy escrows them. Otherwise new keys are generated, and the objects protected by the old ones are
     /// destroyed.
-    fn keys_after_reset(
+    fn recover_or_replace_keys(
         &self,
         change: &mut WriteTransaction<'_>,
         officer: &Login,
@@ -133,7 +138,7 @@ impl NewPassword {
     ) -> Result<(UserKeys, Vec<Id>)> {
         let keys = match (self.policy, user.role, &self.reset) {
             (ResetPolicy::Keeps, Role::User, _) if user.escrowed_keys.is_empty() => {
-                Err(approvals::prohibited(
+                Err(approvals::build_prohibited_error(
                     &user.name,
                     "was restored from a backup, and no officer can reset this password until the user has changed it",
                 ))
@@ -158,28 +163,29 @@ impl Token {
         if allowed.contains(&password.len()) { Ok(()) } else { Err(Error::PinLenRange) }
     }
 
-    /// Implements C_InitToken by calling [`Token::initialize_with`] with the configured reset policy.
+    /// Implements C_InitToken by calling [`Token::initialize_with_policy`] with the configured reset policy.
     pub fn initialize(&self, pin: &[u8], label: &str) -> Result<()> {
-        self.initialize_with(pin, label, self.config.reset_policy)
+        self.initialize_with_policy(pin, label, self.config.reset_policy)
     }
 
     /// Initialises the token with a reset policy and one officer, named by `default_officer`. If the token already
     /// exists, that officer's PIN is verified (failing with `PinIncorrect` or `PinLocked`) and the token is erased. The
     /// new audit log's first entry records the last sequence number and hash of the old log.
-    pub fn initialize_with(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
+    pub fn initialize_with_policy(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
         let mut audit_entry = PendingAuditEntry::of(Event::TokenInitialized);
         if Store::exists(&self.config) {
             let officer = self.authenticate(Role::Officer, Some(&self.config.default_officer), pin, None)?;
             let former = self.store()?;
             let tip = former.audit_log_end()?.tip;
             former.close_read_only_reader();
-            audit_entry =
-                audit_entry.by(Some(officer.audit_principal())).detail("former_token", former.token_id());
+            audit_entry = audit_entry
+                .with_actor(Some(officer.audit_principal()))
+                .detail("former_token", former.token_id());
             audit_entry =
                 audit_entry.detail("former_sequence", tip.sequence).detail("former_hash", hex(&tip.hash));
         }
         self.check_password_length(pin)?;
-        check_name(&self.config.default_officer)?;
+        validate_user_name(&self.config.default_officer)?;
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
         let keys = UserKeys::random()?;
         let reset = if policy == ResetPolicy::Keeps { Some(ResetKey::generate_first()?) } else { None };
@@ -195,15 +201,15 @@ impl Token {
                 owner: Id::NONE,
                 flags: 0,
             };
-            let mut fields = token_fields(label, policy);
-            fields.set(AUDIT_KEY, Value::Secret(audit_key));
+            let mut fields = build_token_fields(label, policy);
+            fields.set(AUDIT_KEY_FIELD, Value::Secret(audit_key));
             change.put(header, BodyKey::Seal, &fields.encode(), &[])?;
             reset
                 .as_ref()
                 .map_or(Ok(()), |reset| reset_key::store_reset_public_key(change, &reset.secret))?;
             let mut officer = User::new(&self.config.default_officer, Role::Officer, token, kdf_params)?;
-            let kek = kdf_params.kek(pin, &change.pepper())?;
-            NewPassword { kdf_params, kek, policy, reset }.set(change, &mut officer, &keys)?;
+            let kek = kdf_params.derive_kek(pin, &change.pepper())?;
+            NewPassword { kdf_params, kek, policy, reset }.apply_to_user(change, &mut officer, &keys)?;
             // The first officer chose this password, so it is not temporary.
             (officer.shareholder_status, officer.has_temporary_password) =
                 (ShareholderStatus::Shareholder, false);
@@ -266,12 +272,12 @@ impl Token {
     /// private objects. With `quorum`, only the officer who requested the reset can complete it (`ActionProhibited`
     /// until enough others have approved).
     pub fn reset_password(&self, access: Access<'_>, name: &str, password: &[u8]) -> Result<()> {
-        self.reset_password_with(access, name, password, false).map(drop)
+        self.reset_password_with_logout(access, name, password, false).map(drop)
     }
 
     /// Like `reset_password`; with `end_logins` the user is also logged out everywhere. Returns whether the user's
     /// logins ended. They always end for an officer, for a user locked by an officer, and under policy `destroys`.
-    pub fn reset_password_with(
+    pub fn reset_password_with_logout(
         &self,
         access: Access<'_>,
         name: &str,
@@ -280,7 +286,7 @@ impl Token {
     ) -> Result<bool> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
-        let before = store.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+        let before = store.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
         let existing = PasswordResetOptions { end_logins };
         let id = self.create_or_reset_user(&store, officer, name, before.role, Some(existing), password)?;
         Ok(before.is_locked_by_officer() || store.user(id)?.is_none_or(|user| user.public != before.public))
@@ -297,35 +303,35 @@ impl Token {
         password: &[u8],
     ) -> Result<Id> {
         if existing.is_none() {
-            check_name(name)?;
+            validate_user_name(name)?;
         }
         self.check_password_length(password)?;
         let policy = store.reset_policy()?;
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
-        let kek = kdf_params.kek(password, &store.pepper())?;
+        let kek = kdf_params.derive_kek(password, &store.pepper())?;
         let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
         self.write(store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             // Read the reset key inside the transaction, because deleting an officer may have replaced it in the
             // meantime.
             let reset = match policy {
-                ResetPolicy::Keeps => Some(reset_key(change, officer)?),
+                ResetPolicy::Keeps => Some(load_reset_key(change, officer)?),
                 _ => None,
             };
             let new = NewPassword { kdf_params, kek, policy, reset };
             let (mut user, (keys, destroyed)) =
                 match (new.load_target_user(change, name)?, existing.is_some()) {
                     (Some(user), true) if user.role == role => {
-                        let keys = new.keys_after_reset(change, officer, &user)?;
+                        let keys = new.recover_or_replace_keys(change, officer, &user)?;
                         (user, keys)
                     }
                     (None, false) => (
                         User::new(name, role, change.token_id(), kdf_params)?,
                         (UserKeys::random()?, Vec::new()),
                     ),
-                    (None, true) => return Err(no_such_user(name)),
+                    (None, true) => return Err(build_no_such_user_error(name)),
                     (Some(_), _) => {
-                        return Err(name_taken_error(name));
+                        return Err(build_name_taken_error(name));
                     }
                 };
             let keeps_keys = existing.is_some() && keys.public == user.public;
@@ -335,7 +341,7 @@ impl Token {
                 !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
             if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {
                 let former = Login::new(change.token_id(), user.clone(), keys);
-                let audit_entry = new.renew(change, user, &former)?;
+                let audit_entry = new.apply_with_new_keys(change, user, &former)?;
                 change.audit(Some(officer), audit_entry)?;
                 return Ok(former.user);
             }
@@ -349,7 +355,7 @@ impl Token {
                     user.earlier_keys.discard_all(&former, &keys.public);
                 }
             }
-            new.set(change, &mut user, &keys)?;
+            new.apply_to_user(change, &mut user, &keys)?;
             user.save(change)?;
             let audit_entry = PendingAuditEntry::of(event).user(user.audit_principal());
             change.audit(
@@ -364,12 +370,12 @@ impl Token {
     /// name is taken.
     pub fn rename_user(&self, access: Access<'_>, former: &str, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        check_name(name)?;
+        validate_user_name(name)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let mut user = change.user_named(former)?.ok_or_else(|| no_such_user(former))?;
+            let mut user = change.user_named(former)?.ok_or_else(|| build_no_such_user_error(former))?;
             if change.user_named(name)?.is_some() {
-                return Err(name_taken_error(name));
+                return Err(build_name_taken_error(name));
             }
             let former = std::mem::replace(&mut user.name, name.to_owned());
             user.save(change)?;
@@ -385,7 +391,7 @@ impl Token {
         let store = self.store()?;
         let id = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             if user.header.id == officer.user {
                 return Err(
                     Error::ActionProhibited.because("an officer can only be locked by another officer")
@@ -405,11 +411,11 @@ impl Token {
 
     /// Unlocks a user without changing the password. Unlike a password reset, this never loses keys under any reset
     /// policy.
-    pub fn unlock(&self, access: Access<'_>, name: &str) -> Result<()> {
+    pub fn unlock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             user.unlock();
             user.save(change)?;
             LocalFailures::clear(change, user.header.id)?;

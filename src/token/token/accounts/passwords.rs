@@ -2,9 +2,9 @@
 //! for users.
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store, WriteTransaction, expecting_full_disk, sync_lock};
+use crate::store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk_full_logging};
 use crate::token::accounts::failures::{self, FailureCounter};
-use crate::token::accounts::login_audit::{AuthenticationMethod, login_failed_audit_entry};
+use crate::token::accounts::login_audit::{AuthenticationMethod, build_login_failed_entry};
 use crate::token::records::login::{audit_principal, check_login_valid};
 use crate::token::records::user::{FailureTag, ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
@@ -81,7 +81,7 @@ impl Token {
     /// whole PIN is taken as the password of the slot's default user.
     pub fn log_in(&self, role: Role, name: Option<&str>, pin: &[u8]) -> Result<Arc<Login>> {
         let login = self.authenticate(role, name, pin, Some(Event::Login))?;
-        self.after_login(&login)?;
+        self.run_post_login_tasks(&login)?;
         Ok(login)
     }
 
@@ -104,7 +104,9 @@ impl Token {
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
             let mut user = change.user(login.user)?.ok_or(Error::UserNotLoggedIn)?;
-            found.iter().try_for_each(|keys| user.earlier_keys.link(login.user, &login.keys.public, keys))?;
+            found.iter().try_for_each(|keys| {
+                user.earlier_keys.link_recovered_keys(login.user, &login.keys.public, keys)
+            })?;
             user.save(change)
         })?;
         self.end_invalid_logins(&store, |changed| changed == login.user)?;
@@ -214,24 +216,24 @@ impl Token {
         let reload = || counter(store.user(id)?.ok_or(Error::PinIncorrect)?);
         let mut now = counter(user.clone())?;
         loop {
-            if now.is_exhausted() {
-                return self.reject_login(store, &now.user, lockout_error(&now));
+            if now.is_limit_reached() {
+                return self.reject_login(store, &now.user, build_lockout_error(&now));
             }
             if password.is_empty() {
                 return self.reject_login(store, &now.user, Error::PinIncorrect.because("the PIN is empty"));
             }
             let (kdf_params, attempt) =
-                (now.user.kdf_params, self.derive_attempt(store, &now.user, password)?);
+                (now.user.kdf_params, self.derive_password_kek(store, &now.user, password)?);
             if !attempt.from_cache {
                 now = reload()?;
             }
-            if now.user.kdf_params != kdf_params || now.is_exhausted() {
+            if now.user.kdf_params != kdf_params || now.is_limit_reached() {
                 continue;
             }
             let (user, name) = (&now.user, &now.user.name);
-            let opened = self.verifiers.read().open(user, &attempt.kek);
+            let opened = self.verifiers.read().decrypt_user_keys(user, &attempt.kek);
             let verdict = match opened {
-                Ok(keys) if self.can_skip_count(store, &now, &attempt) => {
+                Ok(keys) if self.can_accept_without_writing(store, &now, &attempt) => {
                     if !attempt.from_cache {
                         self.verifiers.write().mark_keys_verified(user);
                     }
@@ -246,11 +248,11 @@ impl Token {
                 }
                 Err(_)
                     if attempt.unlinked.is_empty()
-                        && now.has_counted(failures::failure_tag(&attempt.kek)) =>
+                        && now.is_already_counted(failures::derive_wrong_password_tag(&attempt.kek)) =>
                 {
                     PasswordVerdict::Repeated
                 }
-                _ => self.check_and_count(store, &now, &attempt, event)?,
+                _ => self.check_password_and_count_failure(store, &now, &attempt, event)?,
             };
             match verdict {
                 PasswordVerdict::Correct(keys) => {
@@ -282,7 +284,7 @@ impl Token {
     }
 
     /// Derives the KEK from a password, or takes it from this process's cache.
-    pub(super) fn derive_attempt(
+    pub(super) fn derive_password_kek(
         &self,
         store: &Store,
         user: &User,
@@ -297,14 +299,14 @@ impl Token {
         }
         // Skip the cache of wrong passwords if the user has unlinked keys, because a wrong password may be a former one
         // that decrypts them.
-        let known = self.verifiers.read().cached_wrong_kek(user, password);
+        let known = self.verifiers.read().cached_kek_for_wrong_password(user, password);
         if let Some(kek) = known.filter(|kek| user.earlier_keys.unlinked.is_empty() && !opens(kek)) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
         }
-        let kek = user.kdf_params.kek(password, &store.pepper())?;
+        let kek = user.kdf_params.derive_kek(password, &store.pepper())?;
         let first = match opens(&kek) {
-            true => self.verifiers.write().remember(user, password, &kek)?,
-            false => self.verifiers.write().remember_wrong(user, password, &kek).map(|()| false)?,
+            true => self.verifiers.write().cache_correct_password(user, password, &kek)?,
+            false => self.verifiers.write().cache_wrong_password(user, password, &kek).map(|()| false)?,
         };
         Ok(PasswordAttempt {
             kek,
@@ -326,13 +328,22 @@ impl Token {
             return Vec::new();
         }
         let pepper = store.pepper();
-        user.earlier_keys.unlinked.iter().filter_map(|one| one.unlock(password, &pepper)).collect()
+        user.earlier_keys
+            .unlinked
+            .iter()
+            .filter_map(|one| one.decrypt_with_password(password, &pepper))
+            .collect()
     }
 
     /// Returns whether a correct password can be accepted without writing the user record. This is always so for a
     /// read-only token file. Failures are not counted there, because anyone who can write-protect the file can also
     /// copy it.
-    fn can_skip_count(&self, store: &Store, counter: &FailureCounter, attempt: &PasswordAttempt) -> bool {
+    fn can_accept_without_writing(
+        &self,
+        store: &Store,
+        counter: &FailureCounter,
+        attempt: &PasswordAttempt,
+    ) -> bool {
         if store.read_only() {
             return true;
         }
@@ -340,31 +351,31 @@ impl Token {
             return false;
         }
         let mut verifiers = self.verifiers.write();
-        let unwritten = verifiers.take_unwritten(counter);
+        let unwritten = verifiers.take_unwritten_failures(counter);
         let is_below_limit = unwritten.len() < self.config.max_failures as usize;
-        verifiers.add_unwritten(counter, unwritten.into_iter().filter(|_| !is_below_limit));
+        verifiers.add_unwritten_failures(counter, unwritten.into_iter().filter(|_| !is_below_limit));
         is_below_limit
     }
 
     /// Compares a password with the user's record and counts it, in one transaction.
-    fn check_and_count(
+    fn check_password_and_count_failure(
         &self,
         store: &Store,
         before: &FailureCounter,
         attempt: &PasswordAttempt,
         event: Option<Event>,
     ) -> Result<PasswordVerdict> {
-        let unwritten = self.verifiers.write().take_unwritten(before);
+        let unwritten = self.verifiers.write().take_unwritten_failures(before);
         let result = self.write_failure_count(store, |change| {
             let user = change.user(before.user.header.id)?.ok_or(Error::PinIncorrect)?;
             let mut now = FailureCounter::new(change, user, before.source(), self.config.max_failures)?;
-            if now.user.kdf_params != before.user.kdf_params || now.is_exhausted() {
+            if now.user.kdf_params != before.user.kdf_params || now.is_limit_reached() {
                 return Ok(PasswordVerdict::Changed);
             }
             for tag in &unwritten {
                 now.add(*tag);
             }
-            let verdict = if now.is_exhausted() {
+            let verdict = if now.is_limit_reached() {
                 PasswordVerdict::Changed
             } else {
                 compare_password(&mut now, attempt)?
@@ -373,23 +384,23 @@ impl Token {
                 now.user.lock();
             }
             now.user.save(change)?;
-            now.save_local(change)?;
+            now.save_local_failures(change)?;
             let person = now.user.audit_principal();
             let audit_entry = match verdict {
                 // This process has already audited an attempt with this password. Logins with a stale PIN and a correct
                 // PIN may alternate indefinitely, so leave their audit entries to the caller, which rate-limits them.
                 _ if attempt.from_cache => None,
                 PasswordVerdict::Correct(_) => {
-                    event.map(|event| PendingAuditEntry::of(event).by(Some(person.clone())))
+                    event.map(|event| PendingAuditEntry::of(event).with_actor(Some(person.clone())))
                 }
-                PasswordVerdict::Wrong => Some(login_failed_audit_entry(person.clone(), Error::PinIncorrect)),
+                PasswordVerdict::Wrong => Some(build_login_failed_entry(person.clone(), Error::PinIncorrect)),
                 PasswordVerdict::Repeated | PasswordVerdict::Former | PasswordVerdict::Changed => None,
             };
             audit_entry.map_or(Ok(()), |audit_entry| change.append_audit_entry(audit_entry))?;
             if matches!(&verdict, PasswordVerdict::Correct(keys) if keys.public != before.user.public) {
                 change.append_audit_entry(PendingAuditEntry::of(Event::KeysAltered).user(person.clone()))?;
             }
-            if now.is_exhausted() {
+            if now.is_limit_reached() {
                 let audit_entry = PendingAuditEntry::of(Event::Locked).user(person);
                 change.append_audit_entry(if now.is_user_locked() {
                     audit_entry
@@ -399,7 +410,7 @@ impl Token {
             }
             Ok(verdict)
         });
-        result.or_else(|error| self.check_without_writing(before, attempt, unwritten, event, error))
+        result.or_else(|error| self.check_password_without_writing(before, attempt, unwritten, event, error))
     }
 
     /// Runs a transaction that counts failed logins, using reserved disk space if necessary: a full disk must neither
@@ -413,14 +424,14 @@ impl Token {
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         if store.renew_reserve() {
-            match expecting_full_disk(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
+            match without_disk_full_logging(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
                 // SQLite may report a full disk or an exceeded quota as any of these errors, so retry with the reserved
                 // space.
                 Err(Error::DeviceMemory | Error::DeviceError | Error::TokenWriteProtected) => {}
                 other => return other,
             }
         }
-        let counted = expecting_full_disk(|| store.write_from_reserve(f));
+        let counted = without_disk_full_logging(|| store.write_from_reserve(f));
         match &counted {
             Ok(_) => {
                 log::warn!("the disk is full: a login attempt was counted, but not recorded in the audit log")
@@ -442,7 +453,7 @@ impl Token {
     /// has the file locked, a correct password is accepted, while a wrong one gets the error and is counted later. This
     /// tells the caller whether a guess was right, so after `max_failures` wrong passwords, a correct password gets the
     /// error too.
-    fn check_without_writing(
+    fn check_password_without_writing(
         &self,
         counter: &FailureCounter,
         attempt: &PasswordAttempt,
@@ -458,16 +469,20 @@ impl Token {
         {
             Ok(keys) if can_count_later && is_below_limit => {
                 if event.is_some() && !attempt.from_cache {
-                    self.pending_login_counts.write().count(user.header.id, user.audit_principal(), true);
+                    self.pending_login_counts.write().record_event(
+                        user.header.id,
+                        user.audit_principal(),
+                        true,
+                    );
                 }
                 Ok(PasswordVerdict::Correct(keys))
             }
             keys => {
                 unwritten.extend(
                     (can_count_later && is_below_limit && keys.is_err())
-                        .then(|| failures::failure_tag(&attempt.kek)),
+                        .then(|| failures::derive_wrong_password_tag(&attempt.kek)),
                 );
-                self.verifiers.write().add_unwritten(counter, unwritten);
+                self.verifiers.write().add_unwritten_failures(counter, unwritten);
                 Err(error)
             }
         }
@@ -475,7 +490,7 @@ impl Token {
 }
 
 /// The error for an attempt after too many wrong passwords.
-fn lockout_error(counter: &FailureCounter) -> Error {
+fn build_lockout_error(counter: &FailureCounter) -> Error {
     if counter.is_user_locked() {
         return Error::PinLocked;
     }
@@ -513,12 +528,12 @@ fn compare_password(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> 
                 user.mark_keys_renewed();
             }
             for earlier in &attempt.unlinked {
-                user.earlier_keys.link(user.header.id, &keys.public, earlier)?;
+                user.earlier_keys.link_recovered_keys(user.header.id, &keys.public, earlier)?;
             }
             PasswordVerdict::Correct(keys)
         }
         Err(_) if !attempt.unlinked.is_empty() => PasswordVerdict::Former,
-        Err(_) if counter.add(failures::failure_tag(&attempt.kek)) => PasswordVerdict::Wrong,
+        Err(_) if counter.add(failures::derive_wrong_password_tag(&attempt.kek)) => PasswordVerdict::Wrong,
         Err(_) => PasswordVerdict::Repeated,
     })
 }

@@ -10,7 +10,7 @@
 use super::login_audit::AuthenticationMethod;
 use crate::store::{ReadRecords, Store};
 use crate::token::records::client;
-use crate::token::records::login::now;
+use crate::token::records::login::seconds_since_boot;
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys::UserKeys;
 use crate::token::{Login, Token};
@@ -36,12 +36,12 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
 }
 
 /// Returns the user that a login file belongs to, or `None` if the file is truncated or from an earlier boot.
-fn user_of_file(file: &[u8], boot: &[u8]) -> Option<Id> {
+fn parse_login_file_user(file: &[u8], boot: &[u8]) -> Option<Id> {
     Some(Id(*file.strip_prefix(boot)?.first_chunk()?))
 }
 
 /// Derives the key that encrypts the user's keys. It is bound to the file's header and to this token.
-fn derive_file_key(secret: &[u8], store: &Store, header: &[u8]) -> Secret {
+fn derive_login_file_key(secret: &[u8], store: &Store, header: &[u8]) -> Secret {
     derive::hkdf_sha256(&store.token_id().0, secret, &[b"strongroom kept login", header].concat(), 32)
 }
 
@@ -67,7 +67,7 @@ impl Token {
             let header = [&boot_id()?[..], &login.user.0, numbers.as_flattened()].concat();
             let keys = login
                 .keys
-                .wrap(&derive_file_key(&secret, &store, &header))
+                .wrap(&derive_login_file_key(&secret, &store, &header))
                 .map_err(|error| io::Error::other(error.name()))?;
             let created = DirBuilder::new().mode(0o700).create(self.login_directory());
             created.or_else(
@@ -102,7 +102,8 @@ impl Token {
     pub fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
-            let user = std::fs::read(file.path()).ok().and_then(|content| user_of_file(&content, &boot));
+            let user =
+                std::fs::read(file.path()).ok().and_then(|content| parse_login_file_user(&content, &boot));
             if user.is_none() || user == ended {
                 let _ = std::fs::remove_file(file.path());
             }
@@ -123,10 +124,10 @@ impl Token {
         let mut numbers = header.as_chunks().0.iter().skip(4).copied().map(u64::from_be_bytes);
         let (since, logouts) = (numbers.next().ok_or(Error::UserNotLoggedIn)?, numbers.next());
         let boot = boot_id().map_err(|_| Error::UserNotLoggedIn)?;
-        let age = Duration::from_secs(now().saturating_sub(since));
+        let age = Duration::from_secs(seconds_since_boot().saturating_sub(since));
         let is_expired = max_age.is_some_and(|max_age| age >= max_age);
-        let id = user_of_file(&file, &boot).filter(|_| !is_expired).ok_or(Error::UserNotLoggedIn)?;
-        let keys = UserKeys::unwrap(&derive_file_key(secret, &store, header), keys)
+        let id = parse_login_file_user(&file, &boot).filter(|_| !is_expired).ok_or(Error::UserNotLoggedIn)?;
+        let keys = UserKeys::unwrap(&derive_login_file_key(secret, &store, header), keys)
             .map_err(|_| Error::UserNotLoggedIn)?;
         self.restore_login(&store, (id, keys), (age, logouts), AuthenticationMethod::ResumableLogin)
     }
@@ -152,13 +153,13 @@ impl Token {
             None => return Err(Error::UserNotLoggedIn),
         };
         let mut login = Login::new(store.token_id(), user.clone(), keys).with_logout_count(logouts);
-        login.authenticated_at = now().wrapping_sub(age.as_secs());
+        login.authenticated_at = seconds_since_boot().wrapping_sub(age.as_secs());
         let login = self.register_login(store, Arc::new(login)).map_err(|error| match error {
             Error::PinIncorrect => Error::UserNotLoggedIn,
             other => other,
         })?;
         self.record_login(store, &user, proof, false)?;
-        self.after_login(&login)?;
+        self.run_post_login_tasks(&login)?;
         Ok(login)
     }
 }

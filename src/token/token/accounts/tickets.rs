@@ -10,7 +10,7 @@ use crate::store::{ReadRecords, Store};
 use crate::token::records::client::{self, Client};
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys::UserKeys;
-use crate::token::write_tokens::{WRITE_TOKEN_LENGTH, write_token};
+use crate::token::write_tokens::{WRITE_TOKEN_LENGTH, encode_write_token};
 use crate::token::{Login, Token};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use strongroom_model::Id;
 
 /// The length of a ticket's plaintext header: the write token of the user record, the login time, and the user's logout
 /// counter at that time.
-const HEADER_LENGTH: usize = WRITE_TOKEN_LENGTH + 8 + 8;
+const TICKET_HEADER_LENGTH: usize = WRITE_TOKEN_LENGTH + 8 + 8;
 
 fn derive_ticket_key(store: &Store, client: &Client, header: &[u8]) -> Secret {
     derive::hkdf_sha256(
@@ -38,7 +38,8 @@ impl Token {
         let user = store.user(login.user)?.filter(|_| !login.has_ended()).ok_or(Error::UserNotLoggedIn)?;
         let since = unix_time().saturating_sub(login.age().as_secs());
         let header =
-            [&write_token(&user.header)[..], &since.to_le_bytes(), &login.logouts.to_le_bytes()].concat();
+            [&encode_write_token(&user.header)[..], &since.to_le_bytes(), &login.logouts.to_le_bytes()]
+                .concat();
         let keys = login.keys.wrap(&derive_ticket_key(&store, client, &header))?;
         Ok(Secret::from([header, keys].concat()))
     }
@@ -53,7 +54,8 @@ impl Token {
         max_age: Option<Duration>,
     ) -> Result<Arc<Login>> {
         let store = self.store()?;
-        let (header, keys) = ticket.split_first_chunk::<HEADER_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
+        let (header, keys) =
+            ticket.split_first_chunk::<TICKET_HEADER_LENGTH>().ok_or(Error::UserNotLoggedIn)?;
         let keys = UserKeys::unwrap(&derive_ticket_key(&store, client, header), keys)
             .map_err(|_| Error::UserNotLoggedIn)?;
         let (user_write_token, time_and_counter) = header.split_at(WRITE_TOKEN_LENGTH);
@@ -76,7 +78,9 @@ impl Token {
             )
         };
         match restore() {
-            Err(Error::UserNotLoggedIn) => self.catch_up(user_write_token).and_then(|()| restore()),
+            Err(Error::UserNotLoggedIn) => {
+                self.wait_for_write_tokens(user_write_token).and_then(|()| restore())
+            }
             login => login,
         }
     }

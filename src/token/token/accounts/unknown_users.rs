@@ -4,8 +4,8 @@
 use crate::store::Store;
 use crate::token::Token;
 use crate::token::accounts::failures::{self, FailureCounter, FailureSource};
-use crate::token::accounts::login_audit::login_failed_audit_entry;
-use crate::token::accounts::officers::check_name;
+use crate::token::accounts::login_audit::build_login_failed_entry;
+use crate::token::accounts::officers::validate_user_name;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;
@@ -19,24 +19,26 @@ impl Token {
     pub(super) fn check_pin_with_unknown_name(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
         let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
-        let Some(name) = name.filter(|name| check_name(name).is_ok()) else { return Ok(()) };
-        let (source, max_failures) = (Some(FailureSource::of_unknown_names()), self.config.max_failures);
+        let Some(name) = name.filter(|name| validate_user_name(name).is_ok()) else { return Ok(()) };
+        let (source, max_failures) =
+            (Some(FailureSource::for_unknown_user_names()), self.config.max_failures);
         let counter = FailureCounter::new(store, user.clone(), source, max_failures)?;
         let mut new_failure = None;
-        if counter.count_of_source() < max_failures {
-            let kek = self.derive_attempt(store, user, pin)?.kek;
+        if counter.source_failure_count() < max_failures {
+            let kek = self.derive_password_kek(store, user, pin)?.kek;
             if UserKeys::can_unwrap(&kek, &user.wrapped_keys) {
-                if counter.count_of_source() > 0 && !store.read_only() {
+                if counter.source_failure_count() > 0 && !store.read_only() {
                     // Failure to reset the count must not block the login.
                     let _ = self.write(store, WriteDurability::OnDisk, |change| {
                         let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
                         counter.reset();
-                        counter.save_local(change)
+                        counter.save_local_failures(change)
                     });
                 }
                 return Ok(());
             }
-            new_failure = Some(failures::failure_tag(&kek)).filter(|tag| !counter.has_counted(*tag));
+            new_failure = Some(failures::derive_wrong_password_tag(&kek))
+                .filter(|tag| !counter.is_already_counted(*tag));
         }
         // The text before the colon may be the start of a password, so it is logged only if it is an existing user's
         // name.
@@ -52,9 +54,9 @@ impl Token {
         self.write(store, WriteDurability::OnDisk, |change| {
             let mut counter = FailureCounter::new(change, user.clone(), source, max_failures)?;
             counter.add(tag);
-            counter.save_local(change)?;
+            counter.save_local_failures(change)?;
             change.append_audit_entry(
-                login_failed_audit_entry(target.audit_principal(), Error::PinIncorrect)
+                build_login_failed_entry(target.audit_principal(), Error::PinIncorrect)
                     .detail("counted", false),
             )
         })?;

@@ -71,7 +71,7 @@ impl Token {
         let store = self.store()?;
         self.check_password_length(new)?;
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
-        let kek = kdf_params.kek(new, &store.pepper())?;
+        let kek = kdf_params.derive_kek(new, &store.pepper())?;
         let policy = store.reset_policy()?;
         let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login).map_err(|error| match error {
@@ -86,7 +86,7 @@ impl Token {
             // replicated to this host before the keys are, and cannot be decrypted yet.
             let skip_unreadable = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
             let renewed =
-                key_renewal::renew_keys_for_own_password(change, policy, &mut user, login, end_logins)?;
+                key_renewal::renew_keys_on_password_change(change, policy, &mut user, login, end_logins)?;
             user.set_password(kdf_params, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
             if renewed.is_some() {
                 client::increment_logout_counter(change, login.user)?;

@@ -5,7 +5,7 @@ use crate::store::Store;
 use strongroom_base::error::Result;
 
 /// How many entries are read at once.
-const BATCH_SIZE: usize = 1000;
+const ENTRIES_PER_READ: usize = 1000;
 
 /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Skips entries
 /// that cannot be decrypted or parsed.
@@ -16,7 +16,7 @@ pub(in crate::token) fn for_each_entry(
 ) -> Result<()> {
     let mut next = from;
     loop {
-        let lines = store.lines(next, BATCH_SIZE)?;
+        let lines = store.audit_lines(next, ENTRIES_PER_READ)?;
         let Some((last, _)) = lines.last() else { return Ok(()) };
         next = last + 1;
         for (sequence, line) in &lines {

@@ -1,13 +1,13 @@
 //! Counts logouts, and logins with a cached password, in memory. The counts are added to the audit log with the next
 //! write, or when the library is finalised. A durable audit write for each event would cost more than the login itself.
 
-use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, time};
+use crate::audit::{AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use strongroom_model::Id;
 
-struct UserCounts {
-    person: AuditPrincipal,
+struct UserLoginCounts {
+    principal: AuditPrincipal,
     logins: u64,
     logouts: u64,
     first: SystemTime,
@@ -19,21 +19,21 @@ struct UserCounts {
 pub struct PendingLoginCounts {
     /// The id of the process that collected the counts. A forked child must not log the counts that it inherited.
     process: u32,
-    users: BTreeMap<Id, UserCounts>,
+    users: BTreeMap<Id, UserLoginCounts>,
 }
 
 impl PendingLoginCounts {
-    pub fn count(&mut self, user: Id, person: AuditPrincipal, is_login: bool) {
+    pub fn record_event(&mut self, user: Id, principal: AuditPrincipal, is_login: bool) {
         let process = std::process::id();
         if self.process != process {
             *self = PendingLoginCounts { process, users: BTreeMap::new() };
         }
         let now = SystemTime::now();
-        let fresh = || UserCounts { person, logins: 0, logouts: 0, first: now, last: now };
-        let count = self.users.entry(user).or_insert_with(fresh);
-        count.logins += u64::from(is_login);
-        count.logouts += u64::from(!is_login);
-        count.last = now;
+        let fresh = || UserLoginCounts { principal, logins: 0, logouts: 0, first: now, last: now };
+        let record_event = self.users.entry(user).or_insert_with(fresh);
+        record_event.logins += u64::from(is_login);
+        record_event.logouts += u64::from(!is_login);
+        record_event.last = now;
     }
 
     /// Adds back counts that were taken for an audit write that then failed.
@@ -61,19 +61,20 @@ impl PendingLoginCounts {
         if self.process != std::process::id() {
             return Vec::new();
         }
-        let note = |count: &UserCounts| {
+        let note = |count: &UserLoginCounts| {
             let note = match (count.logins, count.logouts) {
                 (0, 1) => {
                     return PendingAuditEntry::of(Event::Logout)
-                        .by(Some(count.person.clone()))
-                        .detail("at", time(count.last));
+                        .with_actor(Some(count.principal.clone()))
+                        .detail("at", format_audit_timestamp(count.last));
                 }
                 (logins, logouts) => PendingAuditEntry::of(Event::LoginsRepeated)
                     .detail("logins", logins)
                     .detail("logouts", logouts),
             };
-            let note = note.by(Some(count.person.clone()));
-            note.detail("first", time(count.first)).detail("last", time(count.last))
+            let note = note.with_actor(Some(count.principal.clone()));
+            note.detail("first", format_audit_timestamp(count.first))
+                .detail("last", format_audit_timestamp(count.last))
         };
         self.users.values().map(note).collect()
     }

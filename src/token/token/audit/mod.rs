@@ -7,7 +7,7 @@
 use crate::audit::{self, AuditEntry, Event, PendingAuditEntry, chain};
 use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::records::token::ReadTokenRecord;
-use crate::token::records::user::AUDIT_KEY;
+use crate::token::records::user::AUDIT_KEY_FIELD;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
@@ -39,7 +39,7 @@ impl WriteTransaction<'_> {
         actor: Option<&Arc<Login>>,
         entry: PendingAuditEntry,
     ) -> Result<()> {
-        self.append_audit_entry(entry.by(actor.map(|login| login.audit_principal())))
+        self.append_audit_entry(entry.with_actor(actor.map(|login| login.audit_principal())))
     }
 
     /// Appends an audit entry whose actor is already set.
@@ -48,23 +48,23 @@ impl WriteTransaction<'_> {
             return Ok(());
         }
         self.append_without_checkpoint(entry)?;
-        if (self.tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
-            self.checkpoint(None)
+        if (self.audit_tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.append_checkpoint(None)
         } else {
             Ok(())
         }
     }
 
     fn append_without_checkpoint(&mut self, entry: PendingAuditEntry) -> Result<()> {
-        let line = AuditEntry::new(entry, self.tip(), SystemTime::now()).line()?;
-        self.append(line)
+        let line = AuditEntry::new(entry, self.audit_tip(), SystemTime::now()).to_json_line()?;
+        self.append_audit_line(line)
     }
 
     /// Appends a checkpoint, which signs all entries so far.
-    pub(in crate::token) fn checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
+    pub(in crate::token) fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
         let seed = audit_key_seed(&self.token_record()?.1)?;
-        let entry = chain::checkpoint(&seed, &self.token_id().to_string(), &self.tip())?;
-        self.append_without_checkpoint(entry.by(actor.map(|login| login.audit_principal())))
+        let entry = chain::create_signed_checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
+        self.append_without_checkpoint(entry.with_actor(actor.map(|login| login.audit_principal())))
     }
 }
 
@@ -79,7 +79,7 @@ impl PendingAuditEntry {
             objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
         let mut hashes = Vec::new();
         for info in keys.map(|key| key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty()) {
-            let hash = strongroom_base::format::hex(&audit::hash(info));
+            let hash = strongroom_base::format::hex(&audit::hash_line(info));
             if !hashes.contains(&hash) {
                 hashes.push(hash);
             }
@@ -96,20 +96,20 @@ fn rate_limit_bucket(event: Event, key: &Key) -> String {
 
 /// Returns the seed of the audit signing key from the token's metadata record.
 pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
-    let seed = Some(fields.bytes(AUDIT_KEY)).filter(|seed| !seed.is_empty()).map(Secret::from);
+    let seed = Some(fields.bytes(AUDIT_KEY_FIELD)).filter(|seed| !seed.is_empty()).map(Secret::from);
     seed.ok_or_else(|| Error::DeviceError.because("the token's metadata record has no audit key"))
 }
 
 impl Token {
     /// Writes an audit entry for an action that changes nothing else. Does nothing if the token file is read-only. This
     /// does not weaken auditing: anyone who can write-protect the file could also use a copy of it.
-    pub fn record(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
-        self.record_entry(entry.by(access.login.map(|login| login.audit_principal())))
+    pub fn record_audit_event(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
+        self.record_audit_entry(entry.with_actor(access.login.map(|login| login.audit_principal())))
     }
 
-    /// Like [`Token::record`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
+    /// Like [`Token::record_audit_event`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
     /// counted instead of being written.
-    pub fn record_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
+    pub fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
@@ -126,11 +126,11 @@ impl Token {
     /// Builds the audit entry for a use of a key. Without a login the entry is rate-limited, because anyone can use
     /// public keys and create session keys, and so could flood the log. Secret and private token keys are exempt from
     /// the limit: their owner asked to audit every use, and chose not to require a login.
-    pub(in crate::token) fn key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
+    pub(in crate::token) fn build_key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
         let mut entry = PendingAuditEntry::of(Event::Use)
-            .by(access.login.map(|login| login.audit_principal()))
+            .with_actor(access.login.map(|login| login.audit_principal()))
             .object(key.id());
-        if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_stored_or_copy(key)) {
+        if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_token_key_or_copy(key)) {
             entry.limit_subject = Some(rate_limit_bucket(Event::Use, key));
         }
         entry
@@ -143,10 +143,10 @@ impl Token {
         }
         let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.id());
         entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
-        self.record(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
+        self.record_audit_event(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
     }
 
-    fn is_stored_or_copy(&self, key: &Key) -> bool {
+    fn is_token_key_or_copy(&self, key: &Key) -> bool {
         key.is_token() || self.index.read().is_copy(key)
     }
 
@@ -155,7 +155,7 @@ impl Token {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
         // A forked child may end its copy of a login that its parent still has.
         if same && login.process == std::process::id() {
-            self.pending_login_counts.write().count(login.user, login.audit_principal(), false);
+            self.pending_login_counts.write().record_event(login.user, login.audit_principal(), false);
         }
     }
 

@@ -1,9 +1,9 @@
 //! Pruning of old audit entries, which is allowed only once they have been exported.
 
 use crate::audit::chain::check_export;
-use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash};
+use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::store::{Store, WriteTransaction};
-use crate::token::audit::read::public_key;
+use crate::token::audit::read::load_audit_public_key;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
@@ -18,15 +18,15 @@ pub struct AuditPruneResult {
     pub first: u64,
 }
 
-fn prune_error(reason: impl std::fmt::Display) -> Error {
+fn build_prune_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(format_args!("nothing was removed: {reason}"))
 }
 
 impl Token {
     /// Prunes the entries before the last checkpoint that is older than `before` (RFC 3339, UTC). Requires an officer.
     /// Fails with `ActionProhibited` unless `export` contains all of those entries, is signed by this token, and ends
-    /// with an entry of this log. The pruning is itself audited, so that `audit_verify` knows where the log may start.
-    pub fn audit_prune(
+    /// with an entry of this log. The pruning is itself audited, so that `verify_audit_log` knows where the log may start.
+    pub fn prune_audit_log(
         &self,
         access: Access<'_>,
         before: &str,
@@ -34,31 +34,32 @@ impl Token {
     ) -> Result<AuditPruneResult> {
         policy::may_manage(access, policy::Operation::PruneLog)?;
         let store = self.store()?;
-        let key = public_key(&store)?
-            .ok_or_else(|| prune_error("this host has not received the token's metadata record yet"))?;
+        let key = load_audit_public_key(&store)?
+            .ok_or_else(|| build_prune_error("this host has not received the token's metadata record yet"))?;
         let found = check_export(export, key);
-        let found = found.map_err(|error| prune_error(format_args!("the export cannot be read: {error}")))?;
+        let found =
+            found.map_err(|error| build_prune_error(format_args!("the export cannot be read: {error}")))?;
         if let Some(fault) = found.faults.first() {
-            return Err(prune_error(format_args!("the export failed verification: {fault}")));
+            return Err(build_prune_error(format_args!("the export failed verification: {fault}")));
         }
-        let verified = self.audit_verify(Some(found.tip))?;
+        let verified = self.verify_audit_log(Some(found.tip))?;
         if let Some(fault) = verified.chain_report.faults.first() {
-            return Err(prune_error(format_args!("the log failed verification: {fault}")));
+            return Err(build_prune_error(format_args!("the log failed verification: {fault}")));
         }
         if verified.contains_remembered != Some(true) {
-            return Err(prune_error("the export's last entry is not in this audit log"));
+            return Err(build_prune_error("the export's last entry is not in this audit log"));
         }
         let log_start = verified.chain_report.first;
         if found.first == 0 || found.first > log_start {
-            return Err(prune_error(format_args!(
+            return Err(build_prune_error(format_args!(
                 "the export is incomplete: it begins after entry {log_start}, the first entry of the audit log"
             )));
         }
         let checkpoint = |exported| -> Result<Option<AuditTip>> {
-            Ok(checkpoint_before(&store, before, exported)?.filter(|first| first.sequence > log_start))
+            Ok(find_checkpoint_before(&store, before, exported)?.filter(|first| first.sequence > log_start))
         };
         let Some(first) = checkpoint(found.tip.sequence)? else {
-            return Err(prune_error(match checkpoint(u64::MAX)? {
+            return Err(build_prune_error(match checkpoint(u64::MAX)? {
                 Some(_) => "the export ends too early; export the log again",
                 None => {
                     "nothing is old enough: the audit log can only be pruned up to a checkpoint that is older \
@@ -66,12 +67,12 @@ impl Token {
                 }
             }));
         };
-        self.remove_exported(access, &store, before, first, found.tip)
+        self.remove_exported_entries(access, &store, before, first, found.tip)
     }
 
     /// Deletes all entries before the checkpoint `first`. `exported` is the end of the export. Returns `FunctionFailed`
     /// if a restore has replaced the log since the export was verified.
-    pub(in crate::token) fn remove_exported(
+    pub(in crate::token) fn remove_exported_entries(
         &self,
         access: Access<'_>,
         store: &Store,
@@ -99,11 +100,13 @@ impl Token {
 /// Returns whether the log still contains the checkpoint `first` and the last exported entry. If so, the hash chain
 /// guarantees that all earlier entries are also unchanged since they were verified.
 fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: AuditTip) -> Result<bool> {
-    if change.line(first.sequence)?.is_none_or(|line| hash(&line) != first.hash) {
+    if change.read_audit_line(first.sequence)?.is_none_or(|line| hash_line(&line) != first.hash) {
         return Ok(false);
     }
     for sequence in [exported.sequence, exported.sequence + 1] {
-        if change.line(sequence)?.is_some_and(|line| matches_remembered_tip(sequence, &line, Some(exported)))
+        if change
+            .read_audit_line(sequence)?
+            .is_some_and(|line| matches_saved_log_tip(sequence, &line, Some(exported)))
         {
             return Ok(true);
         }
@@ -113,22 +116,22 @@ fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: Au
 
 /// Returns the last checkpoint older than `before` whose preceding entries are all in the export, which ends at
 /// `exported`. The log must already have been verified.
-fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<AuditTip>> {
+fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<AuditTip>> {
     let (mut next, mut last) = (1, None);
     loop {
-        let lines = store.lines(next, super::read::BATCH_SIZE)?;
+        let lines = store.audit_lines(next, super::read::ENTRIES_PER_READ)?;
         if lines.is_empty() {
             return Ok(last);
         }
         for (sequence, line) in lines {
             let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
             let (entry, line) =
-                entry.ok_or_else(|| prune_error(format_args!("entry {sequence} was altered")))?;
+                entry.ok_or_else(|| build_prune_error(format_args!("entry {sequence} was altered")))?;
             if *entry.time >= *before || sequence - 1 > exported {
                 return Ok(last);
             }
             if entry.event == Event::Checkpoint.name() {
-                last = Some(AuditTip { sequence, hash: hash(line) });
+                last = Some(AuditTip { sequence, hash: hash_line(line) });
             }
             next = sequence + 1;
         }
@@ -137,12 +140,12 @@ fn checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Optio
 
 /// Returns whether `remembered`, a previously saved end of the log, refers to this entry or to the entry just before
 /// it.
-pub(in crate::token) fn matches_remembered_tip(
+pub(in crate::token) fn matches_saved_log_tip(
     sequence: u64,
     line: &[u8],
     remembered: Option<AuditTip>,
 ) -> bool {
-    let here = AuditTip { sequence, hash: hash(line) };
+    let here = AuditTip { sequence, hash: hash_line(line) };
     let before = AuditEntry::parse(line).and_then(|entry| {
         let previous = strongroom_base::format::from_hex(&entry.previous)?.try_into().ok()?;
         Some(AuditTip { sequence: sequence.checked_sub(1)?, hash: previous })

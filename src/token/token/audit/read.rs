@@ -5,7 +5,7 @@ use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
 use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
 use crate::token::audit::audit_key_seed;
-use crate::token::audit::prune::matches_remembered_tip;
+use crate::token::audit::prune::matches_saved_log_tip;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::object::Object;
 
 /// Number of entries read at once, to bound memory use and avoid blocking other readers.
-pub(in crate::token) const BATCH_SIZE: usize = 1000;
+pub(in crate::token) const ENTRIES_PER_READ: usize = 1000;
 
 /// Criteria for selecting audit entries. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +68,7 @@ impl Token {
     /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Returns the
     /// sequence number to continue from. Fails with `UserNotLoggedIn` unless the caller is an officer, or `DeviceError`
     /// if an entry cannot be decrypted.
-    pub fn audit_lines(
+    pub fn read_audit_log(
         &self,
         access: Access<'_>,
         from: u64,
@@ -77,8 +77,8 @@ impl Token {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let (store, mut next) = (self.store()?, from.max(1));
         loop {
-            let lines = store.lines(next, BATCH_SIZE)?;
-            let full = lines.len() == BATCH_SIZE;
+            let lines = store.audit_lines(next, ENTRIES_PER_READ)?;
+            let full = lines.len() == ENTRIES_PER_READ;
             for (sequence, line) in lines {
                 let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
                 let (entry, line) = entry.ok_or_else(|| {
@@ -105,7 +105,7 @@ impl Token {
             named.ids.insert(user.id.to_string());
             return Ok(named);
         }
-        self.audit_lines(access, 1, |entry, _| {
+        self.read_audit_log(access, 1, |entry, _| {
             let had = entry.details.get("former").is_some_and(|former| former == name);
             let renamed = entry.user.iter().filter(|_| had && entry.event == Event::UserRenamed.name());
             let principals = entry.principals().filter(|person| person.name == name || person.id == name);
@@ -117,29 +117,34 @@ impl Token {
     }
 
     /// Signs the log as it is now. Only officers may do so.
-    pub fn audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
+    pub fn create_audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| change.checkpoint(access.login))
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            change.append_checkpoint(access.login)
+        })
     }
 
     /// Returns the Ed25519 public key (32 bytes) for verifying checkpoints, or `None` if this host has joined a cluster
     /// but not yet received the token's metadata record.
     pub fn audit_key(&self) -> Result<Option<[u8; 32]>> {
-        public_key(&*self.store()?)
+        load_audit_public_key(&*self.store()?)
     }
 
     /// Verifies the whole hash chain, and checks its end against the token's state row. `remembered` is an earlier end
     /// of the log, stored elsewhere, that this log must contain.
-    pub fn audit_verify(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
+    pub fn verify_audit_log(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
         let store = self.store()?;
         let log = store.audit_log_end()?;
-        let mut chain = ChainVerifier::for_complete_log(store.token_id().to_string(), public_key(&store)?);
+        let mut chain =
+            ChainVerifier::for_complete_log(store.token_id().to_string(), load_audit_public_key(&store)?);
         let (mut next, mut contains_remembered) = (1, remembered.map(|tip| tip == AuditTip::default()));
         // Entries that are appended while this verification runs are not checked.
         let end = log.tip.sequence.max(log.last);
         loop {
-            let lines =
-                store.lines(next, BATCH_SIZE)?.into_iter().take_while(|(sequence, _)| *sequence <= end);
+            let lines = store
+                .audit_lines(next, ENTRIES_PER_READ)?
+                .into_iter()
+                .take_while(|(sequence, _)| *sequence <= end);
             let before = next;
             for (sequence, line) in lines {
                 next = sequence + 1;
@@ -147,7 +152,7 @@ impl Token {
                     Some(line) => {
                         chain.verify_line(&line);
                         contains_remembered = contains_remembered.map(|contains_remembered| {
-                            contains_remembered || matches_remembered_tip(sequence, &line, remembered)
+                            contains_remembered || matches_saved_log_tip(sequence, &line, remembered)
                         });
                     }
                     None => chain.record_unreadable(sequence),
@@ -161,7 +166,7 @@ impl Token {
     }
 }
 
-pub(in crate::token) fn public_key(store: &Store) -> Result<Option<[u8; 32]>> {
+pub(in crate::token) fn load_audit_public_key(store: &Store) -> Result<Option<[u8; 32]>> {
     let Some(record) = store.load(RecordKind::Token, store.token_id())? else { return Ok(None) };
     let seed = audit_key_seed(&Object::decode(&store.decrypt_body(&record, BodyKey::Seal)?)?)?;
     Ok(Some(PrivateKey::new(&seed)?.public()))

@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 
-const KEY_PURPOSE: &[u8] = b"rules against attacks";
+const RULES_KEY_DERIVATION_LABEL: &[u8] = b"rules against attacks";
 /// The name of the `meta` table row that stores the most recently audited settings. The value is text, encrypted with
 /// AES-256-GCM (nonce, ciphertext, tag) and bound to the token id.
-const META_ROW_NAME: &str = "rules";
+const AUDITED_RULES_ROW_NAME: &str = "rules";
 
 /// Decrypts the last recorded settings. If the row was tampered with, returns `None`, so they are recorded again.
 fn decrypt_recorded_rules(secret: &Secret, token: &[u8], row: Option<Vec<u8>>) -> Option<Vec<u8>> {
@@ -23,10 +23,10 @@ fn decrypt_recorded_rules(secret: &Secret, token: &[u8], row: Option<Vec<u8>>) -
 
 impl Token {
     /// The settings of this host that should be the same on all hosts of a cluster.
-    pub fn policy(&self) -> String {
+    pub fn format_policy_settings(&self) -> String {
         let (failures, length) = (self.config.max_failures, self.config.min_pin_length);
         let defaults = self.config.defaults.map(|token| format!("defaults={} ", token.name()));
-        let (defaults, rules) = (defaults.unwrap_or_default(), self.allowed().rules());
+        let (defaults, rules) = (defaults.unwrap_or_default(), self.relaxed_rules().names_for_audit_log());
         format!("max_failures={failures} min_pin_length={length} {defaults}{rules}").trim_end().to_owned()
     }
 
@@ -35,7 +35,7 @@ impl Token {
         if self.rules_logged_for.load(Ordering::Relaxed) == u64::from(store.instance_id()) {
             return Ok(());
         }
-        let now = self.allowed().rules();
+        let now = self.relaxed_rules().names_for_audit_log();
         let token = store.token_id();
         let same = |secret: &Secret, row| {
             decrypt_recorded_rules(secret, &token.0, row).unwrap_or_default() == now.as_bytes()
@@ -43,19 +43,21 @@ impl Token {
         if store.read_only() {
             return Ok(());
         }
-        if same(&store.derived_secret(KEY_PURPOSE), store.local_value(META_ROW_NAME)?) {
+        if same(&store.derived_secret(RULES_KEY_DERIVATION_LABEL), store.local_value(AUDITED_RULES_ROW_NAME)?)
+        {
             self.rules_logged_for.store(store.instance_id().into(), Ordering::Relaxed);
             return Ok(());
         }
         let written = self.write(store, WriteDurability::OnDisk, |change: &mut WriteTransaction<'_>| {
-            let secret = change.derived_secret(KEY_PURPOSE);
-            let before = decrypt_recorded_rules(&secret, &token.0, change.local_value(META_ROW_NAME)?)
-                .unwrap_or_default();
+            let secret = change.derived_secret(RULES_KEY_DERIVATION_LABEL);
+            let before =
+                decrypt_recorded_rules(&secret, &token.0, change.local_value(AUDITED_RULES_ROW_NAME)?)
+                    .unwrap_or_default();
             if before == now.as_bytes() {
                 return Ok(());
             }
             change.set_local(
-                META_ROW_NAME,
+                AUDITED_RULES_ROW_NAME,
                 &user_keys::wrap(&secret, &token.0, &Secret::from(now.as_bytes()))?,
             )?;
             let audit_entry = PendingAuditEntry::of(Event::RulesChanged).detail("allowed", &now);

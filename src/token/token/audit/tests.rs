@@ -1,8 +1,10 @@
 //! Tests of what the audit log records, and that tampering with it is detected.
 
-use super::super::tests::{OFFICER_PIN, TokenFixture, access, insert, key, label_template};
+use super::super::tests::{
+    OFFICER_PIN, TokenFixture, insert_object, label_template, make_aes_key, read_write_access,
+};
 use super::*;
-use crate::audit::{AuditTip, hash};
+use crate::audit::{AuditTip, hash_line};
 use std::os::unix::net::UnixDatagram;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
@@ -11,16 +13,16 @@ use strongroom_model::token::Role;
 mod prune;
 
 impl TokenFixture {
-    fn officer(&self, token: &Token) -> Arc<Login> {
+    fn log_in_as_officer(&self, token: &Token) -> Arc<Login> {
         token.log_in(Role::Officer, None, OFFICER_PIN).unwrap()
     }
 
     /// Reads the whole audit log as an officer in another process.
     fn audit_entries(&self) -> Vec<AuditEntry> {
         let token = self.open_token();
-        let (officer, mut all) = (self.officer(&token), Vec::new());
+        let (officer, mut all) = (self.log_in_as_officer(&token), Vec::new());
         token
-            .audit_lines(access(&officer), 1, |entry, _| {
+            .read_audit_log(read_write_access(&officer), 1, |entry, _| {
                 all.push(entry);
                 true
             })
@@ -38,18 +40,20 @@ impl TokenFixture {
         self.audit_entries()[from..].iter().map(|entry| format!("{} {}", entry.event, name(entry))).collect()
     }
 
-    fn sql(&self, statements: &str) {
+    fn execute_sql(&self, statements: &str) {
         rusqlite::Connection::open(&self.config.path).unwrap().execute_batch(statements).unwrap();
     }
 
-    fn faults(&self) -> Vec<String> {
+    fn find_integrity_faults(&self) -> Vec<String> {
         self.open_token().verify(&mut |_, _| {}).unwrap().faults
     }
 }
 
 fn record_wrap_events(token: &Token, login: &Arc<Login>, count: usize) {
     for number in 0..count {
-        token.record(access(login), PendingAuditEntry::of(Event::Wrap).object(number)).unwrap();
+        token
+            .record_audit_event(read_write_access(login), PendingAuditEntry::of(Event::Wrap).object(number))
+            .unwrap();
     }
 }
 
@@ -63,7 +67,7 @@ fn new_token_logs_its_initialisation() {
     assert_eq!(audit_entries[3].user.as_ref().unwrap().name, "user");
     assert!(audit_entries.iter().zip(1..).all(|(entry, sequence)| entry.sequence == sequence));
     assert_eq!(audit_entries[6].event, "login", "the officer who reads is in the log himself");
-    assert!(fixture.faults().is_empty());
+    assert!(fixture.find_integrity_faults().is_empty());
 }
 
 #[test]
@@ -71,14 +75,15 @@ fn key_life_cycle_is_logged_with_ids_but_no_labels() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    let handle = insert(&token, access(&alice), key("a secret label", true)).unwrap();
-    let id = token.object(access(&alice), handle).unwrap().id().into_owned();
-    token.modify(access(&alice), handle, label_template("renamed")).unwrap();
-    let (copy, note) = token.copy(access(&alice), handle, label_template("a copy")).unwrap();
-    token.insert_all(access(&alice), vec![copy], &|| note.clone()).unwrap();
-    let object = token.key(access(&alice), handle).unwrap();
-    token.record_wrap(access(&alice), &object, &object, "CKM_AES_KEY_WRAP").unwrap();
-    token.destroy(access(&alice), handle).unwrap();
+    let handle =
+        insert_object(&token, read_write_access(&alice), make_aes_key("a secret label", true)).unwrap();
+    let id = token.object(read_write_access(&alice), handle).unwrap().id().into_owned();
+    token.modify(read_write_access(&alice), handle, label_template("renamed")).unwrap();
+    let (copy, note) = token.copy(read_write_access(&alice), handle, label_template("a copy")).unwrap();
+    token.insert_all(read_write_access(&alice), vec![copy], &|| note.clone()).unwrap();
+    let object = token.key(read_write_access(&alice), handle).unwrap();
+    token.record_wrap(read_write_access(&alice), &object, &object, "CKM_AES_KEY_WRAP").unwrap();
+    token.destroy(read_write_access(&alice), handle).unwrap();
     let events =
         ["login alice", "generate alice", "modify alice", "copy alice", "wrap alice", "destroy alice"];
     assert_eq!(fixture.audit_events(6)[..6], events);
@@ -102,7 +107,7 @@ fn key_life_cycle_is_logged_with_ids_but_no_labels() {
 }
 
 #[test]
-fn passwords_wrong_and_right_are_recorded() {
+fn failed_and_successful_logins_are_audited() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     assert!(token.log_in(Role::User, Some("mallory"), b"guess").is_err());
@@ -112,10 +117,10 @@ fn passwords_wrong_and_right_are_recorded() {
     }
     // No user has the name before the colon, so the whole PIN is a password and must not be recorded.
     assert!(token.log_in(Role::User, None, b"hunter:2").is_err());
-    let officer = fixture.officer(&token);
-    token.reset_password(access(&officer), "bob", b"new-password").unwrap();
+    let officer = fixture.log_in_as_officer(&token);
+    token.reset_password(read_write_access(&officer), "bob", b"new-password").unwrap();
     let bob = token.log_in(Role::User, Some("bob"), b"new-password").unwrap();
-    token.set_pin(access(&bob), b"new-password", b"his-own-one").unwrap();
+    token.set_pin(read_write_access(&bob), b"new-password", b"his-own-one").unwrap();
     let wrong = ["login-failed bob"; 5];
     let events = fixture.audit_events(6);
     assert_eq!(events[..2], ["login-failed mallory", "login-failed so"]);
@@ -142,7 +147,7 @@ fn repeated_logins_are_aggregated_into_the_next_write() {
     }
     println!("a login and a logout that are counted: {:?}", began.elapsed() / 3);
     assert_eq!(fixture.audit_events(6), ["login user", "login so"]);
-    insert(&token, access(&first), key("k", true)).unwrap();
+    insert_object(&token, read_write_access(&first), make_aes_key("k", true)).unwrap();
     let audit_entries = fixture.audit_entries();
     let (repeats, made) = (&audit_entries[8], &audit_entries[9]);
     assert_eq!((&*repeats.event, &*made.event), ("logins-repeated", "generate"));
@@ -181,7 +186,7 @@ fn forked_child_does_not_log_parent_logout() {
 }
 
 #[test]
-fn a_call_that_fails_leaves_no_entry() {
+fn failed_write_leaves_no_audit_entry() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
@@ -203,9 +208,9 @@ fn only_officers_can_read_the_audit_log() {
     let token = fixture.open_token();
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let nobody = Access { login: None, write: true, session: 0 };
-    for caller in [access(&alice), nobody] {
-        assert_eq!(token.audit_lines(caller, 1, |_, _| true), Err(Error::UserNotLoggedIn));
-        assert_eq!(token.audit_checkpoint(caller), Err(Error::UserNotLoggedIn));
+    for caller in [read_write_access(&alice), nobody] {
+        assert_eq!(token.read_audit_log(caller, 1, |_, _| true), Err(Error::UserNotLoggedIn));
+        assert_eq!(token.create_audit_checkpoint(caller), Err(Error::UserNotLoggedIn));
     }
 }
 
@@ -217,8 +222,8 @@ fn filters_select_matching_entries() {
     let all = AuditFilter::default();
     assert_eq!(count(AuditFilter { event: Some("user-created".into()), ..all.clone() }), 4);
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
-    let alice = token.resolve_audit_user(access(&officer), "alice").unwrap();
+    let officer = fixture.log_in_as_officer(&token);
+    let alice = token.resolve_audit_user(read_write_access(&officer), "alice").unwrap();
     assert_eq!(count(AuditFilter { user: Some(alice), ..all.clone() }), 1);
     assert_eq!(count(AuditFilter { since: Some("2999-01-01T00:00:00.000000Z".into()), ..all.clone() }), 0);
     assert_eq!(count(AuditFilter { object: Some("none".into()), ..all }), 0);
@@ -228,15 +233,15 @@ fn filters_select_matching_entries() {
 fn user_filter_follows_renames() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
+    let officer = fixture.log_in_as_officer(&token);
     let bob = || token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap().user.to_string();
     let first = bob();
-    token.rename_user(access(&officer), "bob", "robert").unwrap();
-    token.create_user(access(&officer), "bob", Role::User, b"pw-bob").unwrap();
+    token.rename_user(read_write_access(&officer), "bob", "robert").unwrap();
+    token.create_user(read_write_access(&officer), "bob", Role::User, b"pw-bob").unwrap();
     let second = bob();
     let audit_entries = fixture.audit_entries();
     let about = |name: &str| {
-        let user = Some(token.resolve_audit_user(access(&officer), name).unwrap());
+        let user = Some(token.resolve_audit_user(read_write_access(&officer), name).unwrap());
         let filter = AuditFilter { user, ..AuditFilter::default() };
         let found = audit_entries.iter().filter(|entry| filter.matches(entry));
         found.map(|entry| entry.event.as_str()).collect::<Vec<_>>()
@@ -245,7 +250,7 @@ fn user_filter_follows_renames() {
     assert_eq!(about("bob"), ["user-created", "login"]);
     assert_eq!((about(&first), about(&second)), (about("robert"), about("bob")));
     // After the deletion no user is named `bob`, so the filter matches every user who once had that name.
-    token.delete_user(access(&officer), "bob", false).unwrap();
+    token.delete_user(read_write_access(&officer), "bob", false).unwrap();
     assert_eq!(about("bob").len(), 5);
     assert_eq!(about("carol"), Vec::<&str>::new());
 }
@@ -277,9 +282,9 @@ fn truncated_edited_reordered_or_extended_log_is_detected() {
     for (what, attack) in attacks {
         let fixture = TokenFixture::new();
         let token = fixture.open_token();
-        record_wrap_events(&token, &fixture.officer(&token), 3);
-        assert!(fixture.faults().is_empty());
-        fixture.sql(attack);
+        record_wrap_events(&token, &fixture.log_in_as_officer(&token), 3);
+        assert!(fixture.find_integrity_faults().is_empty());
+        fixture.execute_sql(attack);
         let faults = fixture.open_token().verify(&mut |_, _| {}).map(|report| report.faults);
         assert!(faults.as_ref().is_err() || !faults.as_ref().unwrap().is_empty(), "{what} is not noticed");
         println!("{what}: {faults:?}");
@@ -294,26 +299,26 @@ fn truncated_edited_reordered_or_extended_log_is_detected() {
 fn log_rollback_is_detected_by_an_earlier_export() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
+    let officer = fixture.log_in_as_officer(&token);
     let tip = || fixture.open_token().store().unwrap().audit_log_end().unwrap().tip;
-    let holds = |tip| fixture.open_token().audit_verify(Some(tip)).unwrap().contains_remembered;
+    let holds = |tip| fixture.open_token().verify_audit_log(Some(tip)).unwrap().contains_remembered;
     let early = tip();
-    fixture.sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
+    fixture.execute_sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
     record_wrap_events(&token, &officer, 2);
     let exported = tip();
     assert_eq!((holds(early), holds(exported)), (Some(true), Some(true)));
-    fixture.sql(
+    fixture.execute_sql(
         "UPDATE meta SET value = (SELECT value FROM kept) WHERE name = 'state';
          DELETE FROM audit WHERE sequence > (SELECT max(sequence) - 2 FROM audit); DROP TABLE kept",
     );
-    assert!(fixture.faults().is_empty(), "as if the last two entries had never been");
+    assert!(fixture.find_integrity_faults().is_empty(), "as if the last two entries had never been");
     assert_eq!((holds(early), holds(exported)), (Some(true), Some(false)));
     // An attacker with the seal key continues from there, creating a forked history that is complete and signed.
     let forger = fixture.open_token();
-    let login = fixture.officer(&forger);
+    let login = fixture.log_in_as_officer(&forger);
     record_wrap_events(&forger, &login, 5);
-    forger.audit_checkpoint(access(&login)).unwrap();
-    assert!(fixture.faults().is_empty());
+    forger.create_audit_checkpoint(read_write_access(&login)).unwrap();
+    assert!(fixture.find_integrity_faults().is_empty());
     assert_eq!((holds(early), holds(exported)), (Some(true), Some(false)));
     assert_eq!(holds(AuditTip::default()), Some(true));
 }
@@ -322,12 +327,12 @@ fn log_rollback_is_detected_by_an_earlier_export() {
 fn checkpoints_are_signed_periodically_and_on_request() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
+    let officer = fixture.log_in_as_officer(&token);
     record_wrap_events(&token, &officer, 2 * CHECKPOINT_INTERVAL as usize);
-    let found = token.audit_verify(None).unwrap().chain_report;
+    let found = token.verify_audit_log(None).unwrap().chain_report;
     assert_eq!((found.checkpoints, found.signed), (2, 2 * CHECKPOINT_INTERVAL - 1));
-    token.audit_checkpoint(access(&officer)).unwrap();
-    let found = token.audit_verify(None).unwrap().chain_report;
+    token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
+    let found = token.verify_audit_log(None).unwrap().chain_report;
     assert_eq!((found.checkpoints, found.signed), (3, found.entries - 1));
     assert_eq!(found.faults, Vec::<String>::new());
 }
@@ -356,7 +361,7 @@ fn syslog_receives_each_line_after_the_commit() {
     logger.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
     fixture.config.audit_syslog = Some(socket.clone());
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
+    let officer = fixture.log_in_as_officer(&token);
     record_wrap_events(&token, &officer, 1);
     let mut bytes = [0; 2048];
     let mut receive = || {
@@ -369,14 +374,14 @@ fn syslog_receives_each_line_after_the_commit() {
         let line = message.strip_prefix(&start).unwrap_or_else(|| panic!("{message}"));
         assert_eq!(AuditEntry::parse(line.as_bytes()).unwrap().event, event);
         assert_eq!(line.len(), line.trim_end().len());
-        let _ = hash(line.as_bytes());
+        let _ = hash_line(line.as_bytes());
     }
     // A full or missing syslog socket causes no error and does not block indefinitely.
     record_wrap_events(&token, &officer, 40);
     drop(logger);
     std::fs::remove_file(socket).unwrap();
     record_wrap_events(&token, &officer, 1);
-    assert!(fixture.faults().is_empty());
+    assert!(fixture.find_integrity_faults().is_empty());
 }
 
 /// Benchmark with a long log. Run it manually: `cargo test --lib -- --ignored --nocapture long_log`.
@@ -385,7 +390,7 @@ fn syslog_receives_each_line_after_the_commit() {
 fn measure_a_long_log() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let (store, officer) = (token.store().unwrap(), fixture.officer(&token));
+    let (store, officer) = (token.store().unwrap(), fixture.log_in_as_officer(&token));
     let mut audit_entries = 0;
     for _ in 0..100 {
         let began = std::time::Instant::now();
@@ -405,7 +410,7 @@ fn measure_a_long_log() {
     fixture.open_token().check_ready().unwrap();
     println!("open: {:?}", began.elapsed());
     let began = std::time::Instant::now();
-    let found = fixture.open_token().audit_verify(None).unwrap().chain_report;
+    let found = fixture.open_token().verify_audit_log(None).unwrap().chain_report;
     println!("verify {} entries: {:?}", found.entries, began.elapsed());
     println!("file: {} bytes", std::fs::metadata(&fixture.config.path).unwrap().len());
 }

@@ -8,7 +8,7 @@
 //! An officer cannot decrypt a private key. This module therefore knows only a version's id, whether its record is
 //! marked as retired, and its version number if the restrictions record or the audit log contains it.
 
-use super::notices::RestoredKey;
+use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
 use crate::audit::Event;
 use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
@@ -56,7 +56,7 @@ impl RotationLog {
 
 /// The rotation state of one key, in the token or in a backup.
 #[derive(Clone, Default)]
-struct KeyState {
+struct KeyRotationState {
     restrictions: Restrictions,
     /// Maps each version's id to whether that version's record is marked as retired.
     versions: BTreeMap<Id, bool>,
@@ -64,7 +64,7 @@ struct KeyState {
     active: Option<ActiveVersion>,
 }
 
-impl KeyState {
+impl KeyRotationState {
     fn unretired_versions(&self) -> impl Iterator<Item = Id> {
         self.versions.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id)
     }
@@ -75,21 +75,26 @@ impl KeyState {
 }
 
 /// One key's state before a restore, next to its state in the backup.
-struct KeyComparison<'a> {
+struct RotationStateComparison<'a> {
     series: Id,
     log: &'a RotationLog,
-    before: &'a KeyState,
-    backup: KeyState,
+    before: &'a KeyRotationState,
+    backup: KeyRotationState,
 }
 
-impl<'a> KeyComparison<'a> {
-    fn new(series: Id, log: &'a RotationLog, before: &'a KeyState, backup: KeyState) -> KeyComparison<'a> {
-        let mut key = KeyComparison { series, log, before, backup };
-        key.backup.active = key.backup.restrictions.active().or_else(|| key.oldest_unretired());
+impl<'a> RotationStateComparison<'a> {
+    fn new(
+        series: Id,
+        log: &'a RotationLog,
+        before: &'a KeyRotationState,
+        backup: KeyRotationState,
+    ) -> RotationStateComparison<'a> {
+        let mut key = RotationStateComparison { series, log, before, backup };
+        key.backup.active = key.backup.restrictions.active().or_else(|| key.infer_active_version());
         key
     }
 
-    fn number(&self, id: Id) -> Option<u64> {
+    fn version_number(&self, id: Id) -> Option<u64> {
         let active =
             [self.before.active, self.backup.active].into_iter().flatten().find(|one| one.id == id.0);
         let logged = || self.log.version_numbers.get(&id).copied();
@@ -97,8 +102,8 @@ impl<'a> KeyComparison<'a> {
     }
 
     /// Infers the backup's active version when its restrictions record names none. Returns `None` if that is ambiguous.
-    fn oldest_unretired(&self) -> Option<ActiveVersion> {
-        let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.number(id), id)).collect();
+    fn infer_active_version(&self) -> Option<ActiveVersion> {
+        let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.version_number(id), id)).collect();
         let (number, id) = match all[..] {
             _ if all.contains(&(Some(1), self.series)) => (1, self.series),
             // The version number is unknown, so assume the lowest possible one. A number that is too low is safe,
@@ -112,11 +117,11 @@ impl<'a> KeyComparison<'a> {
     /// Returns whether version `id` is newer than `active`, and so would be pending. An unknown version number counts
     /// as newer.
     fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
-        self.number(id).zip(active).is_none_or(|(number, active)| number > active.number)
+        self.version_number(id).zip(active).is_none_or(|(number, active)| number > active.number)
     }
 
     /// Returns whether version `id` is active or pending in `state`.
-    fn is_current(&self, state: &KeyState, id: Id) -> bool {
+    fn is_active_or_pending(&self, state: &KeyRotationState, id: Id) -> bool {
         state.versions.get(&id) == Some(&false)
             && !state.restrictions.is_marked_retired(id.0)
             && (state.is_active(id) || self.is_newer(id, state.active))
@@ -124,14 +129,14 @@ impl<'a> KeyComparison<'a> {
 
     /// Returns whether the key must return to its state in the backup. `exists` reports whether a version exists after
     /// the restore.
-    fn should_revert(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
+    fn should_revert_to_backup(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
         match self.before.active {
             Some(now) if restored.contains(&Id(now.id)) => true,
             Some(now) if exists(Id(now.id)) => self
                 .backup
                 .active
                 .is_some_and(|then| then.number > now.number && restored.contains(&Id(then.id))),
-            _ => restored.iter().any(|id| self.is_current(&self.backup, *id)),
+            _ => restored.iter().any(|id| self.is_active_or_pending(&self.backup, *id)),
         }
     }
 }
@@ -149,7 +154,7 @@ pub(super) struct ChangedKey {
 /// Holds the rotation state, from before the restore, of every key that was ever rotated.
 pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
-    before: BTreeMap<Id, KeyState>,
+    before: BTreeMap<Id, KeyRotationState>,
     in_backup: BTreeMap<Id, Restrictions>,
     /// For each key that may be only partly restored, all its versions in the backup, and whether each is retired.
     backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
@@ -163,7 +168,10 @@ impl<'a> ActiveVersions<'a> {
         log: &'a RotationLog,
         only: Option<Id>,
     ) -> Result<ActiveVersions<'a>> {
-        let mut recorded = restrictions::by_series(change, &restrictions::rows(change)?)?;
+        let mut recorded = restrictions::decrypt_restrictions_by_key(
+            change,
+            &restrictions::load_restrictions_rows(change)?,
+        )?;
         let rotated = recorded
             .iter()
             .filter(|(_, key_restrictions)| key_restrictions.active().is_some())
@@ -172,11 +180,14 @@ impl<'a> ActiveVersions<'a> {
             Some(series) => [series].into(),
             None => rotated.chain(log.first_versions()).collect(),
         };
-        let (scopes, mut before) = (scopes(change)?, BTreeMap::new());
+        let (scopes, mut before) = (list_index_scopes(change)?, BTreeMap::new());
         for series in all {
             let restrictions = recorded.remove(&series).unwrap_or_default();
-            let mut key =
-                KeyState { restrictions, versions: versions(change, &scopes, series)?, active: None };
+            let mut key = KeyRotationState {
+                restrictions,
+                versions: load_version_states(change, &scopes, series)?,
+                active: None,
+            };
             // Older Strongroom versions wrote no restrictions records. For keys that they rotated, only the audit log
             // distinguishes an active version from a pending one.
             let activated = key.unretired_versions().filter(|id| log.activated.contains(id));
@@ -191,8 +202,12 @@ impl<'a> ActiveVersions<'a> {
     }
 
     /// Loads the backup's restrictions records for comparison.
-    pub fn compare_with(&mut self, change: &WriteTransaction<'_>, records: &[RecordRow]) -> Result<()> {
-        self.in_backup = restrictions::by_series(change, records)?;
+    pub fn load_backup_restrictions(
+        &mut self,
+        change: &WriteTransaction<'_>,
+        records: &[RecordRow],
+    ) -> Result<()> {
+        self.in_backup = restrictions::decrypt_restrictions_by_key(change, records)?;
         Ok(())
     }
 
@@ -204,35 +219,43 @@ impl<'a> ActiveVersions<'a> {
 
     /// Returns the other versions that must be restored along with `restored`, because they become active or pending
     /// again. Call [`Self::set_backup_versions`] first.
-    pub fn dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+    pub fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
         let Some(before) = self.before.get(&series) else { return Vec::new() };
-        let key =
-            self.compare(series, before, self.backup_versions.get(&series).cloned().unwrap_or_default());
+        let key = self.build_comparison(
+            series,
+            before,
+            self.backup_versions.get(&series).cloned().unwrap_or_default(),
+        );
         let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
-        if is_same || !key.should_revert(restored, |id| before.versions.contains_key(&id)) {
+        if is_same || !key.should_revert_to_backup(restored, |id| before.versions.contains_key(&id)) {
             return Vec::new();
         }
         let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
         key.backup
             .unretired_versions()
-            .filter(|id| key.is_current(&key.backup, *id))
+            .filter(|id| key.is_active_or_pending(&key.backup, *id))
             .filter(is_needed)
             .collect()
     }
 
-    fn compare<'s>(
+    fn build_comparison<'s>(
         &'s self,
         series: Id,
-        before: &'s KeyState,
+        before: &'s KeyRotationState,
         versions: BTreeMap<Id, bool>,
-    ) -> KeyComparison<'s> {
+    ) -> RotationStateComparison<'s> {
         let restrictions = self.in_backup.get(&series).cloned().unwrap_or_default();
-        KeyComparison::new(series, self.log, before, KeyState { restrictions, versions, active: None })
+        RotationStateComparison::new(
+            series,
+            self.log,
+            before,
+            KeyRotationState { restrictions, versions, active: None },
+        )
     }
 
     /// Records the active version of each restored key. Call this after the key's records are stored and the
     /// restrictions are merged. `is_restored` reports whether an object was restored from the backup.
-    pub fn record(
+    pub fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
         is_restored: impl Fn(Id) -> bool,
@@ -242,16 +265,18 @@ impl<'a> ActiveVersions<'a> {
             self.in_backup.iter().filter(|(_, key_restrictions)| key_restrictions.active().is_some());
         let all: BTreeSet<Id> =
             rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
-        let (scopes, mut changed) = (scopes(change)?, Vec::new());
+        let (scopes, mut changed) = (list_index_scopes(change)?, Vec::new());
         self.mark_outdated_attributes(change, &scopes, &is_restored)?;
         for series in all {
-            let after = versions(change, &scopes, series)?;
+            let after = load_version_states(change, &scopes, series)?;
             let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
             if restored.is_empty() {
                 continue;
             }
-            let never_rotated =
-                KeyState { active: Some(ActiveVersion { number: 1, id: series.0 }), ..KeyState::default() };
+            let never_rotated = KeyRotationState {
+                active: Some(ActiveVersion { number: 1, id: series.0 }),
+                ..KeyRotationState::default()
+            };
             let before = self.before.get(&series).unwrap_or(&never_rotated);
             let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
                 // Restoring a user skips a key's first version if another user owns that version. If the first version
@@ -259,8 +284,10 @@ impl<'a> ActiveVersions<'a> {
                 let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
                 after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
             });
-            changed
-                .extend(self.compare(series, before, in_backup).record(change, &restored, &after, result)?);
+            changed.extend(
+                self.build_comparison(series, before, in_backup)
+                    .record_active_versions(change, &restored, &after, result)?,
+            );
         }
         Ok(changed)
     }
@@ -275,21 +302,25 @@ impl<'a> ActiveVersions<'a> {
         is_restored: impl Fn(Id) -> bool,
     ) -> Result<()> {
         let none = Restrictions::default();
-        for (series, key_restrictions) in restrictions::by_series(change, &restrictions::rows(change)?)? {
+        for (series, key_restrictions) in
+            restrictions::decrypt_restrictions_by_key(change, &restrictions::load_restrictions_rows(change)?)?
+        {
             if !key_restrictions.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
                 continue;
             }
-            for header in headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id)) {
-                change.add_terms(header.id, header.owner, &[restrictions::reconciled_term()])?;
+            for header in
+                load_version_headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id))
+            {
+                change.add_terms(header.id, header.owner, &[restrictions::reconciled_marker_term()])?;
             }
         }
         Ok(())
     }
 }
 
-impl KeyComparison<'_> {
+impl RotationStateComparison<'_> {
     /// Records this key's active, pending and retired versions. `after` holds its versions after the restore.
-    fn record(
+    fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
         restored: &BTreeSet<Id>,
@@ -297,25 +328,25 @@ impl KeyComparison<'_> {
         result: &mut RestoreOutcome,
     ) -> Result<Option<ChangedKey>> {
         let (before, backup) = (self.before, &self.backup);
-        let should_revert = self.should_revert(restored, |id| after.contains_key(&id));
+        let should_revert = self.should_revert_to_backup(restored, |id| after.contains_key(&id));
         let active = if should_revert { backup.active } else { before.active };
         let unretired_versions: Vec<Id> =
             after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
         let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
         let is_pending = |id: Id| {
             let state = if restored.contains(&id) { backup } else { before };
-            self.is_current(state, id) && !state.is_active(id) && self.is_newer(id, active)
+            self.is_active_or_pending(state, id) && !state.is_active(id) && self.is_newer(id, active)
         };
         let mut current: Vec<Id> =
             unretired_versions.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
-        current.sort_by_key(|id| (!is_active(*id), self.number(*id)));
+        current.sort_by_key(|id| (!is_active(*id), self.version_number(*id)));
 
         let compromised_below =
             before.restrictions.compromised_below().max(backup.restrictions.compromised_below());
         let is_compromised = |id: &Id| {
-            let number = self.number(*id).or(active.map(|active| active.number + 1));
+            let number = self.version_number(*id).or(active.map(|active| active.number + 1));
             !before.is_active(*id)
-                && !self.is_current(before, *id)
+                && !self.is_active_or_pending(before, *id)
                 && number.is_some_and(|n| n < compromised_below)
         };
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
@@ -347,7 +378,7 @@ impl KeyComparison<'_> {
         })?;
 
         let first = current.first().map(Id::to_string);
-        let (versions, suspended) = (id_strings(after.keys()), id_strings(&suspended));
+        let (versions, suspended) = (format_ids(after.keys()), format_ids(&suspended));
         for object in result.details.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
             object.in_place = first.clone().filter(|first| *first != object.id);
             object.suspended |= suspended.contains(&object.id);
@@ -356,7 +387,7 @@ impl KeyComparison<'_> {
             return Ok(None);
         }
         let notices = &mut result.notices.keys;
-        notices.push(RestoredKey {
+        notices.push(RestoredKeyNotice {
             key: self.series.to_string(),
             label: None,
             active: first,
@@ -367,34 +398,43 @@ impl KeyComparison<'_> {
                 .map(|id| id.to_string()),
             suspended,
         });
-        let current: Vec<_> = current.into_iter().map(|id| (id, self.number(id))).collect();
+        let current: Vec<_> = current.into_iter().map(|id| (id, self.version_number(id))).collect();
         let previous_number = before.active.map_or(1, |one| one.number);
         let changed = ChangedKey { notice_index: notices.len() - 1, current, previous_number };
         Ok(Some(changed).filter(|key| is_changed && !key.current.is_empty()))
     }
 }
 
-fn id_strings<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
+fn format_ids<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
     ids.into_iter().map(Id::to_string).collect()
 }
 
 /// The scopes of the blind index in which keys are found: each user's, and that of public objects.
-pub(super) fn scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
+pub(super) fn list_index_scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
     Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
 }
 
 /// Returns the ids of a key's stored versions, and whether each version's record is marked as retired.
-fn versions(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<BTreeMap<Id, bool>> {
-    Ok(headers(change, scopes, series)?
+fn load_version_states(
+    change: &WriteTransaction<'_>,
+    scopes: &[Id],
+    series: Id,
+) -> Result<BTreeMap<Id, bool>> {
+    Ok(load_version_headers(change, scopes, series)?
         .iter()
         .map(|header| (header.id, sharing::is_retired(header)))
         .collect())
 }
 
 /// Returns the headers of a key's versions, possibly with duplicates.
-fn headers(change: &WriteTransaction<'_>, scopes: &[Id], series: Id) -> Result<Vec<RecordHeader>> {
-    let mut headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
+fn load_version_headers(
+    change: &WriteTransaction<'_>,
+    scopes: &[Id],
+    series: Id,
+) -> Result<Vec<RecordHeader>> {
+    let mut load_version_headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
     // Ignore load errors, so that a damaged record can still be replaced from the backup.
-    headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
-    Ok(headers)
+    load_version_headers
+        .extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
+    Ok(load_version_headers)
 }

@@ -1,8 +1,8 @@
 //! Detects whether restoring a backup would lose changes, by comparing its audit log with the current token's. Every
 //! change to a token is in the audit log.
 
-use super::contents::ReadState;
-use crate::audit::{AuditEntry, AuditTip, Event, hash};
+use super::contents::BackupReadState;
+use crate::audit::{AuditEntry, AuditTip, Event, hash_line};
 use crate::store::{AuditLine, ExportedRow, Store, WriteTransaction};
 use std::collections::VecDeque;
 use strongroom_base::error::Result;
@@ -38,7 +38,7 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
 
 /// Events that may be lost when the backup's log replaces the current one. None of them records a key use, a failed
 /// attempt or an export.
-const DISCARDABLE_EVENTS: &[Event] = &[
+const EVENTS_DISCARDABLE_ON_RESTORE: &[Event] = &[
     Event::Login,
     Event::Logout,
     Event::LoginsRepeated,
@@ -85,16 +85,16 @@ impl<'a> LogComparator<'a> {
     }
 
     /// Processes the backup's next row.
-    pub fn process_row(&mut self, reading: &ReadState, row: &ExportedRow) -> Result<()> {
+    pub fn process_row(&mut self, reading: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Line(sequence, _) = row else { return Ok(()) };
         // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
         if *sequence <= self.current_tip.sequence {
             if self.read_ahead.is_empty() {
-                self.read_ahead = self.store.lines(*sequence, LOG_BATCH_SIZE)?.into();
+                self.read_ahead = self.store.audit_lines(*sequence, LOG_BATCH_SIZE)?.into();
             }
             if self.read_ahead.front().is_some_and(|(current_sequence, _)| current_sequence == sequence)
                 && let Some((_, Some(line))) = self.read_ahead.pop_front()
-                && hash(&line) == reading.check.verified_tip().hash
+                && hash_line(&line) == reading.check.verified_tip().hash
             {
                 self.last_common_sequence = *sequence;
             }
@@ -119,7 +119,7 @@ impl<'a> LogComparator<'a> {
         }
         let mut next = self.last_common_sequence + 1;
         while next <= self.current_tip.sequence {
-            let lines = self.store.lines(next, LOG_BATCH_SIZE)?;
+            let lines = self.store.audit_lines(next, LOG_BATCH_SIZE)?;
             if lines.is_empty() {
                 break;
             }
@@ -135,7 +135,7 @@ impl<'a> LogComparator<'a> {
                 // An unreadable entry could be any event, so it counts as a change.
                 let event = entry.map_or("altered".into(), |entry| entry.event);
                 let is_of = |events: &[Event]| events.iter().any(|known| known.name() == event);
-                comparison.is_discardable &= is_of(DISCARDABLE_EVENTS);
+                comparison.is_discardable &= is_of(EVENTS_DISCARDABLE_ON_RESTORE);
                 if !is_of(NON_MODIFYING_EVENTS) {
                     comparison.changes += 1;
                     comparison.first_change.get_or_insert((sequence, event));
@@ -165,13 +165,13 @@ impl LogComparison {
 
     /// Returns whether the comparison is still valid in this transaction. Logins and key uses in the meantime do not
     /// invalidate it.
-    pub fn is_valid_in(&self, change: &WriteTransaction<'_>) -> Result<bool> {
-        let tip = change.tip();
+    pub fn is_still_valid(&self, change: &WriteTransaction<'_>) -> Result<bool> {
+        let tip = change.audit_tip();
         if self.should_use_backup_log() || tip.sequence <= self.current_tip.sequence {
             return Ok(tip == self.current_tip);
         }
         for sequence in self.current_tip.sequence + 1..=tip.sequence {
-            let entry = change.line(sequence)?.and_then(|line| AuditEntry::parse(&line));
+            let entry = change.read_audit_line(sequence)?.and_then(|line| AuditEntry::parse(&line));
             if !entry
                 .is_some_and(|entry| NON_MODIFYING_EVENTS.iter().any(|event| event.name() == entry.event))
             {
@@ -182,7 +182,7 @@ impl LogComparison {
     }
 
     /// Returns the reason why the restore needs `force`, if it does.
-    pub fn force_reason(&self) -> Option<String> {
+    pub fn reason_to_require_force(&self) -> Option<String> {
         let (sequence, event) = self.first_change.as_ref()?;
         let what = match self.contains_backup_log {
             true => "the token is newer than this backup",

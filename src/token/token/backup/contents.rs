@@ -107,25 +107,25 @@ impl BackupContents {
 ///
 /// Fails with `ArgumentsBad`, `EncryptedDataInvalid` or `DeviceError` if the file is not a complete backup, and with
 /// `PinIncorrect` if `secrets` does not decrypt it.
-pub(super) fn read(
+pub(super) fn read_and_verify_backup(
     path: &Path,
     secrets: &BackupSecret,
     progress: &mut dyn FnMut(u64, u64),
-    on_row: &mut dyn FnMut(&ReadState, &ExportedRow) -> Result<()>,
+    on_row: &mut dyn FnMut(&BackupReadState, &ExportedRow) -> Result<()>,
 ) -> Result<BackupContents> {
     let (header, mut stream) = BackupFile::open(path)?.unlock(secrets)?;
     let invalid =
         |reason: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()));
-    let Some(ExportedRow::TokenIdentity(identity)) = rows::read(&mut stream)? else {
+    let Some(ExportedRow::TokenIdentity(identity)) = rows::read_row(&mut stream)? else {
         return Err(invalid("the backup does not begin with a token identity record"));
     };
     let check = ExportVerifier::new(&identity)?;
-    let tip = check.tip();
+    let tip = check.expected_audit_tip();
     if !header.is_for_token(identity.token) || !header.matches_tip(tip) {
         return Err(invalid("the header does not match the token in the backup"));
     }
     let chain = ChainVerifier::for_complete_log(identity.token.to_string(), None);
-    let mut read_state = ReadState {
+    let mut read_state = BackupReadState {
         check,
         chain,
         counts: BackupCounts::default(),
@@ -134,12 +134,12 @@ pub(super) fn read(
         logout_counters: Vec::new(),
     };
     on_row(&read_state, &ExportedRow::TokenIdentity(identity.clone()))?;
-    while let Some(row) = rows::read(&mut stream)? {
-        read_state.row(&identity, &row)?;
+    while let Some(row) = rows::read_row(&mut stream)? {
+        read_state.verify_row(&identity, &row)?;
         on_row(&read_state, &row)?;
         progress(stream.bytes_read(), stream.total);
     }
-    let ReadState { check, chain, counts, audit_key, accounts, logout_counters } = read_state;
+    let BackupReadState { check, chain, counts, audit_key, accounts, logout_counters } = read_state;
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
@@ -150,7 +150,7 @@ pub(super) fn read(
 }
 
 /// The state accumulated while a backup is being read.
-pub(super) struct ReadState {
+pub(super) struct BackupReadState {
     pub check: ExportVerifier,
     chain: ChainVerifier,
     counts: BackupCounts,
@@ -159,18 +159,18 @@ pub(super) struct ReadState {
     logout_counters: Vec<(Id, u64)>,
 }
 
-impl ReadState {
-    fn row(&mut self, identity: &TokenIdentity, row: &ExportedRow) -> Result<()> {
-        match row {
+impl BackupReadState {
+    fn verify_row(&mut self, identity: &TokenIdentity, verify_row: &ExportedRow) -> Result<()> {
+        match verify_row {
             ExportedRow::TokenIdentity(_) => {
                 Err(Error::EncryptedDataInvalid.because("the backup contains two tokens"))
             }
-            ExportedRow::Record(row) => {
-                self.check.record(row)?;
-                self.record(identity, row)
+            ExportedRow::Record(verify_row) => {
+                self.check.add_record_to_digest(verify_row)?;
+                self.tally_record(identity, verify_row)
             }
             ExportedRow::Line(sequence, body) => {
-                let line = self.check.line(*sequence, body)?;
+                let line = self.check.verified_audit_line(*sequence, body)?;
                 self.counts.entries += 1;
                 self.chain.verify_line(&line);
                 Ok(())
@@ -178,21 +178,21 @@ impl ReadState {
         }
     }
 
-    fn record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
+    fn tally_record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
         match row.record.header.kind {
             RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
             RecordKind::Object if client::is_client_record(&row.record.header) => {
-                self.logout_counters.extend(client::logout_counter(&row.record.header));
+                self.logout_counters.extend(client::parse_logout_counter(&row.record.header));
             }
             RecordKind::Object => self.counts.count_object(&self.check, row),
             RecordKind::User => {
-                let user = User::decode(row.record.header, &self.check.open(&row.record)?)?;
+                let user = User::decode(row.record.header, &self.check.decrypt_body(&row.record)?)?;
                 let officer = user.role == Role::Officer;
                 *if officer { &mut self.counts.officers } else { &mut self.counts.users } += 1;
                 self.accounts.insert(user.header.id, user);
             }
             RecordKind::Token => {
-                let seed = audit_key_seed(&Object::decode(&self.check.open(&row.record)?)?)?;
+                let seed = audit_key_seed(&Object::decode(&self.check.decrypt_body(&row.record)?)?)?;
                 self.audit_key = Some(PrivateKey::new(&seed)?.public());
                 self.chain = ChainVerifier::for_complete_log(identity.token.to_string(), self.audit_key);
             }
@@ -225,7 +225,7 @@ impl Token {
             Some(Ok(store)) => LogComparator::new(store).ok(),
             _ => None,
         };
-        let contents = read(path, secrets, progress, &mut |read_state, row| {
+        let contents = read_and_verify_backup(path, secrets, progress, &mut |read_state, row| {
             comparator.as_mut().map_or(Ok(()), |comparator| comparator.process_row(read_state, row))
         })?;
         let unusable = || Err("the current token cannot be used".to_owned());
@@ -240,7 +240,7 @@ impl Token {
             (Some(_), Some(comparator)) => Some(
                 comparator
                     .finish(contents.tip)?
-                    .force_reason()
+                    .reason_to_require_force()
                     .map_or(Ok(()), |reason| Err(reason + "; use --force to restore anyway")),
             ),
             (Some(_), None) => Some(unusable()),

@@ -1,7 +1,9 @@
 //! Creates online backups: the token stays usable while the file is written.
 
 use super::header::{self, BACKUP_EXTENSION, BackupHeader};
-use super::recipients::{MAX_RECIPIENTS, Recipient, RecipientSlot, RecoveryKey, too_many_recipients_error};
+use super::recipients::{
+    MAX_RECIPIENTS, Recipient, RecipientSlot, RecoveryKey, build_too_many_recipients_error,
+};
 use super::rows;
 use super::schedule::BackupSchedule;
 use super::stream::{HashingFile, StreamEncryptor};
@@ -72,7 +74,7 @@ impl TempBackupFile {
     /// Renames the file to `path`. Fails if that already exists.
     fn persist(self, path: &Path) -> Result<()> {
         let failed = |e: std::io::Error| file_error(path, &e);
-        ensure_absent(path)?;
+        check_path_does_not_exist(path)?;
         fs::rename(&self.0, path).map_err(failed)?;
         sync_parent_directory(path).map_err(failed)
     }
@@ -101,7 +103,7 @@ fn remove_stale_temp_files(path: &Path, own: &Path) {
 }
 
 /// Returns `path`, with a numeric suffix if another backup from the same second already uses it.
-fn unused_path(path: &Path) -> PathBuf {
+fn find_unused_path(path: &Path) -> PathBuf {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let numbered = (2..).map(|number| path.with_file_name(format!("{stem}-{number}.{BACKUP_EXTENSION}")));
     let taken =
@@ -109,7 +111,7 @@ fn unused_path(path: &Path) -> PathBuf {
     std::iter::once(path.to_owned()).chain(numbered).find(|path| !taken(path)).unwrap_or_default()
 }
 
-fn ensure_absent(path: &Path) -> Result<()> {
+fn check_path_does_not_exist(path: &Path) -> Result<()> {
     match fs::symlink_metadata(path) {
         Ok(_) => Err(Error::ArgumentsBad.because(format_args!("{} already exists", path.display()))),
         Err(_) => Ok(()),
@@ -159,7 +161,7 @@ impl Token {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
         let schedule = self
-            .schedule()?
+            .backup_schedule()?
             .ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
         let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
         let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
@@ -214,7 +216,7 @@ impl Token {
             return Err(Error::ArgumentsBad.because("a backup needs a passphrase or a recovery key"));
         }
         if recipients.len() > MAX_RECIPIENTS {
-            return Err(too_many_recipients_error());
+            return Err(build_too_many_recipients_error());
         }
         let store = self.store()?;
         let label = store.label()?;
@@ -222,10 +224,10 @@ impl Token {
             BackupDestination::File(path) => path.clone(),
             BackupDestination::Directory(directory) => {
                 create_directory(directory, Some(&self.config.path))?;
-                unused_path(&directory.join(BackupHeader::file_name(&label, now)))
+                find_unused_path(&directory.join(BackupHeader::file_name(&label, now)))
             }
         };
-        ensure_absent(&path)?;
+        check_path_does_not_exist(&path)?;
         self.recheck_officer(&store, access)?;
         let (temp_file, file) = TempBackupFile::new(&path)?;
         // Wrap the backup key before starting to read the token, because deriving a key from a passphrase is slow.
@@ -234,9 +236,9 @@ impl Token {
             RecipientSlot::new(recipient, self.config.kdf, store.token_id(), &backup_key)
         };
         let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
-        let host = host::load(&store).ok().flatten();
+        let host = host::load_host_identity(&store).ok().flatten();
         let begin = |identity: &TokenIdentity| {
-            let tip = ExportVerifier::new(identity)?.tip();
+            let tip = ExportVerifier::new(identity)?.expected_audit_tip();
             let header = BackupHeader {
                 token: identity.token.to_string(),
                 label,
@@ -250,7 +252,7 @@ impl Token {
             out.write(&header.encode()?)?;
             Ok((header, StreamEncryptor::new(out, &backup_key)?))
         };
-        let written = export(&store, begin, progress);
+        let written = export_rows(&store, begin, progress);
         // Purge SQLite's write-ahead log, which still contains any data that was deleted while the backup was reading
         // the file.
         store.purge_wal();
@@ -279,7 +281,7 @@ fn logged_in_officer(access: Access<'_>) -> Option<&Arc<Login>> {
 
 /// Writes all rows to the stream that `begin` opens. Returns the header, the unfinished stream and the number of
 /// records.
-fn export(
+fn export_rows(
     store: &Store,
     begin: impl FnOnce(&TokenIdentity) -> Result<(BackupHeader, StreamEncryptor)>,
     progress: &mut dyn FnMut(u64, u64),
@@ -289,11 +291,11 @@ fn export(
     store.export(&mut |row| {
         if let (ExportedRow::TokenIdentity(identity), Some(begin)) = (&row, begin.take()) {
             let check = ExportVerifier::new(identity)?;
-            total = check.records() + check.tip().sequence;
+            total = check.expected_record_count() + check.expected_audit_tip().sequence;
             started = Some(begin(identity)?);
         }
         let (_, stream) = started.as_mut().ok_or(Error::GeneralError)?;
-        rows::write(stream, &row)?;
+        rows::write_row(stream, &row)?;
         match row {
             ExportedRow::TokenIdentity(_) => return Ok(()),
             ExportedRow::Record(_) => records += 1,

@@ -43,7 +43,7 @@ pub struct RestoreDetails {
 impl RestoreDetails {
     /// Adds a restored object. `users` lists the grantees whose access was restored; `None` means all of them.
     /// `key_restrictions` are the restrictions that its owner set.
-    pub(super) fn add(
+    pub(super) fn add_object(
         &mut self,
         change: &mut WriteTransaction<'_>,
         (id, key_restrictions): (Id, Option<&Restrictions>),

@@ -35,7 +35,7 @@ const AUDIT_LOG: u8 = 3;
 
 /// A fixed recovery key, so that the corpus stays valid. No passphrase is tried, so Argon2id never runs.
 static RECOVERY_KEY: LazyLock<(Recipient, BackupSecret)> = LazyLock::new(|| {
-    let (private, public) = host::encryption_key_pair(&Secret::from(&[7; 32][..]));
+    let (private, public) = host::derive_encryption_key_pair(&Secret::from(&[7; 32][..]));
     (Recipient::Recovery(RecoveryKey(public)), BackupSecret::Recovery(private))
 });
 
@@ -74,15 +74,15 @@ pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
     let mut seeds = vec![[vec![FILE], fs::read(path).unwrap()].concat()];
     let open = || BackupFile::open(path).unwrap().unlock(&RECOVERY_KEY.1).unwrap().1;
     let (mut stream, mut verifier, mut log) = (open(), None, vec![AUDIT_LOG]);
-    while let Some(row) = rows::read(&mut stream).unwrap() {
+    while let Some(row) = rows::read_row(&mut stream).unwrap() {
         match (row, &mut verifier) {
             (ExportedRow::TokenIdentity(identity), _) => verifier = ExportVerifier::new(&identity).ok(),
             (ExportedRow::Record(RecordRow { record, .. }), Some(verifier)) => {
-                let body = verifier.open(&record).ok();
+                let body = verifier.decrypt_body(&record).ok();
                 seeds.extend(body.map(|body| [&[RECORD][..], &record.header.to_bytes(), &body].concat()));
             }
             (ExportedRow::Line(sequence, body), Some(verifier)) => {
-                log.extend([verifier.line(sequence, &body).unwrap(), vec![b'\n']].concat());
+                log.extend([verifier.verified_audit_line(sequence, &body).unwrap(), vec![b'\n']].concat());
             }
             (_, None) => {}
         }
@@ -98,13 +98,13 @@ pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
 }
 
 fn is_valid(path: &Path) -> bool {
-    let mut check_round_trip = |_: &contents::ReadState, row: &ExportedRow| {
+    let mut check_round_trip = |_: &contents::BackupReadState, row: &ExportedRow| {
         if let ExportedRow::Record(row) = row {
             assert_eq!(RecordRow::decode(&row.encode()).as_ref(), Some(row));
         }
         Ok(())
     };
-    contents::read(path, &RECOVERY_KEY.1, &mut |_, _| {}, &mut check_round_trip).is_ok()
+    contents::read_and_verify_backup(path, &RECOVERY_KEY.1, &mut |_, _| {}, &mut check_round_trip).is_ok()
 }
 
 /// Returns the token's identity, if it is the first of these rows.
@@ -119,7 +119,7 @@ fn identity(rows: &[u8]) -> Option<TokenIdentity> {
 fn write_backup(path: &Path, rows: &[u8]) {
     let (identity, key) = (identity(rows), Secret::from(&[8; 32][..]));
     let verifier = identity.as_ref().and_then(|identity| ExportVerifier::new(identity).ok());
-    let tip = verifier.map(|verifier| verifier.tip()).unwrap_or_default();
+    let tip = verifier.map(|verifier| verifier.expected_audit_tip()).unwrap_or_default();
     let token = identity.map_or(strongroom_model::Id::NONE, |identity| identity.token);
     let unused_cost = KdfCost { memory_kib: 8, passes: 1 };
     let header = BackupHeader {

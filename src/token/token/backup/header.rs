@@ -20,7 +20,7 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 use strongroom_model::Id;
 
-const MAGIC: &[u8] = b"strongroom backup ";
+const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 const FORMAT_VERSION: &[u8] = b"1\n";
 const MAX_HEADER_LENGTH: usize = 1 << 20;
 pub const BACKUP_EXTENSION: &str = "strongroom-backup";
@@ -64,7 +64,7 @@ impl BackupHeader {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(e))?;
         let length = u32::try_from(json.len()).map_err(|_| Error::ArgumentsBad)?;
-        Ok([MAGIC, FORMAT_VERSION, &length.to_le_bytes(), &json].concat())
+        Ok([BACKUP_FILE_MAGIC, FORMAT_VERSION, &length.to_le_bytes(), &json].concat())
     }
 
     /// Builds a file name from the token's label and the time.
@@ -88,11 +88,11 @@ pub struct BackupFile {
     remaining: u64,
 }
 
-fn unsupported_file_error(path: &Path, reason: &str) -> Error {
+fn build_unsupported_file_error(path: &Path, reason: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("{}: {reason}", path.display()))
 }
 
-fn damaged_file_error(path: &Path, reason: &str) -> Error {
+fn build_damaged_file_error(path: &Path, reason: &str) -> Error {
     Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()))
 }
 
@@ -103,16 +103,16 @@ impl BackupFile {
         let failed = |e: std::io::Error| file_error(path, &e);
         let mut file = File::open(path).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
-        let mut start = [0; MAGIC.len() + FORMAT_VERSION.len() + 4];
+        let mut start = [0; BACKUP_FILE_MAGIC.len() + FORMAT_VERSION.len() + 4];
         let bytes_read = read_up_to(&mut file, &mut start).map_err(failed)?;
-        if !start[..bytes_read].starts_with(MAGIC) {
-            return Err(unsupported_file_error(path, "not a Strongroom backup"));
+        if !start[..bytes_read].starts_with(BACKUP_FILE_MAGIC) {
+            return Err(build_unsupported_file_error(path, "not a Strongroom backup"));
         }
         if bytes_read < start.len() {
-            return Err(damaged_file_error(path, "the backup is truncated"));
+            return Err(build_damaged_file_error(path, "the backup is truncated"));
         }
-        if !start[MAGIC.len()..].starts_with(FORMAT_VERSION) {
-            return Err(unsupported_file_error(
+        if !start[BACKUP_FILE_MAGIC.len()..].starts_with(FORMAT_VERSION) {
+            return Err(build_unsupported_file_error(
                 path,
                 "the backup was made by a newer Strongroom version, or its first line is damaged",
             ));
@@ -120,14 +120,14 @@ impl BackupFile {
         let length = start.last_chunk().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
         let rest = bytes.saturating_sub((start.len() + length) as u64);
         if length > MAX_HEADER_LENGTH || rest < CHECKSUM_LENGTH {
-            return Err(damaged_file_error(path, "the backup is truncated, or its header is damaged"));
+            return Err(build_damaged_file_error(path, "the backup is truncated, or its header is damaged"));
         }
         let mut json = vec![0; length];
         file.read_exact(&mut json).map_err(failed)?;
         let header: BackupHeader = serde_json::from_slice(&json)
-            .map_err(|_| damaged_file_error(path, "the backup's header is damaged"))?;
+            .map_err(|_| build_damaged_file_error(path, "the backup's header is damaged"))?;
         if header.recipients.len() > MAX_RECIPIENTS {
-            return Err(damaged_file_error(path, "the backup's header lists too many recipients"));
+            return Err(build_damaged_file_error(path, "the backup's header lists too many recipients"));
         }
         let mut hash = Context::new(Hash::Sha256);
         hash.update(&start);
@@ -156,12 +156,14 @@ impl BackupFile {
     /// slots, and with `EncryptedDataInvalid` if it is damaged.
     pub fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
         let token = parse_id(&self.header.token)
-            .ok_or_else(|| damaged_file_error(&self.path, "the backup's header is damaged"))?;
-        let opened = self.header.recipients.iter().map(|slot| slot.open(secrets, token));
+            .ok_or_else(|| build_damaged_file_error(&self.path, "the backup's header is damaged"))?;
+        let opened = self.header.recipients.iter().map(|slot| slot.unwrap_backup_key(secrets, token));
         let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
             let path = self.path.clone();
             let what = match (self.is_intact(), secrets) {
-                (false, _) => return Err(damaged_file_error(&path, "the backup is damaged or truncated")),
+                (false, _) => {
+                    return Err(build_damaged_file_error(&path, "the backup is damaged or truncated"));
+                }
                 (true, BackupSecret::Passphrase(_)) => "passphrase",
                 (true, BackupSecret::Recovery(_)) => "recovery key",
             };

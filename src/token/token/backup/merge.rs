@@ -8,17 +8,17 @@
 //! therefore have been destroyed before the cluster was founded. No member wrote such a record, and it is skipped
 //! unless the operator asks for it.
 
-use super::contents::{BackupContents, ReadState, read};
-use super::partial::is_pending;
+use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
+use super::partial::is_awaiting_quorum;
 use super::recipients::BackupSecret;
-use super::restore::{MergeCounts, RestoreOutcome, restore_audit_entry};
+use super::restore::{MergeCounts, RestoreOutcome, build_restore_audit_entry};
 use super::revocations::raise_logout_counters;
-use crate::audit::hash;
+use crate::audit::hash_line;
 use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
-use crate::token::cluster::history::distrusted_keys;
-use crate::token::foreign_records::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::token::cluster::history::find_distrusted_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
+use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::user::ReadUsers;
@@ -67,7 +67,7 @@ impl<'a> MergePlan<'a> {
         })
     }
 
-    fn process_row(&mut self, read_state: &ReadState, row: &ExportedRow) -> Result<()> {
+    fn process_row(&mut self, read_state: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
         // Membership, epochs and clients are never restored: the running cluster is authoritative for them.
@@ -76,18 +76,19 @@ impl<'a> MergePlan<'a> {
         {
             return Ok(());
         }
-        let resealed = self.store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?;
+        let resealed =
+            self.store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
         let local = self.store.full_record(header.id)?;
         if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
             if local.as_ref() != Some(&resealed) {
-                self.selected.insert(header.id, hash(&row.encode()));
+                self.selected.insert(header.id, hash_line(&row.encode()));
             }
             return Ok(());
         }
         match reason_to_skip(local.as_ref(), &resealed) {
             Some(ImportOutcome::Unchanged) => {
                 self.merged.same += 1;
-                if self.store.is_pending(header.id)? {
+                if self.store.is_awaiting_replication(header.id)? {
                     self.unreplicated.push(header.id);
                 }
             }
@@ -98,14 +99,14 @@ impl<'a> MergePlan<'a> {
                 self.merged.unknown += 1
             }
             None if !self.may_restore(read_state, row)? => self.skipped += 1,
-            None => drop(self.selected.insert(header.id, hash(&row.encode()))),
+            None => drop(self.selected.insert(header.id, hash_line(&row.encode()))),
         }
         Ok(())
     }
 
     /// Returns whether this record may be restored. The rules are stricter for records that were not written by a
     /// member of this cluster.
-    fn may_restore(&self, read_state: &ReadState, row: &RecordRow) -> Result<bool> {
+    fn may_restore(&self, read_state: &BackupReadState, row: &RecordRow) -> Result<bool> {
         let RecordHeader { kind, id, author, .. } = row.record.header;
         let written_by_member = self.members.contains(&author);
         match kind {
@@ -151,8 +152,9 @@ impl Token {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
         let mut plan = MergePlan::new(&store, include_unknown)?;
-        let process_row = &mut |read_state: &ReadState, row: &ExportedRow| plan.process_row(read_state, row);
-        let contents = self.read_own_backup(&store, path, secrets, progress, process_row)?;
+        let process_row =
+            &mut |read_state: &BackupReadState, row: &ExportedRow| plan.process_row(read_state, row);
+        let contents = self.read_backup_of_this_token(&store, path, secrets, progress, process_row)?;
         let MergePlan { selected, merged, unreplicated, skipped, .. } = plan;
         let mut writer = MergeWriter {
             token: self,
@@ -160,26 +162,30 @@ impl Token {
             officer,
             path,
             contents: &contents,
-            distrusted: distrusted_keys(&store)?,
+            distrusted: find_distrusted_keys(&store)?,
             batch: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
         };
-        let second_pass = read(path, secrets, progress, &mut |read_state, row| match row {
-            ExportedRow::Record(row) if selected.contains_key(&row.record.header.id) => {
-                if selected[&row.record.header.id] != hash(&row.encode()) {
-                    return Err(
-                        Error::FunctionFailed.because("the backup file was replaced while it was being read")
-                    );
+        let second_pass =
+            read_and_verify_backup(path, secrets, progress, &mut |read_state, row| match row {
+                ExportedRow::Record(row) if selected.contains_key(&row.record.header.id) => {
+                    if selected[&row.record.header.id] != hash_line(&row.encode()) {
+                        return Err(Error::FunctionFailed
+                            .because("the backup file was replaced while it was being read"));
+                    }
+                    writer.queue_record(
+                        store.reencrypt_for_current_epoch(row, |record| {
+                            read_state.check.decrypt_body(record)
+                        })?,
+                    )
                 }
-                writer.add(store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?)
-            }
-            _ => Ok(()),
-        })?;
+                _ => Ok(()),
+            })?;
         second_pass.check_unchanged(&contents)?;
         writer.write_batch(true)?;
         let mut restored = writer.restored;
         for id in unreplicated {
-            restored.merged.pending |= store.is_pending(id)?;
+            restored.merged.pending |= store.is_awaiting_replication(id)?;
         }
         self.clear_password_cache();
         let _ = self.refresh_cache(&store);
@@ -188,7 +194,7 @@ impl Token {
 }
 
 impl MergeWriter<'_> {
-    fn add(&mut self, row: RecordRow) -> Result<()> {
+    fn queue_record(&mut self, row: RecordRow) -> Result<()> {
         self.batch.push(row);
         if self.batch.len() < RECORDS_PER_TRANSACTION { Ok(()) } else { self.write_batch(false) }
     }
@@ -203,7 +209,7 @@ impl MergeWriter<'_> {
             if change.member_id().is_none() {
                 return Err(Error::ActionProhibited.because("this token left its cluster during the merge"));
             }
-            let mut audit_entry = restore_audit_entry("merge", self.path, &self.contents.header, false);
+            let mut audit_entry = build_restore_audit_entry("merge", self.path, &self.contents.header, false);
             let origin = ImportSource::Backup(&self.contents.accounts);
             let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
             for row in &batch {
@@ -223,7 +229,7 @@ impl MergeWriter<'_> {
             }
             change.audit(Some(self.officer), audit_entry)
         });
-        let pending = is_pending(written)?;
+        let pending = is_awaiting_quorum(written)?;
         self.restored = restored;
         self.restored.merged.pending |= pending;
         Ok(())

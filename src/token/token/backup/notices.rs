@@ -14,7 +14,7 @@ use strongroom_model::Id;
 pub struct RestoreNotices {
     /// The keys that need the operator's attention: the active version changed, the restore suspended a version, or no
     /// version is active.
-    pub keys: Vec<RestoredKey>,
+    pub keys: Vec<RestoredKeyNotice>,
     /// The objects that the restore destroyed because they are not in the backup. Private objects are listed first.
     pub dropped: Vec<String>,
     /// Restored users whom an officer has locked.
@@ -24,7 +24,7 @@ pub struct RestoreNotices {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct RestoredKey {
+pub struct RestoredKeyNotice {
     /// The id of the key's first version.
     pub key: String,
     /// The label of the active version's public key or certificate, if the token has one.
@@ -38,7 +38,7 @@ pub struct RestoredKey {
 }
 
 /// The ids of all objects in the file, private ones first.
-pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
+pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
     let mut headers = records.list(RecordKind::Object)?;
     headers.retain(|header| {
         !restrictions::is_restrictions_record(header.id) && !client::is_client_record(header)
@@ -48,7 +48,7 @@ pub(super) fn all_objects(records: &impl ReadRecords) -> Result<Vec<Id>> {
 }
 
 /// Returns the ids in `before` that are not in `after`.
-pub(super) fn dropped_objects(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
+pub(super) fn find_dropped_objects(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
     let after: HashSet<Id> = after.into_iter().collect();
     before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()
 }

@@ -7,7 +7,7 @@
 //! pruned.
 
 use super::header::BackupHeader;
-use crate::audit::{AuditEntry, Event, hash};
+use crate::audit::{AuditEntry, Event, hash_line};
 use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
 use crate::token::audit::for_each_entry;
@@ -40,7 +40,7 @@ impl BackupOrigin {
 }
 
 /// Classifies backups by their origin.
-pub(super) struct OriginClassifier<'a> {
+pub(super) struct BackupOriginClassifier<'a> {
     store: &'a Store,
     own: Option<HostIdentity>,
     /// This host and the other members of its cluster.
@@ -50,14 +50,14 @@ pub(super) struct OriginClassifier<'a> {
     identity_start: OnceCell<Option<u64>>,
 }
 
-impl<'a> OriginClassifier<'a> {
-    pub fn new(token: &Token, store: &'a Store) -> Result<OriginClassifier<'a>> {
-        let own = host::load(store).ok().flatten();
-        let is_member = store.member_id()?.is_some() && !token.was_removed()?;
+impl<'a> BackupOriginClassifier<'a> {
+    pub fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
+        let own = host::load_host_identity(store).ok().flatten();
+        let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
         let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
         let ids = members.iter().map(|member| member.id).chain(own.map(|host| host.id));
         let hosts = ids.map(|id: Id| id.to_string()).collect();
-        Ok(OriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
+        Ok(BackupOriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
     }
 
     pub fn classify(&self, header: &BackupHeader) -> Result<BackupOrigin> {
@@ -70,10 +70,10 @@ impl<'a> OriginClassifier<'a> {
             return Ok(BackupOrigin::Own);
         }
         // Whether the local log contains the backup's last entry. `None` if it has no entry with that sequence number.
-        let line = self.store.lines(header.sequence, 1)?.pop().filter(|(at, _)| *at == header.sequence);
-        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash(&line)) == header.hash));
+        let line = self.store.audit_lines(header.sequence, 1)?.pop().filter(|(at, _)| *at == header.sequence);
+        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash_line(&line)) == header.hash));
         Ok(match (&header.host, same) {
-            (None, Some(true)) if self.identity_start()?.is_some_and(|at| at <= header.sequence) => {
+            (None, Some(true)) if self.host_creation_sequence()?.is_some_and(|at| at <= header.sequence) => {
                 BackupOrigin::Own
             }
             (_, Some(true)) => BackupOrigin::Ancestor,
@@ -86,15 +86,15 @@ impl<'a> OriginClassifier<'a> {
 
     /// Returns the sequence number of the audit entry that created this host's identity, or `None` if the log has no
     /// such entry. Entries from that point on exist only on this host.
-    fn identity_start(&self) -> Result<Option<u64>> {
+    fn host_creation_sequence(&self) -> Result<Option<u64>> {
         if let Some(known) = self.identity_start.get() {
             return Ok(*known);
         }
-        let found = self.own.map_or(Ok(None), |own| self.find_identity_start(own))?;
+        let found = self.own.map_or(Ok(None), |own| self.find_host_creation_entry(own))?;
         Ok(*self.identity_start.get_or_init(|| found))
     }
 
-    fn find_identity_start(&self, own: HostIdentity) -> Result<Option<u64>> {
+    fn find_host_creation_entry(&self, own: HostIdentity) -> Result<Option<u64>> {
         let (fingerprint, id) = (own.fingerprint(), own.id.to_string());
         let identity_start = |entry: &AuditEntry| {
             entry.details.get("appliance") == Some(&fingerprint)

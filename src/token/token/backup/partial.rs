@@ -4,11 +4,11 @@ use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::{self, BackupContents};
 use super::recipients::BackupSecret;
 use super::restore::{
-    RestoreOptions, RestoreOutcome, RestoreScope, audit_key_mismatch_error, check_cluster_mode,
-    drop_pending_requests, restore_all_records, restore_audit_entry,
+    RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_audit_entry,
+    check_cluster_mode, drop_pending_requests, restore_all_records,
 };
 use super::revocations::{
-    DistrustedObjects, LockedSinceBackup, keep_locked, locked_users, raise_logout_counters,
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
 };
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, public_objects};
@@ -16,10 +16,10 @@ use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
 };
 use crate::token::cluster::clone;
-use crate::token::foreign_records::{ImportOutcome, ImportSource, RecordImporter};
 use crate::token::objects::restrictions;
-use crate::token::objects::sharing::{remove_user_objects, shared_term};
+use crate::token::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::token::policy::Operation;
+use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::record_owner;
 use crate::token::records::token::ReadTokenRecord;
@@ -33,7 +33,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
-fn no_such_user_error(name: &str) -> Error {
+fn build_no_such_user_error(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no user {name}"))
 }
 
@@ -62,32 +62,37 @@ impl Token {
         let (mut user, mut objects, mut shared, mut restriction_rows) =
             (None, Vec::new(), Vec::new(), Vec::new());
         let mut distrusted = DistrustedObjects::read(store)?;
-        let contents = self.read_own_backup(store, path, secrets, progress, &mut |read_state, row| {
-            distrusted.process_row(store, read_state, row)?;
-            let ExportedRow::Record(row) = row else { return Ok(()) };
-            let id = row.record.header.id;
-            let reseal = || store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record));
-            match row.record.header.kind {
-                RecordKind::User if read_state.accounts.get(&id).is_some_and(|user| user.name == name) => {
-                    user = Some(reseal()?);
-                }
-                RecordKind::Object if restrictions::is_restrictions_record(id) => {
-                    restriction_rows.push(row.clone())
-                }
-                RecordKind::Object => {
-                    let Some(user) = user.as_ref().map(|user: &RecordRow| user.record.header.id) else {
-                        return Ok(());
-                    };
-                    if record_owner(&row.record, |record| read_state.check.open(record))? == user {
-                        objects.push(reseal()?);
-                    } else if row.keys.iter().any(|(grantee, _)| *grantee == user) {
-                        shared.push(row.clone());
+        let contents =
+            self.read_backup_of_this_token(store, path, secrets, progress, &mut |read_state, row| {
+                distrusted.process_row(store, read_state, row)?;
+                let ExportedRow::Record(row) = row else { return Ok(()) };
+                let id = row.record.header.id;
+                let reseal =
+                    || store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record));
+                match row.record.header.kind {
+                    RecordKind::User
+                        if read_state.accounts.get(&id).is_some_and(|user| user.name == name) =>
+                    {
+                        user = Some(reseal()?);
                     }
+                    RecordKind::Object if restrictions::is_restrictions_record(id) => {
+                        restriction_rows.push(row.clone())
+                    }
+                    RecordKind::Object => {
+                        let Some(user) = user.as_ref().map(|user: &RecordRow| user.record.header.id) else {
+                            return Ok(());
+                        };
+                        if record_owner(&row.record, |record| read_state.check.decrypt_body(record))? == user
+                        {
+                            objects.push(reseal()?);
+                        } else if row.keys.iter().any(|(grantee, _)| *grantee == user) {
+                            shared.push(row.clone());
+                        }
+                    }
+                    _ => {}
                 }
-                _ => {}
-            }
-            Ok(())
-        })?;
+                Ok(())
+            })?;
         Ok(UserRecords { contents, user, objects, shared, restriction_rows, distrusted })
     }
 
@@ -103,15 +108,15 @@ impl Token {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
         let user_records = self.collect_user_records(&store, from, name, progress)?;
-        let row = user_records.user.as_ref().ok_or_else(|| no_such_user_error(name))?;
+        let row = user_records.user.as_ref().ok_or_else(|| build_no_such_user_error(name))?;
         let user = user_records
             .contents
             .accounts
             .get(&row.record.header.id)
-            .ok_or_else(|| no_such_user_error(name))?;
+            .ok_or_else(|| build_no_such_user_error(name))?;
         let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
         let mut restored = RestoreOutcome::default();
-        let locked_since = LockedSinceBackup::read(&store, user_records.contents.header.sequence)?;
+        let locked_since = UsersLockedSinceBackup::read(&store, user_records.contents.header.sequence)?;
         let written = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let id = user.header.id;
@@ -128,9 +133,9 @@ impl Token {
                      the backup"
                 )));
             }
-            let locked = locked_users(change)?;
+            let locked = list_locked_users(change)?;
             let mut keys = ActiveVersions::read(change, &log, None)?;
-            keys.compare_with(change, &user_records.restriction_rows)?;
+            keys.load_backup_restrictions(change, &user_records.restriction_rows)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
             let origin = ImportSource::Backup(&user_records.contents.accounts);
@@ -141,22 +146,22 @@ impl Token {
             }
             let own;
             (restored, own) = user_records.restore_objects(change, &mut importer, user, force)?;
-            let changed = keys.record(change, |id| own.contains(&id), &mut restored)?;
+            let changed = keys.record_active_versions(change, |id| own.contains(&id), &mut restored)?;
             public_objects::update_for_restored_keys(change, from, &user_records.contents, &changed)?;
-            public_objects::add_labels(change, &changed, &mut restored.notices)?;
+            public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
             restored.notices.untrusted = user_records.distrusted.filter_restored(&own);
-            restored.notices.dropped = notices::dropped_objects(&removed, own);
-            keep_locked(change, &locked)?;
+            restored.notices.dropped = notices::find_dropped_objects(&removed, own);
+            relock_users(change, &locked)?;
             locked_since.apply(change, |user| user == id)?;
             restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
             raise_logout_counters(change, &user_records.contents.logout_counters)?;
             restored.details.add_user(change, id, policy)?;
-            let audit_entry = restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
+            let audit_entry = build_restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
             let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));
             let audit_entry = if removed.is_empty() { audit_entry } else { audit_entry.detail("replaced", removed.len()) };
             change.audit(Some(officer), audit_entry)
         });
-        restored.merged.pending = is_pending(written)?;
+        restored.merged.pending = is_awaiting_quorum(written)?;
         self.clear_password_cache();
         let _ = self.refresh_cache(&store);
         Ok(restored)
@@ -177,7 +182,7 @@ impl Token {
             RestoreScope::Key(id) | RestoreScope::Version(id) => Some(ObjectLookup::new(id)),
             RestoreScope::Whole | RestoreScope::User(_) => None,
         };
-        let contents = contents::read(path, secrets, progress, &mut |_, row| {
+        let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| {
             lookup.iter_mut().for_each(|lookup| lookup.process_row(row));
             Ok(())
         })?;
@@ -185,21 +190,25 @@ impl Token {
         // The audit key need not be checked again in the second pass. That pass must find the same state digest, which
         // implies the same audit key.
         if audit_key.is_some() && contents.audit_key != audit_key {
-            return Err(audit_key_mismatch_error());
+            return Err(build_audit_key_mismatch_error());
         }
-        let part =
-            |owner, objects| Selection { accounts: selected_accounts(&contents, owner), owner, objects };
+        let part = |owner, objects| RestoreSelection {
+            accounts: select_officers_and_user(&contents, owner),
+            owner,
+            objects,
+        };
         let (scope_name, part) = match (scope, lookup) {
             (RestoreScope::User(name), _) => {
-                let owner = contents.user_by_name(name).ok_or_else(|| no_such_user_error(name))?.header.id;
+                let owner =
+                    contents.user_by_name(name).ok_or_else(|| build_no_such_user_error(name))?.header.id;
                 ("user", Some(part(owner, None)))
             }
             (_, Some(lookup)) => {
                 // The new token has no audit log yet, so a key's first version cannot be looked up there if it is
                 // missing from the backup.
-                let (series, row) = lookup.series(&contents, || Ok(BTreeSet::new()))?;
+                let (series, row) = lookup.resolve_first_version(&contents, || Ok(BTreeSet::new()))?;
                 let check = ExportVerifier::new(&contents.identity)?;
-                let owner = record_owner(&row.record, |record| check.open(record))?;
+                let owner = record_owner(&row.record, |record| check.decrypt_body(record))?;
                 let objects = if let RestoreScope::Version(id) = scope {
                     ObjectSelector::One(id)
                 } else {
@@ -210,7 +219,7 @@ impl Token {
             (_, None) => ("whole", None),
         };
         let mut restored = RestoreOutcome::default();
-        let audit_entry = restore_audit_entry(scope_name, path, &contents.header, false);
+        let audit_entry = build_restore_audit_entry(scope_name, path, &contents.header, false);
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
                 None => restore_all_records(change, (path, secrets), &contents, true, progress)?,
@@ -228,10 +237,10 @@ impl Token {
             // version.
             let log = RotationLog::default();
             let mut keys = ActiveVersions::read(change, &log, None)?;
-            keys.compare_with(change, &restrictions::rows(change)?)?;
-            keys.record(change, |_| true, &mut restored)?;
-            restored.notices.locked = locked_users(change)?.into_iter().map(|user| user.name).collect();
-            name.map_or(Ok(()), |name| clone::found_cloned_cluster(change, name))
+            keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
+            keys.record_active_versions(change, |_| true, &mut restored)?;
+            restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
+            name.map_or(Ok(()), |name| clone::create_cloned_cluster(change, name))
         })?;
         self.replace_store(Some(Arc::new(store)));
         Ok(RestoreOutcome { created_token: true, ..restored })
@@ -239,14 +248,14 @@ impl Token {
 }
 
 /// Returns the ids of all officers, plus `user_id`.
-fn selected_accounts(contents: &BackupContents, user_id: Id) -> BTreeSet<Id> {
+fn select_officers_and_user(contents: &BackupContents, user_id: Id) -> BTreeSet<Id> {
     let accounts = contents.accounts.values();
     let kept = accounts.filter(|user| user.role == Role::Officer || user.header.id == user_id);
     kept.map(|user| user.header.id).collect()
 }
 
 /// The accounts and objects selected for a partial restore.
-struct Selection {
+struct RestoreSelection {
     accounts: BTreeSet<Id>,
     /// The selected crypto user. All other selected accounts are officers.
     owner: Id,
@@ -258,11 +267,11 @@ struct Selection {
 fn restore_selection(
     change: &mut WriteTransaction<'_>,
     (path, secrets): (&Path, &BackupSecret),
-    Selection { accounts, owner, objects }: &Selection,
+    RestoreSelection { accounts, owner, objects }: &RestoreSelection,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(RestoreOutcome, BackupContents)> {
     let mut restored = RestoreOutcome::default();
-    let contents = contents::read(path, secrets, progress, &mut |read_state, row| {
+    let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |read_state, row| {
         let row = match row {
             ExportedRow::TokenIdentity(_) => return Ok(()),
             ExportedRow::Line(sequence, body) => return change.import_audit_line(*sequence, body),
@@ -279,7 +288,9 @@ fn restore_selection(
             RecordKind::Object
                 if match objects {
                     Some(wanted) => wanted.matches(&read_state.check, row),
-                    None => record_owner(&row.record, |record| read_state.check.open(record))? == *owner,
+                    None => {
+                        record_owner(&row.record, |record| read_state.check.decrypt_body(record))? == *owner
+                    }
                 } =>
             {
                 restored.objects += 1;
@@ -298,7 +309,7 @@ fn restore_selection(
 
 /// Returns whether the write committed locally but was not confirmed by the cluster's majority in time. A restore does
 /// not treat this as a failure.
-pub(super) fn is_pending(written: Result<()>) -> Result<bool> {
+pub(super) fn is_awaiting_quorum(written: Result<()>) -> Result<bool> {
     match written {
         Err(Error::Pending) => Ok(true),
         other => other.map(|()| false),
@@ -334,7 +345,7 @@ impl UserRecords {
             importer.import(change, row, true)?;
             own.insert(id);
             let key_restrictions = importer.restrictions_of(change, row);
-            restored.details.add(change, (id, key_restrictions), None)?;
+            restored.details.add_object(change, (id, key_restrictions), None)?;
             restored.objects += 1;
         }
         let user_id = user.header.id;
@@ -353,13 +364,13 @@ impl UserRecords {
                     if now.as_ref() == Some(&row.record) {
                         change.restore_terms(id, &row.terms)?;
                     } else {
-                        change.add_terms(id, user_id, &[shared_term()])?;
+                        change.add_terms(id, user_id, &[shared_object_term()])?;
                     }
                     if change.member_id().is_some() {
                         change.bump_version(id)?;
                     }
                     let key_restrictions = importer.restrictions_of(change, row);
-                    restored.details.add(change, (id, key_restrictions), Some(&[user_id]))?;
+                    restored.details.add_object(change, (id, key_restrictions), Some(&[user_id]))?;
                     restored.objects += 1;
                 }
                 None => restored.skipped += 1,

@@ -21,34 +21,35 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
 
-const PUBLIC_CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
+const PUBLIC_OBJECT_CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
 
 /// The attributes of a public key that change when it is retired, in addition to its label and `CKA_ID`.
 const RETIREMENT_ATTRIBUTES: [AttributeType; 5] =
     [CKA_STRONGROOM_RETIRED, CKA_END_DATE, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
-fn class_term(class: CK_OBJECT_CLASS) -> IndexTerm {
+fn class_index_term(class: CK_OBJECT_CLASS) -> IndexTerm {
     (CKA_CLASS, class.to_le_bytes().to_vec())
 }
 
 /// An active or pending version of a key pair.
-struct PairVersion {
+struct KeyPairVersion {
     private: RecordHeader,
     number: Option<u64>,
     /// This version's public keys and certificates, as stored in the backup.
     in_backup: BTreeMap<Id, Object>,
 }
 
-impl PairVersion {
+impl KeyPairVersion {
     /// Returns whether the private key and `object` have the same value for an attribute. Always false for attributes
     /// that are not indexed.
-    fn has_same_value(
+    fn has_same_attribute_value(
         &self,
         change: &WriteTransaction<'_>,
         object: &Object,
         kind: AttributeType,
     ) -> Result<bool> {
-        let Some(term) = search::terms(object).into_iter().find(|(of, _)| *of == kind) else {
+        let Some(term) = search::index_terms_for_object(object).into_iter().find(|(of, _)| *of == kind)
+        else {
             return Ok(false);
         };
         change.has_term(self.private.id, self.private.owner, &term)
@@ -59,7 +60,7 @@ impl PairVersion {
     fn matches(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
         let value = version::pair_identifying_attribute(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
-        self.has_same_value(change, object, if is_indexed { value } else { CKA_ID })
+        self.has_same_attribute_value(change, object, if is_indexed { value } else { CKA_ID })
     }
 
     /// Returns the object in the backup that supplies this version's public key, label and `CKA_ID`. A public key is
@@ -70,7 +71,7 @@ impl PairVersion {
 
     /// Returns whether an object in the current token belongs to this version. For the active version CKA_ID is not
     /// enough, because each rotation reassigns it.
-    fn owns(
+    fn contains_object(
         &self,
         change: &WriteTransaction<'_>,
         (id, object): (Id, &Object),
@@ -86,14 +87,14 @@ impl PairVersion {
             }
             None if !is_active => self.matches(change, object),
             None => {
-                let renamed = self.without_suffix(object);
+                let renamed = self.strip_version_suffix(object);
                 Ok(renamed != *object && self.matches(change, &renamed)?)
             }
         }
     }
 
     /// Returns a copy of `object` without the `.vN` suffix that retirement added to its label and `CKA_ID`.
-    fn without_suffix(&self, object: &Object) -> Object {
+    fn strip_version_suffix(&self, object: &Object) -> Object {
         let mut renamed = object.clone();
         let suffix = self.number.map(|number| format!(".v{number}"));
         for kind in version::NAME_ATTRIBUTES {
@@ -108,8 +109,8 @@ impl PairVersion {
 
     /// Returns `object` with the attributes that it had before it was retired. `clashes` means that the object has the
     /// same label or `CKA_ID` as the active version, although it belongs to a different version.
-    fn reinstate(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
-        let mut updated = self.without_suffix(object);
+    fn undo_retirement(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
+        let mut updated = self.strip_version_suffix(object);
         if version::is_retired(object) {
             updated.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
         }
@@ -134,27 +135,31 @@ fn copy_attributes(from: &Object, to: &mut Object, kinds: &[AttributeType]) {
 }
 
 /// A key pair whose active version changed.
-struct ChangedPair {
-    active: PairVersion,
-    pending: Vec<PairVersion>,
+struct ChangedKeyPair {
+    active: KeyPairVersion,
+    pending: Vec<KeyPairVersion>,
     previous_number: u64,
 }
 
-impl ChangedPair {
+impl ChangedKeyPair {
     /// Loads the private key versions of `key`. Returns `None` if `key` is a secret key.
-    fn of(change: &WriteTransaction<'_>, key: &ChangedKey) -> Result<Option<ChangedPair>> {
+    fn load(change: &WriteTransaction<'_>, key: &ChangedKey) -> Result<Option<ChangedKeyPair>> {
         let mut versions = Vec::new();
         for (id, number) in &key.current {
             let Some(private) = change.load(RecordKind::Object, *id)?.map(|record| record.header) else {
                 continue;
             };
-            if change.has_term(*id, private.owner, &class_term(CKO_PRIVATE_KEY))? {
-                versions.push(PairVersion { private, number: *number, in_backup: BTreeMap::new() });
+            if change.has_term(*id, private.owner, &class_index_term(CKO_PRIVATE_KEY))? {
+                versions.push(KeyPairVersion { private, number: *number, in_backup: BTreeMap::new() });
             }
         }
         let mut versions = versions.into_iter();
         let previous_number = key.previous_number;
-        Ok(versions.next().map(|active| ChangedPair { active, pending: versions.collect(), previous_number }))
+        Ok(versions.next().map(|active| ChangedKeyPair {
+            active,
+            pending: versions.collect(),
+            previous_number,
+        }))
     }
 
     /// Returns whether `public` is the public key of another version, and is not yet retired.
@@ -166,12 +171,13 @@ impl ChangedPair {
         let mut known = self.pending.iter().chain([&self.active]).flat_map(|one| one.in_backup.values());
         let number = version::number(public);
         Ok(known.any(|other| version::series(other) == version::series(public))
-            || number == self.previous_number && self.active.has_same_value(change, public, CKA_ID)?)
+            || number == self.previous_number
+                && self.active.has_same_attribute_value(change, public, CKA_ID)?)
     }
 
     /// Renames, reinstates or retires this pair's public objects. `objects` has all public keys, followed by all
     /// certificates.
-    fn rename(
+    fn rename_public_objects(
         &self,
         change: &mut WriteTransaction<'_>,
         objects: &mut [(RecordHeader, Object)],
@@ -179,17 +185,17 @@ impl ChangedPair {
         // The public keys retired so far, with their version numbers.
         let mut superseded: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         for (header, object) in objects {
-            let has_active_id = self.active.has_same_value(change, object, CKA_ID)?;
+            let has_active_id = self.active.has_same_attribute_value(change, object, CKA_ID)?;
             let mut updated = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
-                if updated.is_none() && one.owns(change, (header.id, object), position == 0)? {
+                if updated.is_none() && one.contains_object(change, (header.id, object), position == 0)? {
                     // A version that went from active back to pending still has the label and `CKA_ID` of the active
                     // version, so check for a name clash.
-                    let renamed = one.without_suffix(object);
+                    let renamed = one.strip_version_suffix(object);
                     let clashes = position > 0
-                        && (self.active.has_same_value(change, &renamed, CKA_ID)?
-                            || self.active.has_same_value(change, &renamed, CKA_LABEL)?);
-                    updated = Some(one.reinstate((header.id, object), clashes));
+                        && (self.active.has_same_attribute_value(change, &renamed, CKA_ID)?
+                            || self.active.has_same_attribute_value(change, &renamed, CKA_LABEL)?);
+                    updated = Some(one.undo_retirement((header.id, object), clashes));
                 }
             }
             let info = object.bytes(CKA_PUBLIC_KEY_INFO);
@@ -209,7 +215,7 @@ impl ChangedPair {
                 None => continue,
             };
             if updated != *object {
-                sharing::rewrite_public(change, header.id, &updated)?;
+                sharing::rewrite_public_object(change, header.id, &updated)?;
                 *object = updated;
             }
         }
@@ -218,15 +224,18 @@ impl ChangedPair {
 }
 
 /// Returns all non-private public keys, followed by all non-private certificates. Skips damaged ones.
-fn public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeader, Object)>> {
+fn load_public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeader, Object)>> {
     let open = |header: RecordHeader| {
         let record = change.load(RecordKind::Object, header.id).ok()??;
         Some((header, Object::decode(&change.decrypt_body(&record, BodyKey::Seal).ok()?).ok()?))
     };
     let mut all = Vec::new();
-    for class in PUBLIC_CLASSES {
+    for class in PUBLIC_OBJECT_CLASSES {
         all.extend(
-            change.find(RecordKind::Object, &[Id::NONE], &[class_term(class)])?.into_iter().filter_map(open),
+            change
+                .find(RecordKind::Object, &[Id::NONE], &[class_index_term(class)])?
+                .into_iter()
+                .filter_map(open),
         );
     }
     Ok(all)
@@ -242,45 +251,49 @@ pub(super) fn update_for_restored_keys(
 ) -> Result<()> {
     let mut pairs = Vec::new();
     for key in keys {
-        pairs.extend(ChangedPair::of(change, key)?);
+        pairs.extend(ChangedKeyPair::load(change, key)?);
     }
     if pairs.is_empty() {
         return Ok(());
     }
-    let second_pass = contents::read(path, secrets, &mut |_, _| {}, &mut |read_state, row| {
-        let ExportedRow::Record(row) = row else { return Ok(()) };
-        let header = row.record.header;
-        let has_class = |class: &CK_OBJECT_CLASS| read_state.check.has_term(row, &class_term(*class));
-        if header.kind != RecordKind::Object
-            || header.owner != Id::NONE
-            || !PUBLIC_CLASSES.iter().any(has_class)
-        {
-            return Ok(());
-        }
-        let object = Object::decode(&read_state.check.open(&row.record)?)?;
-        for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
-            if !version::is_retired(&object) && one.matches(change, &object)? {
-                one.in_backup.insert(header.id, object.clone());
+    let second_pass =
+        contents::read_and_verify_backup(path, secrets, &mut |_, _| {}, &mut |read_state, row| {
+            let ExportedRow::Record(row) = row else { return Ok(()) };
+            let header = row.record.header;
+            let has_class =
+                |class: &CK_OBJECT_CLASS| read_state.check.has_term(row, &class_index_term(*class));
+            if header.kind != RecordKind::Object
+                || header.owner != Id::NONE
+                || !PUBLIC_OBJECT_CLASSES.iter().any(has_class)
+            {
+                return Ok(());
             }
-        }
-        Ok(())
-    })?;
+            let object = Object::decode(&read_state.check.decrypt_body(&row.record)?)?;
+            for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
+                if !version::is_retired(&object) && one.matches(change, &object)? {
+                    one.in_backup.insert(header.id, object.clone());
+                }
+            }
+            Ok(())
+        })?;
     second_pass.check_unchanged(first_pass)?;
-    let mut objects = public_objects(change)?;
-    pairs.iter().try_for_each(|pair| pair.rename(change, &mut objects))
+    let mut objects = load_public_objects(change)?;
+    pairs.iter().try_for_each(|pair| pair.rename_public_objects(change, &mut objects))
 }
 
 /// Adds key labels to the notices, where a public key or certificate reveals them.
-pub(super) fn add_labels(
+pub(super) fn add_labels_to_notices(
     change: &WriteTransaction<'_>,
     keys: &[ChangedKey],
     notices: &mut RestoreNotices,
 ) -> Result<()> {
-    let objects = if keys.is_empty() { Vec::new() } else { public_objects(change)? };
+    let objects = if keys.is_empty() { Vec::new() } else { load_public_objects(change)? };
     for key in keys {
-        let Some(ChangedPair { active, .. }) = ChangedPair::of(change, key)? else { continue };
+        let Some(ChangedKeyPair { active, .. }) = ChangedKeyPair::load(change, key)? else { continue };
         for (_, object) in &objects {
-            if active.matches(change, object)? && active.has_same_value(change, object, CKA_LABEL)? {
+            if active.matches(change, object)?
+                && active.has_same_attribute_value(change, object, CKA_LABEL)?
+            {
                 notices.keys[key.notice_index].label =
                     Some(String::from_utf8_lossy(object.bytes(CKA_LABEL)).into_owned());
                 break;

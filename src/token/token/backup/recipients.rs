@@ -13,7 +13,7 @@ use strongroom_crypto::{Hash, Secret, argon2id, hpke, random};
 use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
 
-const WRAP_CONTEXT: &[u8] = b"strongroom backup key";
+const BACKUP_KEY_WRAP_CONTEXT: &[u8] = b"strongroom backup key";
 const PUBLIC_KEY_PREFIX: &str = "strongroom-recovery-";
 const PRIVATE_KEY_PREFIX: &str = "strongroom-recovery-secret-";
 /// Length in bytes of the checksum appended to an encoded key. It catches typos: a backup for a mistyped key could
@@ -28,7 +28,7 @@ pub const MAX_RECIPIENTS: usize = 32;
 const MAX_KDF_MEMORY_KIB: u32 = 1 << 20;
 const MAX_KDF_PASSES: u32 = 16;
 
-pub fn too_many_recipients_error() -> Error {
+pub fn build_too_many_recipients_error() -> Error {
     Error::ArgumentsBad.because(format_args!("a backup can have at most {MAX_RECIPIENTS} recipients"))
 }
 
@@ -72,7 +72,7 @@ impl RecoveryKey {
 }
 
 /// Generates a recovery key pair. Returns the public key, and the private key as text for a key file.
-pub fn new_recovery_key() -> Result<(RecoveryKey, Secret)> {
+pub fn generate_recovery_key() -> Result<(RecoveryKey, Secret)> {
     let (private, public) = hpke::key_pair()?;
     Ok((RecoveryKey(public), Secret::from(encode_key(PRIVATE_KEY_PREFIX, &private).into_bytes())))
 }
@@ -145,11 +145,11 @@ impl RecipientSlot {
                 let mut salt = [0; 16];
                 random::fill(&mut salt)?;
                 let kek = argon2id::derive(passphrase, &salt, memory_kib, passes)?;
-                let key = hex(&user_keys::wrap(&kek, WRAP_CONTEXT, backup_key)?);
+                let key = hex(&user_keys::wrap(&kek, BACKUP_KEY_WRAP_CONTEXT, backup_key)?);
                 Ok(RecipientSlot::Passphrase { salt: hex(&salt), memory_kib, passes, key })
             }
             Recipient::Recovery(public) => {
-                let key = hex(&hpke::seal(&public.0, WRAP_CONTEXT, &token.0, backup_key)?);
+                let key = hex(&hpke::seal(&public.0, BACKUP_KEY_WRAP_CONTEXT, &token.0, backup_key)?);
                 Ok(RecipientSlot::Recovery { public: hex(&public.0), key })
             }
         }
@@ -157,7 +157,7 @@ impl RecipientSlot {
 
     /// Unwraps the backup key. Returns `None` if `secrets` does not match this slot. Fails with `HostMemory` if there
     /// is too little memory for Argon2id, in which case the passphrase may still be correct.
-    pub fn open(&self, secrets: &BackupSecret, token: Id) -> Result<Option<Secret>> {
+    pub fn unwrap_backup_key(&self, secrets: &BackupSecret, token: Id) -> Result<Option<Secret>> {
         let (kek, key) = match (self, secrets) {
             (
                 RecipientSlot::Passphrase { salt, memory_kib, passes, key },
@@ -174,11 +174,13 @@ impl RecipientSlot {
             }
             (RecipientSlot::Recovery { key, .. }, BackupSecret::Recovery(private)) => {
                 let key = from_hex(key);
-                return Ok(key.and_then(|key| hpke::open(private, WRAP_CONTEXT, &token.0, &key).ok()));
+                return Ok(
+                    key.and_then(|key| hpke::open(private, BACKUP_KEY_WRAP_CONTEXT, &token.0, &key).ok())
+                );
             }
             _ => return Ok(None),
         };
-        Ok(from_hex(key).and_then(|key| user_keys::unwrap(&kek, WRAP_CONTEXT, &key).ok()))
+        Ok(from_hex(key).and_then(|key| user_keys::unwrap(&kek, BACKUP_KEY_WRAP_CONTEXT, &key).ok()))
     }
 
     /// Returns the recipient's name for backup listings.
@@ -198,7 +200,7 @@ mod tests {
 
     #[test]
     fn mistyped_recovery_key_is_rejected() {
-        let (public, private) = new_recovery_key().unwrap();
+        let (public, private) = generate_recovery_key().unwrap();
         let text = public.to_string();
         assert_eq!(text.parse(), Ok(public));
         for position in PUBLIC_KEY_PREFIX.len()..text.len() {
@@ -219,18 +221,23 @@ mod tests {
         let secret = |text: &str| Secret::from(text.as_bytes());
         let by_passphrase =
             RecipientSlot::new(&Recipient::Passphrase(secret("correct horse")), cost, token, &key).unwrap();
-        let open = |text: &str| by_passphrase.open(&BackupSecret::Passphrase(secret(text)), token).unwrap();
+        let open = |text: &str| {
+            by_passphrase.unwrap_backup_key(&BackupSecret::Passphrase(secret(text)), token).unwrap()
+        };
         assert_eq!(open("correct horse"), Some(key.clone()));
         assert_eq!(open("correct hors"), None);
         assert!(RecipientSlot::new(&Recipient::Passphrase(secret("short")), cost, token, &key).is_err());
-        let (public, private) = new_recovery_key().unwrap();
+        let (public, private) = generate_recovery_key().unwrap();
         let by_key = RecipientSlot::new(&Recipient::Recovery(public), cost, token, &key).unwrap();
         let secrets = BackupSecret::from_key_file(&private).unwrap();
-        assert_eq!(by_key.open(&secrets, token).unwrap(), Some(key));
-        assert_eq!(by_key.open(&secrets, Id([4; 16])).unwrap(), None, "of another token");
-        let (_, other) = new_recovery_key().unwrap();
-        assert_eq!(by_key.open(&BackupSecret::from_key_file(&other).unwrap(), token).unwrap(), None);
-        assert_eq!(by_passphrase.open(&secrets, token).unwrap(), None);
+        assert_eq!(by_key.unwrap_backup_key(&secrets, token).unwrap(), Some(key));
+        assert_eq!(by_key.unwrap_backup_key(&secrets, Id([4; 16])).unwrap(), None, "of another token");
+        let (_, other) = generate_recovery_key().unwrap();
+        assert_eq!(
+            by_key.unwrap_backup_key(&BackupSecret::from_key_file(&other).unwrap(), token).unwrap(),
+            None
+        );
+        assert_eq!(by_passphrase.unwrap_backup_key(&secrets, token).unwrap(), None);
     }
     #[test]
     fn kdf_cost_in_header_is_capped() {
@@ -239,14 +246,14 @@ mod tests {
         let salt = [5; 16];
         let slot = |memory_kib, passes| {
             let kek = argon2id::derive(&secret, &salt, memory_kib, passes).unwrap();
-            let key = hex(&user_keys::wrap(&kek, WRAP_CONTEXT, &key).unwrap());
+            let key = hex(&user_keys::wrap(&kek, BACKUP_KEY_WRAP_CONTEXT, &key).unwrap());
             RecipientSlot::Passphrase { salt: hex(&salt), memory_kib, passes, key }
         };
         let secrets = BackupSecret::Passphrase(secret.clone());
-        assert_eq!(slot(64, MAX_KDF_PASSES).open(&secrets, token).unwrap(), Some(key.clone()));
-        assert_eq!(slot(64, MAX_KDF_PASSES + 1).open(&secrets, token).unwrap(), None);
+        assert_eq!(slot(64, MAX_KDF_PASSES).unwrap_backup_key(&secrets, token).unwrap(), Some(key.clone()));
+        assert_eq!(slot(64, MAX_KDF_PASSES + 1).unwrap_backup_key(&secrets, token).unwrap(), None);
         let costly = KdfCost { memory_kib: 64, passes: 64 };
         let made = RecipientSlot::new(&Recipient::Passphrase(secret.clone()), costly, token, &key).unwrap();
-        assert_eq!(made.open(&secrets, token).unwrap(), Some(key.clone()), "cut to what opens");
+        assert_eq!(made.unwrap_backup_key(&secrets, token).unwrap(), Some(key.clone()), "cut to what opens");
     }
 }

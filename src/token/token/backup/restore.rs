@@ -13,7 +13,7 @@ use super::notices::{self, RestoreNotices};
 use super::public_objects;
 use super::recipients::BackupSecret;
 use super::revocations::{
-    DistrustedObjects, LockedSinceBackup, keep_locked, locked_users, raise_logout_counters,
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
 };
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
@@ -22,7 +22,7 @@ use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
-use crate::token::records::user::{ReadUsers, User, request_term};
+use crate::token::records::user::{ReadUsers, User, reset_request_index_term};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, MAX_WRITE_ATTEMPTS, Token};
 use serde::Serialize;
@@ -105,17 +105,18 @@ pub struct MergeCounts {
     pub pending: bool,
 }
 
-pub(super) fn restore_audit_entry(
+pub(super) fn build_restore_audit_entry(
     what: &str,
     path: &Path,
     header: &BackupHeader,
     forced: bool,
 ) -> PendingAuditEntry {
-    let restore_audit_entry =
+    let build_restore_audit_entry =
         PendingAuditEntry::of(Event::Restore).detail("what", what).detail("file", path.display());
-    let restore_audit_entry =
-        restore_audit_entry.detail("backup_sequence", header.sequence).detail("backup_hash", &header.hash);
-    if forced { restore_audit_entry.detail("forced", true) } else { restore_audit_entry }
+    let build_restore_audit_entry = build_restore_audit_entry
+        .detail("backup_sequence", header.sequence)
+        .detail("backup_hash", &header.hash);
+    if forced { build_restore_audit_entry.detail("forced", true) } else { build_restore_audit_entry }
 }
 
 impl Token {
@@ -141,7 +142,7 @@ impl Token {
             return self.restore_to_new_token(from, scope, options, None, progress);
         }
         if audit_key.is_some() && self.audit_key()? != audit_key {
-            return Err(audit_key_mismatch_error());
+            return Err(build_audit_key_mismatch_error());
         }
         let member = self.member_id()?.is_some();
         check_cluster_mode(cluster, member, member)?;
@@ -166,7 +167,7 @@ impl Token {
     }
 
     /// Creates a token from a full backup, as the first member of a new cluster. `name` is this host's member name, as
-    /// for [`Token::found_cluster`]. Requires no login. Fails like `restore_backup`, and with `ActionProhibited` if a
+    /// for [`Token::create_cluster`]. Requires no login. Fails like `restore_backup`, and with `ActionProhibited` if a
     /// token already exists.
     pub fn clone_from_backup(
         &self,
@@ -175,7 +176,7 @@ impl Token {
         audit_key: Option<[u8; 32]>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
-        members::check_name(name)?;
+        members::validate_member_name(name)?;
         if self.file_exists() {
             return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
@@ -199,28 +200,28 @@ impl Token {
         self.flush_login_counts();
         let mut comparator = LogComparator::new(&store)?;
         let (mut distrusted, log) = (DistrustedObjects::read(&store)?, RotationLog::read(&store)?);
-        let on_row = &mut |read_state: &contents::ReadState, row: &ExportedRow| {
+        let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
             distrusted.process_row(&store, read_state, row)?;
             comparator.process_row(read_state, row)
         };
-        let contents = self.read_own_backup(&store, path, secrets, progress, on_row)?;
+        let contents = self.read_backup_of_this_token(&store, path, secrets, progress, on_row)?;
         check_cluster_mode(cluster, false, contents.counts.members > 0)?;
         let comparison = comparator.finish(contents.tip)?;
-        let force_reason = comparison.force_reason();
+        let force_reason = comparison.reason_to_require_force();
         let forced = force_reason.is_some();
         if let Some(reason) = force_reason.filter(|_| !force) {
             return Err(Error::ActionProhibited.because(reason));
         }
         let with_log = comparison.should_use_backup_log();
-        let audit_entry =
-            restore_audit_entry("whole", path, &contents.header, forced).by(Some(officer.audit_principal()));
-        let locked_since = LockedSinceBackup::read(&store, contents.header.sequence)?;
+        let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
+            .with_actor(Some(officer.audit_principal()));
+        let locked_since = UsersLockedSinceBackup::read(&store, contents.header.sequence)?;
         let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let member = change.member_id().is_some();
             check_cluster_mode(cluster, member, member)?;
-            let tip = change.tip();
-            if !comparison.is_valid_in(change)? {
+            let tip = change.audit_tip();
+            if !comparison.is_still_valid(change)? {
                 return Ok(None);
             }
             let audit_entry =
@@ -248,15 +249,15 @@ impl Token {
     }
 
     /// Reads and verifies an entire backup, and checks that it belongs to this token.
-    pub(super) fn read_own_backup(
+    pub(super) fn read_backup_of_this_token(
         &self,
         store: &Store,
         path: &Path,
         secrets: &BackupSecret,
         progress: &mut dyn FnMut(u64, u64),
-        on_row: &mut dyn FnMut(&contents::ReadState, &ExportedRow) -> Result<()>,
+        on_row: &mut dyn FnMut(&contents::BackupReadState, &ExportedRow) -> Result<()>,
     ) -> Result<BackupContents> {
-        let contents = contents::read(path, secrets, progress, on_row)?;
+        let contents = contents::read_and_verify_backup(path, secrets, progress, on_row)?;
         if !store.has_identity(&contents.identity) {
             return Err(Error::ArgumentsBad.because(format_args!(
                 "this backup is of token {}, but the current token is {}, and a different token is never \
@@ -289,11 +290,11 @@ struct PreRestoreState<'a> {
 impl<'a> PreRestoreState<'a> {
     fn read(change: &WriteTransaction<'_>, log: &'a RotationLog) -> Result<PreRestoreState<'a>> {
         Ok(PreRestoreState {
-            restrictions: restrictions::rows(change)?,
+            restrictions: restrictions::load_restrictions_rows(change)?,
             keys: ActiveVersions::read(change, log, None)?,
-            clients: client::rows(change)?,
-            locked: locked_users(change)?,
-            objects: notices::all_objects(change)?,
+            clients: client::load_client_rows(change)?,
+            locked: list_locked_users(change)?,
+            objects: notices::list_object_ids(change)?,
         })
     }
 
@@ -304,25 +305,26 @@ impl<'a> PreRestoreState<'a> {
         cluster: ClusterRestoreMode,
         restored: &mut RestoreOutcome,
     ) -> Result<()> {
-        self.keys.compare_with(change, &restrictions::rows(change)?)?;
+        self.keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
         for row in &self.restrictions {
             restrictions::merge(change, row)?;
         }
-        let changed = self.keys.record(change, |_| true, restored)?;
-        public_objects::add_labels(change, &changed, &mut restored.notices)?;
-        restored.notices.dropped = notices::dropped_objects(&self.objects, notices::all_objects(change)?);
-        keep_locked(change, &self.locked)?;
-        restored.notices.locked = locked_users(change)?.into_iter().map(|user| user.name).collect();
-        client::replace(change, &self.clients)?;
+        let changed = self.keys.record_active_versions(change, |_| true, restored)?;
+        public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
+        restored.notices.dropped =
+            notices::find_dropped_objects(&self.objects, notices::list_object_ids(change)?);
+        relock_users(change, &self.locked)?;
+        restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
+        client::replace_client_rows(change, &self.clients)?;
         if cluster == ClusterRestoreMode::New {
             clone::leave_cluster(change)?;
         }
-        let counters = self.clients.iter().filter_map(|row| client::logout_counter(&row.record.header));
+        let counters = self.clients.iter().filter_map(|row| client::parse_logout_counter(&row.record.header));
         raise_logout_counters(change, &counters.collect::<Vec<_>>())
     }
 }
 
-pub(super) fn audit_key_mismatch_error() -> Error {
+pub(super) fn build_audit_key_mismatch_error() -> Error {
     Error::ActionProhibited.because("the audit log is signed with a different key than the one required")
 }
 
@@ -354,7 +356,7 @@ pub(super) fn check_cluster_mode(
 /// Drops officers' requests that were pending at the time of the backup. They may have been withdrawn since, or come
 /// from a deleted officer.
 pub(super) fn drop_pending_requests(change: &mut WriteTransaction<'_>) -> Result<()> {
-    for header in change.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
+    for header in change.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
         if let Some(user) = change.user(header.id)? {
             User { request: None, ..user }.save(change)?;
         }
@@ -375,7 +377,7 @@ pub(super) fn restore_all_records(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<RestoreOutcome> {
     let mut objects: Vec<RecordRow> = Vec::new();
-    let contents = contents::read(path, secrets, progress, &mut |_, row| match row {
+    let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| match row {
         // Restore the backup's epochs, so that data encrypted under them can be decrypted even if a new epoch has begun
         // since.
         ExportedRow::TokenIdentity(identity) => change.replace_epochs(&identity.ring.epochs),

@@ -1,11 +1,11 @@
 //! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
-use super::active_versions::scopes;
-use super::contents::ReadState;
+use super::active_versions::list_index_scopes;
+use super::contents::BackupReadState;
 use crate::audit::Event;
 use crate::store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::audit::for_each_entry;
-use crate::token::cluster::history::distrusted_keys;
+use crate::token::cluster::history::find_distrusted_keys;
 use crate::token::objects::trusted;
 use crate::token::records::client;
 use crate::token::records::user::{ReadUsers, User};
@@ -23,25 +23,33 @@ impl DistrustedObjects {
     /// Reads the distrusted objects from the audit log and from the trust markers on private keys. The markers also
     /// reflect changes made on other hosts.
     pub fn read(store: &Store) -> Result<DistrustedObjects> {
-        let (mut ids, scopes) = (distrusted_keys(store)?, scopes(store)?);
+        let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
         ids.extend(
-            store.find(RecordKind::Object, &scopes, &[trusted::term(false)])?.iter().map(|key| key.id),
+            store
+                .find(RecordKind::Object, &scopes, &[trusted::trust_index_term(false)])?
+                .iter()
+                .map(|key| key.id),
         );
-        for key in store.find(RecordKind::Object, &scopes, &[trusted::term(true)])? {
+        for key in store.find(RecordKind::Object, &scopes, &[trusted::trust_index_term(true)])? {
             ids.remove(&key.id);
         }
         Ok(DistrustedObjects(ids))
     }
 
     /// Processes the backup's next row. For a public object, the current record decides whether it is still trusted.
-    pub fn process_row(&mut self, store: &Store, read_state: &ReadState, row: &ExportedRow) -> Result<()> {
+    pub fn process_row(
+        &mut self,
+        store: &Store,
+        read_state: &BackupReadState,
+        row: &ExportedRow,
+    ) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
         let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
         if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
         }
-        if !Object::decode(&read_state.check.open(&row.record)?)?.flag(CKA_TRUSTED) {
+        if !Object::decode(&read_state.check.decrypt_body(&row.record)?)?.flag(CKA_TRUSTED) {
             self.0.remove(&header.id);
             return Ok(());
         }
@@ -63,7 +71,7 @@ impl DistrustedObjects {
         let mut untrusted = Vec::new();
         for id in &self.0 {
             if let Some(record) = change.load(RecordKind::Object, *id)? {
-                trusted::distrust(change, *id, record.header.owner)?;
+                trusted::withdraw_trust(change, *id, record.header.owner)?;
                 untrusted.push(id.to_string());
             }
         }
@@ -76,7 +84,7 @@ impl DistrustedObjects {
 }
 
 /// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
-pub(super) fn locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
+pub(super) fn list_locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
     let users =
         records.list(RecordKind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
     Ok(users.filter(User::is_locked_by_officer).collect())
@@ -84,7 +92,7 @@ pub(super) fn locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
 
 /// Relocks any of these users that the restore unlocked. Fails with `ActionProhibited` if that leaves no officer able
 /// to log in.
-pub(super) fn keep_locked(change: &mut WriteTransaction<'_>, locked: &[User]) -> Result<()> {
+pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -> Result<()> {
     let mut officers = Vec::new();
     for before in locked {
         let Some(mut user) = change.user(before.header.id)?.filter(|user| !user.is_locked_by_officer())
@@ -112,10 +120,10 @@ pub(super) fn keep_locked(change: &mut WriteTransaction<'_>, locked: &[User]) ->
 /// The crypto users whom an officer locked after the backup was made, and never explicitly unlocked. A password reset
 /// or a deletion may have ended the lock since. These users must be locked again after a restore, because the restore
 /// brings back the password that the officer wanted to block.
-pub(super) struct LockedSinceBackup(BTreeSet<Id>);
+pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
-impl LockedSinceBackup {
-    pub fn read(store: &Store, sequence: u64) -> Result<LockedSinceBackup> {
+impl UsersLockedSinceBackup {
+    pub fn read(store: &Store, sequence: u64) -> Result<UsersLockedSinceBackup> {
         let mut users = BTreeSet::new();
         for_each_entry(store, sequence + 1, &mut |_, entry| {
             let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
@@ -129,7 +137,7 @@ impl LockedSinceBackup {
             }
             true
         })?;
-        Ok(LockedSinceBackup(users))
+        Ok(UsersLockedSinceBackup(users))
     }
 
     /// Relocks the users for which `is_restored` is true.

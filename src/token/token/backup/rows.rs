@@ -14,9 +14,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 
-const RECORD_TAG: u8 = 2;
+const RECORD_ROW_TAG: u8 = 2;
 const AUDIT_ENTRY_TAG: u8 = 3;
-const IDENTITY_TAG: u8 = 4;
+const TOKEN_IDENTITY_ROW_TAG: u8 = 4;
 
 fn encode_length(bytes: usize) -> Result<[u8; 4]> {
     u32::try_from(bytes)
@@ -25,19 +25,19 @@ fn encode_length(bytes: usize) -> Result<[u8; 4]> {
 }
 
 /// Encodes a row into the stream.
-pub fn write(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
+pub fn write_row(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
     let (kind, payload) = match row {
         // Write piece by piece, so that the token's secrets are copied only into the stream's chunk buffer.
         ExportedRow::TokenIdentity(identity) => {
             let ring = identity.ring.encode();
-            out.write(&[IDENTITY_TAG])?;
+            out.write(&[TOKEN_IDENTITY_ROW_TAG])?;
             out.write(&encode_length(16 + 4 + ring.len() + identity.state.len())?)?;
             out.write(&identity.token.0)?;
             out.write(&encode_length(ring.len())?)?;
             out.write(&ring)?;
             return out.write(&identity.state);
         }
-        ExportedRow::Record(row) => (RECORD_TAG, row.encode()),
+        ExportedRow::Record(row) => (RECORD_ROW_TAG, row.encode()),
         ExportedRow::Line(sequence, body) => (AUDIT_ENTRY_TAG, [&sequence.to_le_bytes()[..], body].concat()),
     };
     out.write(&[kind])?;
@@ -46,7 +46,7 @@ pub fn write(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
 }
 
 /// Reads the next row. Returns `None` at the end of an intact stream.
-pub fn read(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
+pub fn read_row(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     if from.at_end()? {
         return Ok(None);
     }
@@ -59,7 +59,7 @@ pub fn read(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     if length as u64 > from.total {
         return Err(unknown());
     }
-    if start[0] == IDENTITY_TAG {
+    if start[0] == TOKEN_IDENTITY_ROW_TAG {
         let mut payload = Secret::zeroed(length);
         from.read(&mut payload)?;
         return decode_identity(&payload).map(Some).ok_or_else(unknown);
@@ -67,7 +67,7 @@ pub fn read(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     let mut payload = vec![0; length];
     from.read(&mut payload)?;
     let row = match start[0] {
-        RECORD_TAG => RecordRow::decode(&payload).map(ExportedRow::Record),
+        RECORD_ROW_TAG => RecordRow::decode(&payload).map(ExportedRow::Record),
         AUDIT_ENTRY_TAG => payload
             .split_first_chunk()
             .map(|(sequence, line)| ExportedRow::Line(u64::from_le_bytes(*sequence), line.to_vec())),

@@ -2,8 +2,8 @@
 //! prunes old ones.
 
 use super::header::{BACKUP_EXTENSION, BackupFile, BackupHeader};
-use super::origin::{BackupOrigin, OriginClassifier};
-use super::recipients::{MAX_RECIPIENTS, RecoveryKey, too_many_recipients_error};
+use super::origin::{BackupOrigin, BackupOriginClassifier};
+use super::recipients::{MAX_RECIPIENTS, RecoveryKey, build_too_many_recipients_error};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::file_error;
 use crate::token::policy::{self, Operation};
@@ -19,7 +19,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::object::Value;
 
 /// The field of the token record that holds the schedule as JSON. See `records/token.rs` for the other fields.
-const SCHEDULE_FIELD: u64 = 30;
+const BACKUP_SCHEDULE_FIELD_TAG: u64 = 30;
 /// The allowed retention period in days: 7 to 379, as in AWS CloudHSM.
 pub const KEEP_DAYS_RANGE: std::ops::RangeInclusive<u32> = 7..=379;
 pub const DEFAULT_KEEP_DAYS: u32 = 90;
@@ -48,10 +48,10 @@ impl BackupSchedule {
         Duration::from_secs(u64::from(self.every_hours) * 60 * 60)
     }
 
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         check_keep_days(self.keep_days)?;
         if self.recovery_keys()?.len() > MAX_RECIPIENTS {
-            return Err(too_many_recipients_error());
+            return Err(build_too_many_recipients_error());
         }
         if self.every_hours == 0 || self.recovery_keys()?.is_empty() || !self.folder.is_absolute() {
             return Err(Error::ArgumentsBad
@@ -107,8 +107,8 @@ fn is_future_dated(created_at: SystemTime, now: SystemTime) -> bool {
 
 impl Token {
     /// The schedule, if there is one. Anyone may read it.
-    pub fn schedule(&self) -> Result<Option<BackupSchedule>> {
-        let text = self.store()?.token_field(SCHEDULE_FIELD)?;
+    pub fn backup_schedule(&self) -> Result<Option<BackupSchedule>> {
+        let text = self.store()?.token_field(BACKUP_SCHEDULE_FIELD_TAG)?;
         if text.is_empty() {
             return Ok(None);
         }
@@ -118,11 +118,11 @@ impl Token {
     }
 
     /// Sets or removes the schedule; needs an officer.
-    pub fn set_schedule(&self, access: Access<'_>, schedule: Option<&BackupSchedule>) -> Result<()> {
+    pub fn set_backup_schedule(&self, access: Access<'_>, schedule: Option<&BackupSchedule>) -> Result<()> {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let value = match schedule {
             Some(schedule) => {
-                schedule.check()?;
+                schedule.validate()?;
                 Some(serde_json::to_vec(schedule).map_err(|e| Error::GeneralError.because(e))?)
             }
             None => None,
@@ -141,7 +141,7 @@ impl Token {
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            change.set_token_field(SCHEDULE_FIELD, value.map(Value::Bytes))?;
+            change.set_token_field(BACKUP_SCHEDULE_FIELD_TAG, value.map(Value::Bytes))?;
             change.audit(Some(officer), audit_entry)
         })
     }
@@ -154,8 +154,8 @@ impl Token {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Vec<ListedBackup>> {
         let store = if self.file_exists() { Some(self.store()?) } else { None };
-        let classifier = store.as_ref().map(|store| OriginClassifier::new(self, store)).transpose()?;
-        let paths = backups_in(directory)?;
+        let classifier = store.as_ref().map(|store| BackupOriginClassifier::new(self, store)).transpose()?;
+        let paths = list_backup_files(directory)?;
         let all = paths.len() as u64;
         let mut found = Vec::new();
         for (done, path) in paths.into_iter().enumerate() {
@@ -176,11 +176,12 @@ impl Token {
     }
 
     /// Finds this token's newest backups in a directory. Reads only the headers.
-    pub fn newest_backup(&self, directory: &Path, now: SystemTime) -> Result<NewestBackups> {
+    pub fn find_newest_backups(&self, directory: &Path, now: SystemTime) -> Result<NewestBackups> {
         let store = self.store()?;
-        let classifier = OriginClassifier::new(self, &store)?;
+        let classifier = BackupOriginClassifier::new(self, &store)?;
         let mut found = NewestBackups::default();
-        for file in backups_in(directory)?.into_iter().filter_map(|path| BackupFile::open(&path).ok()) {
+        for file in list_backup_files(directory)?.into_iter().filter_map(|path| BackupFile::open(&path).ok())
+        {
             let created_at = file.header.created_at();
             let newest = match created_at.is_some_and(|created_at| is_future_dated(created_at, now)) {
                 true => &mut found.future_dated,
@@ -196,7 +197,7 @@ impl Token {
 
     /// Removes backups of this host or its cluster that are older than `keep_days`, but never the newest intact one.
     /// Returns the removed paths. Requires an officer.
-    pub fn prune(
+    pub fn prune_backups(
         &self,
         access: Access<'_>,
         directory: &Path,
@@ -209,9 +210,9 @@ impl Token {
 
     /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
     /// that period. Requires no login.
-    pub fn prune_as_scheduled(&self, access: Access<'_>, now: SystemTime) -> Result<Vec<PathBuf>> {
+    pub fn prune_backups_as_scheduled(&self, access: Access<'_>, now: SystemTime) -> Result<Vec<PathBuf>> {
         let schedule = self
-            .schedule()?
+            .backup_schedule()?
             .ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
         let host = Login::for_appliance_user(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
@@ -234,7 +235,7 @@ impl Token {
         let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
         let mut own_backups = self.list_backups(directory, &mut |_, _| {})?;
         own_backups.retain(|listed| listed.origin == Some(BackupOrigin::Own) && !listed.is_future_dated(now));
-        let expired = expired_backups(&own_backups, keep, interval, now);
+        let expired = select_expired_backups(&own_backups, keep, interval, now);
         if expired.is_empty() {
             return Ok(expired);
         }
@@ -260,7 +261,7 @@ impl Token {
 ///
 /// If the schedule's `interval` is given, a gap between two backups adds at most that much to their age. A clock
 /// jump or a long shutdown then expires nothing until new backups cover the whole retention period.
-fn expired_backups(
+fn select_expired_backups(
     backups: &[ListedBackup],
     keep: Duration,
     interval: Option<Duration>,
@@ -283,7 +284,7 @@ fn expired_backups(
     if last_good.is_some() { expired } else { Vec::new() }
 }
 
-fn backups_in(directory: &Path) -> Result<Vec<PathBuf>> {
+fn list_backup_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -16,21 +16,21 @@ use strongroom_crypto::hash::Context;
 use strongroom_crypto::{Hash, Secret, derive};
 
 const CHUNK_SIZE: usize = 64 * 1024;
-const TAG_LENGTH: usize = 16;
+const GCM_TAG_LENGTH: usize = 16;
 /// The length in bytes of the SHA-256 checksum at the end of the file.
 pub const CHECKSUM_LENGTH: u64 = 32;
 /// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
-fn nonce(chunk_index: u64, last: bool) -> [u8; 12] {
-    let mut nonce = [0; 12];
-    nonce[3..11].copy_from_slice(&chunk_index.to_be_bytes());
-    nonce[11] = last.into();
-    nonce
+fn build_chunk_nonce(chunk_index: u64, last: bool) -> [u8; 12] {
+    let mut build_chunk_nonce = [0; 12];
+    build_chunk_nonce[3..11].copy_from_slice(&chunk_index.to_be_bytes());
+    build_chunk_nonce[11] = last.into();
+    build_chunk_nonce
 }
 
 /// The stream's key, derived from the backup key and the header's hash.
-fn key(backup_key: &Secret, header: &[u8]) -> Result<GcmKey> {
+fn derive_stream_key(backup_key: &Secret, header: &[u8]) -> Result<GcmKey> {
     GcmKey::new(&derive::hkdf_sha256(header, backup_key, b"strongroom backup stream", 32))
 }
 
@@ -94,15 +94,15 @@ impl StreamEncryptor {
     /// Starts the encrypted stream. The header, and nothing else, must already have been written to `out`.
     pub fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
         let header = out.current_hash();
-        let key = key(backup_key, &header)?;
-        let (chunk, ciphertext) = (Secret::zeroed(CHUNK_SIZE), vec![0; CHUNK_SIZE + TAG_LENGTH]);
+        let key = derive_stream_key(backup_key, &header)?;
+        let (chunk, ciphertext) = (Secret::zeroed(CHUNK_SIZE), vec![0; CHUNK_SIZE + GCM_TAG_LENGTH]);
         Ok(StreamEncryptor { out, key, header, chunk, chunk_length: 0, ciphertext, chunk_index: 0 })
     }
 
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         while !bytes.is_empty() {
             if self.chunk_length == CHUNK_SIZE {
-                self.flush(false)?;
+                self.encrypt_and_write_chunk(false)?;
             }
             let part = bytes.len().min(CHUNK_SIZE - self.chunk_length);
             self.chunk[self.chunk_length..self.chunk_length + part].copy_from_slice(&bytes[..part]);
@@ -112,12 +112,12 @@ impl StreamEncryptor {
         Ok(())
     }
 
-    fn flush(&mut self, last: bool) -> Result<()> {
-        let ciphertext = &mut self.ciphertext[..self.chunk_length + TAG_LENGTH];
+    fn encrypt_and_write_chunk(&mut self, last: bool) -> Result<()> {
+        let ciphertext = &mut self.ciphertext[..self.chunk_length + GCM_TAG_LENGTH];
         self.key.seal(
-            &nonce(self.chunk_index, last),
+            &build_chunk_nonce(self.chunk_index, last),
             &self.header,
-            TAG_LENGTH,
+            GCM_TAG_LENGTH,
             &self.chunk[..self.chunk_length],
             ciphertext,
         )?;
@@ -129,7 +129,7 @@ impl StreamEncryptor {
 
     /// Writes the last chunk and the checksum, and syncs the file. Returns the file's length.
     pub fn finish(mut self) -> Result<u64> {
-        self.flush(true)?;
+        self.encrypt_and_write_chunk(true)?;
         self.out.finish()
     }
 }
@@ -165,19 +165,19 @@ impl StreamDecryptor {
         Ok(StreamDecryptor {
             file,
             path: path.to_owned(),
-            key: key(backup_key, &header)?,
+            key: derive_stream_key(backup_key, &header)?,
             header,
             remaining,
             total: remaining,
             hash,
             chunk: Secret::zeroed(CHUNK_SIZE),
             ready: 0..0,
-            ciphertext: vec![0; CHUNK_SIZE + TAG_LENGTH],
+            ciphertext: vec![0; CHUNK_SIZE + GCM_TAG_LENGTH],
             chunk_index: 0,
         })
     }
 
-    fn damaged_error(&self, reason: impl std::fmt::Display) -> Error {
+    fn build_corruption_error(&self, reason: impl std::fmt::Display) -> Error {
         Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", self.path.display()))
     }
 
@@ -185,25 +185,25 @@ impl StreamDecryptor {
     fn decrypt_next_chunk(&mut self) -> Result<bool> {
         if self.remaining == 0 {
             return if self.chunk_index == 0 {
-                Err(self.damaged_error("the backup is truncated"))
+                Err(self.build_corruption_error("the backup is truncated"))
             } else {
                 Ok(false)
             };
         }
-        let length = (CHUNK_SIZE + TAG_LENGTH).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
-        if length < TAG_LENGTH {
-            return Err(self.damaged_error("the backup is truncated"));
+        let length = (CHUNK_SIZE + GCM_TAG_LENGTH).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if length < GCM_TAG_LENGTH {
+            return Err(self.build_corruption_error("the backup is truncated"));
         }
         self.remaining -= length as u64;
         let last = self.remaining == 0;
-        self.file.read_exact(&mut self.ciphertext[..length]).map_err(|e| self.damaged_error(e))?;
+        self.file.read_exact(&mut self.ciphertext[..length]).map_err(|e| self.build_corruption_error(e))?;
         self.hash.update(&self.ciphertext[..length]);
-        let (ciphertext, plain) = (&self.ciphertext[..length], length - TAG_LENGTH);
+        let (ciphertext, plain) = (&self.ciphertext[..length], length - GCM_TAG_LENGTH);
         let mut open = |last| {
             self.key.open(
-                &nonce(self.chunk_index, last),
+                &build_chunk_nonce(self.chunk_index, last),
                 &self.header,
-                TAG_LENGTH,
+                GCM_TAG_LENGTH,
                 ciphertext,
                 &mut self.chunk[..plain],
             )
@@ -215,7 +215,7 @@ impl StreamDecryptor {
                 Err(_) if last => "the backup is damaged at its end, or truncated".to_owned(),
                 Err(_) => format!("the backup is damaged in chunk {}", self.chunk_index),
             };
-            return Err(self.damaged_error(reason));
+            return Err(self.build_corruption_error(reason));
         }
         self.chunk_index += 1;
         self.ready = 0..plain;
@@ -229,18 +229,18 @@ impl StreamDecryptor {
         }
         let (mut computed, mut stored) = ([0; 32], [0; 32]);
         self.hash.clone().finish(&mut computed);
-        self.file.read_exact(&mut stored).map_err(|e| self.damaged_error(e))?;
+        self.file.read_exact(&mut stored).map_err(|e| self.build_corruption_error(e))?;
         if computed == stored {
             Ok(true)
         } else {
-            Err(self.damaged_error("the checksum at the end of the backup is damaged"))
+            Err(self.build_corruption_error("the checksum at the end of the backup is damaged"))
         }
     }
 
     pub fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
             if self.ready.is_empty() && !self.decrypt_next_chunk()? {
-                return Err(self.damaged_error("the backup ends in the middle of a row"));
+                return Err(self.build_corruption_error("the backup ends in the middle of a row"));
             }
             let part = out.len().min(self.ready.len());
             out[..part].copy_from_slice(&self.chunk[self.ready.start..self.ready.start + part]);

@@ -10,7 +10,10 @@ mod restores;
 mod schedules;
 
 use super::super::tests::reset::OfflineAttacker;
-use super::super::tests::{OFFICER_PIN, TokenFixture, access, insert, key, label_template, wrapping_key};
+use super::super::tests::{
+    OFFICER_PIN, TokenFixture, insert_object, label_template, make_aes_key, make_wrapping_key,
+    read_write_access,
+};
 use super::contents;
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};
@@ -27,9 +30,9 @@ use strongroom_model::token::Role;
 
 pub const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
 /// The `CKA_VALUE` of every test key that the `key` helper creates.
-const KEY_VALUE: [u8; 32] = [7; 32];
+const TEST_KEY_VALUE: [u8; 32] = [7; 32];
 
-pub fn no_progress() -> impl FnMut(u64, u64) {
+pub fn ignore_progress() -> impl FnMut(u64, u64) {
     |_, _| {}
 }
 
@@ -44,11 +47,11 @@ pub struct BackupFixture {
 
 impl BackupFixture {
     pub fn new() -> BackupFixture {
-        BackupFixture::of(TokenFixture::new())
+        BackupFixture::from_token_fixture(TokenFixture::new())
     }
 
-    pub fn of(token_fixture: TokenFixture) -> BackupFixture {
-        let (public, private) = new_recovery_key().unwrap();
+    pub fn from_token_fixture(token_fixture: TokenFixture) -> BackupFixture {
+        let (public, private) = generate_recovery_key().unwrap();
         BackupFixture {
             token_fixture,
             directory: tempfile::tempdir().unwrap(),
@@ -62,11 +65,17 @@ impl BackupFixture {
     pub fn back_up(&self, token: &Token) -> PathBuf {
         self.count.set(self.count.get() + 1);
         let file = self.directory.path().join(format!("{}.{BACKUP_EXTENSION}", self.count.get()));
-        let officer = officer(token);
+        let officer = log_in_officer(token);
         let recipients = [Recipient::Recovery(self.public)];
         let destination = BackupDestination::File(file.clone());
         token
-            .back_up(access(&officer), &destination, &recipients, SystemTime::now(), &mut no_progress())
+            .back_up(
+                read_write_access(&officer),
+                &destination,
+                &recipients,
+                SystemTime::now(),
+                &mut ignore_progress(),
+            )
             .unwrap();
         file
     }
@@ -90,31 +99,31 @@ impl BackupFixture {
         scope: RestoreScope<'_>,
         force: bool,
     ) -> Result<RestoreOutcome> {
-        let officer = token.path().exists().then(|| officer(token));
-        let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, access);
+        let officer = token.path().exists().then(|| log_in_officer(token));
+        let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, read_write_access);
         token.restore_backup(
             access,
             file,
             &self.secrets,
             scope,
             RestoreOptions { force, ..RestoreOptions::default() },
-            &mut no_progress(),
+            &mut ignore_progress(),
         )
     }
 
     pub fn read(&self, file: &Path) -> Result<contents::BackupContents> {
-        contents::read(file, &self.secrets, &mut no_progress(), &mut |_, _| Ok(()))
+        contents::read_and_verify_backup(file, &self.secrets, &mut ignore_progress(), &mut |_, _| Ok(()))
     }
 }
 
 /// Returns the configuration of another host: an empty directory without a seal key.
-pub fn new_host() -> (tempfile::TempDir, SlotConfig) {
+pub fn create_empty_host() -> (tempfile::TempDir, SlotConfig) {
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
     (directory, config)
 }
 
-pub fn officer(token: &Token) -> Arc<Login> {
+pub fn log_in_officer(token: &Token) -> Arc<Login> {
     token.log_in(Role::Officer, None, OFFICER_PIN).unwrap()
 }
 
@@ -123,12 +132,12 @@ pub fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
 }
 
 pub fn count_by_label(token: &Token, login: &Arc<Login>, label: &str) -> usize {
-    token.find(access(login), &label_template(label)).unwrap().len()
+    token.find(read_write_access(login), &label_template(label)).unwrap().len()
 }
 
-pub fn id_of_object(token: &Token, login: &Arc<Login>, label: &str) -> Id {
-    let handle = token.find(access(login), &label_template(label)).unwrap()[0];
-    token.resolve(access(login), handle).unwrap().0.unwrap().header.id
+pub fn find_object_id(token: &Token, login: &Arc<Login>, label: &str) -> Id {
+    let handle = token.find(read_write_access(login), &label_template(label)).unwrap()[0];
+    token.resolve(read_write_access(login), handle).unwrap().0.unwrap().header.id
 }
 
 pub fn assert_intact(token: &Token) {
@@ -141,9 +150,9 @@ fn full_restore_on_new_host_uses_new_seal() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    insert(&token, access(&alice), key("open", false)).unwrap();
-    token.share(access(&alice), alice_key, &["bob"]).unwrap();
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("open", false)).unwrap();
+    token.share(read_write_access(&alice), alice_key, &["bob"]).unwrap();
     assert_eq!(count_by_label(&token, &bob, "hers"), 1);
     let file = fixture.back_up(&token);
     let contents = fixture.read(&file).unwrap();
@@ -151,9 +160,9 @@ fn full_restore_on_new_host_uses_new_seal() {
     assert_eq!((counts.officers, counts.users, counts.secret_keys, counts.shares), (1, 3, 2, 1));
     assert_eq!((counts.objects(), counts.entries), (2, contents.tip.sequence));
 
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let restored_token = Token::new(config.clone());
-    let verified = restored_token.verify_backup(&file, &fixture.secrets, &mut no_progress()).unwrap();
+    let verified = restored_token.verify_backup(&file, &fixture.secrets, &mut ignore_progress()).unwrap();
     assert!(verified.restorable_over_current.is_none());
     let restored = fixture.restore(&restored_token, &file, RestoreScope::Whole, false).unwrap();
     assert_eq!(
@@ -162,9 +171,9 @@ fn full_restore_on_new_host_uses_new_seal() {
     );
     assert_intact(&restored_token);
     let (alice, bob) = (log_in_user(&restored_token, "alice"), log_in_user(&restored_token, "bob"));
-    let found = restored_token.find(access(&alice), &label_template("hers")).unwrap()[0];
-    let value = restored_token.object(access(&alice), found).unwrap();
-    assert_eq!(value.object().bytes(cryptoki_sys::CKA_VALUE), KEY_VALUE);
+    let found = restored_token.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
+    let value = restored_token.object(read_write_access(&alice), found).unwrap();
+    assert_eq!(value.object().bytes(cryptoki_sys::CKA_VALUE), TEST_KEY_VALUE);
     assert_eq!(
         (count_by_label(&restored_token, &bob, "hers"), count_by_label(&restored_token, &bob, "open")),
         (1, 1)
@@ -173,9 +182,9 @@ fn full_restore_on_new_host_uses_new_seal() {
     assert_ne!(seal(&config), seal(&fixture.token_fixture.config), "S is wrapped anew");
     // The audit log continues, and records which backup was restored.
     let mut last = None;
-    let officer = officer(&restored_token);
+    let officer = log_in_officer(&restored_token);
     restored_token
-        .audit_lines(access(&officer), contents.tip.sequence + 1, |entry, _| {
+        .read_audit_log(read_write_access(&officer), contents.tip.sequence + 1, |entry, _| {
             last.get_or_insert(entry);
             true
         })
@@ -192,22 +201,28 @@ fn private_objects_stay_encrypted_inside_backup() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("private name", true)).unwrap();
-    insert(&token, access(&alice), key("public name", false)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("private name", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("public name", false)).unwrap();
     let file = fixture.back_up(&token);
     let mut plain = Vec::new();
     let mut decrypted_with_seal = Vec::new();
-    contents::read(&file, &fixture.secrets, &mut no_progress(), &mut |read_state, row| {
-        if let ExportedRow::Record(row) = row {
-            plain.extend_from_slice(&row.record.body);
-            row.keys.iter().for_each(|(_, wrapped)| plain.extend_from_slice(wrapped));
-            decrypted_with_seal.extend(read_state.check.open(&row.record).map(|body| body.to_vec()));
-        }
-        Ok(())
-    })
+    contents::read_and_verify_backup(
+        &file,
+        &fixture.secrets,
+        &mut ignore_progress(),
+        &mut |read_state, row| {
+            if let ExportedRow::Record(row) = row {
+                plain.extend_from_slice(&row.record.body);
+                row.keys.iter().for_each(|(_, wrapped)| plain.extend_from_slice(wrapped));
+                decrypted_with_seal
+                    .extend(read_state.check.decrypt_body(&row.record).map(|body| body.to_vec()));
+            }
+            Ok(())
+        },
+    )
     .unwrap();
     let contains = |bytes: &[u8], text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
-    for text in [&KEY_VALUE[..], b"private name", b"public name", b"alice"] {
+    for text in [&TEST_KEY_VALUE[..], b"private name", b"public name", b"alice"] {
         assert!(!contains(&plain, text));
     }
     let opened = decrypted_with_seal.concat();
@@ -220,14 +235,18 @@ fn private_objects_stay_encrypted_inside_backup() {
 fn officer_password_decrypts_backup_under_key_escrow() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    insert(&token, access(&log_in_user(&token, "alice")), key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("hers", true))
+        .unwrap();
     let file = fixture.back_up(&token);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let restored_token = Token::new(config);
     fixture.restore(&restored_token, &file, RestoreScope::Whole, false).unwrap();
     let store = restored_token.store().unwrap();
     assert_eq!(OfflineAttacker::new(&store, &[]).decryptable_objects(), (0, 1));
-    assert_eq!(OfflineAttacker::new(&store, &[&officer(&restored_token)]).decryptable_objects(), (1, 1));
+    assert_eq!(
+        OfflineAttacker::new(&store, &[&log_in_officer(&restored_token)]).decryptable_objects(),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -235,11 +254,11 @@ fn destroyed_object_is_absent_from_later_backups() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    let id = id_of_object(&token, &alice, "hers");
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let id = find_object_id(&token, &alice, "hers");
     let traces = |file: &Path| {
         let (mut rows, mut wrapped) = (0, Vec::new());
-        contents::read(file, &fixture.secrets, &mut no_progress(), &mut |_, row| {
+        contents::read_and_verify_backup(file, &fixture.secrets, &mut ignore_progress(), &mut |_, row| {
             if let ExportedRow::Record(row) = row {
                 rows += usize::from(row.record.header.id == id);
                 wrapped.extend(row.keys.iter().map(|(_, key)| key.clone()));
@@ -251,7 +270,7 @@ fn destroyed_object_is_absent_from_later_backups() {
     };
     let before = traces(&fixture.back_up(&token));
     assert_eq!((before.0, before.1.len()), (1, 1));
-    token.destroy(access(&alice), alice_key).unwrap();
+    token.destroy(read_write_access(&alice), alice_key).unwrap();
     assert_eq!(traces(&fixture.back_up(&token)), (0, Vec::new()));
 }
 
@@ -262,30 +281,33 @@ fn backup_requires_officer_and_is_audited() {
     let alice = log_in_user(&token, "alice");
     let destination = BackupDestination::File(fixture.directory.path().join("x"));
     let recipients = [Recipient::Recovery(fixture.public)];
-    for caller in [ANONYMOUS_ACCESS, access(&alice)] {
+    for caller in [ANONYMOUS_ACCESS, read_write_access(&alice)] {
         let refused =
-            token.back_up(caller, &destination, &recipients, SystemTime::now(), &mut no_progress()).err();
+            token.back_up(caller, &destination, &recipients, SystemTime::now(), &mut ignore_progress()).err();
         assert_eq!(refused, Some(Error::UserNotLoggedIn));
     }
-    let officer = officer(&token);
-    let reader = Access { write: false, ..access(&officer) };
+    let officer = log_in_officer(&token);
+    let reader = Access { write: false, ..read_write_access(&officer) };
     let refused =
-        token.back_up(reader, &destination, &recipients, SystemTime::now(), &mut no_progress()).err();
+        token.back_up(reader, &destination, &recipients, SystemTime::now(), &mut ignore_progress()).err();
     assert_eq!(refused, Some(Error::SessionReadOnly));
-    let nobody =
-        token.back_up(access(&officer), &destination, &[], SystemTime::now(), &mut no_progress()).err();
+    let nobody = token
+        .back_up(read_write_access(&officer), &destination, &[], SystemTime::now(), &mut ignore_progress())
+        .err();
     assert_eq!(nobody, Some(Error::ArgumentsBad));
     assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0, "nothing is left");
     let passphrase = Recipient::Passphrase(Secret::from(&b"many long words"[..]));
     let both = [passphrase, Recipient::Recovery(fixture.public)];
-    let made =
-        token.back_up(access(&officer), &destination, &both, SystemTime::now(), &mut no_progress()).unwrap();
-    let again =
-        token.back_up(access(&officer), &destination, &both, SystemTime::now(), &mut no_progress()).err();
+    let made = token
+        .back_up(read_write_access(&officer), &destination, &both, SystemTime::now(), &mut ignore_progress())
+        .unwrap();
+    let again = token
+        .back_up(read_write_access(&officer), &destination, &both, SystemTime::now(), &mut ignore_progress())
+        .err();
     assert_eq!(again, Some(Error::ArgumentsBad), "never over a file");
     let mut entry = None;
     token
-        .audit_lines(access(&officer), made.header.sequence + 1, |line, _| {
+        .read_audit_log(read_write_access(&officer), made.header.sequence + 1, |line, _| {
             entry.get_or_insert(line);
             true
         })
@@ -296,7 +318,9 @@ fn backup_requires_officer_and_is_audited() {
     assert_eq!(entry.details["records"], made.records.to_string());
     // Either secret decrypts the backup.
     let path = &made.path;
-    let read = |secrets| contents::read(path, &secrets, &mut no_progress(), &mut |_, _| Ok(())).is_ok();
+    let read = |secrets| {
+        contents::read_and_verify_backup(path, &secrets, &mut ignore_progress(), &mut |_, _| Ok(())).is_ok()
+    };
     let passphrase = |text: &[u8]| BackupSecret::Passphrase(Secret::from(text));
     assert!(read(fixture.secrets.clone()) && read(passphrase(b"many long words")));
     assert!(!read(passphrase(b"many long word")));
@@ -309,8 +333,10 @@ fn measure_backup_and_restore_of_many_keys() {
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
     for batch in 0..20 {
-        let keys = (0..500).map(|at| key(&format!("key {batch} {at}"), true)).collect();
-        token.insert_all(access(&alice), keys, &|| PendingAuditEntry::of(Event::Generate)).unwrap();
+        let keys = (0..500).map(|at| make_aes_key(&format!("key {batch} {at}"), true)).collect();
+        token
+            .insert_all(read_write_access(&alice), keys, &|| PendingAuditEntry::of(Event::Generate))
+            .unwrap();
     }
     let timed = |what: &str, f: &mut dyn FnMut()| {
         let start = std::time::Instant::now();
@@ -321,7 +347,7 @@ fn measure_backup_and_restore_of_many_keys() {
     timed("create", &mut || file = fixture.back_up(&token));
     timed("verify", &mut || drop(fixture.read(&file).unwrap()));
     timed("restore over", &mut || assert!(fixture.restore(&token, &file, RestoreScope::Whole, true).is_ok()));
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     timed("restore new", &mut || {
         assert!(fixture.restore(&Token::new(config.clone()), &file, RestoreScope::Whole, true).is_ok());
     });

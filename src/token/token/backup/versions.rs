@@ -4,18 +4,18 @@
 use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::BackupContents;
 use super::details::RestoreDetails;
-use super::partial::is_pending;
+use super::partial::is_awaiting_quorum;
 use super::public_objects;
 use super::recipients::BackupSecret;
-use super::restore::{RestoreOutcome, RestoreScope, restore_audit_entry};
+use super::restore::{RestoreOutcome, RestoreScope, build_restore_audit_entry};
 use super::revocations::{DistrustedObjects, raise_logout_counters};
 use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
-use crate::token::cluster::history::rotated_keys;
-use crate::token::foreign_records::{Decryptability, ImportSource, RecordImporter};
+use crate::token::cluster::history::find_rotated_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
+use crate::token::record_import::{Decryptability, ImportSource, RecordImporter};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::{record_owner, series_term};
 use crate::token::records::user::ReadUsers;
@@ -27,11 +27,11 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 
-fn prohibited_error(reason: impl std::fmt::Display) -> Error {
+fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
 }
 
-pub(super) fn no_such_object_error(id: Id) -> Error {
+pub(super) fn build_no_such_object_error(id: Id) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no object {id}"))
 }
 
@@ -79,12 +79,12 @@ impl ObjectLookup {
 
     /// Returns the id of the key's first version, and the object's row. `rotated` supplies more candidate ids, from
     /// keys known to have been rotated. Fails with `ArgumentsBad` if the backup has no such object.
-    pub fn series(
+    pub fn resolve_first_version(
         self,
         contents: &BackupContents,
         rotated: impl FnOnce() -> Result<BTreeSet<Id>>,
     ) -> Result<(Id, RecordRow)> {
-        let row = self.row.ok_or_else(|| no_such_object_error(self.id))?;
+        let row = self.row.ok_or_else(|| build_no_such_object_error(self.id))?;
         let check = ExportVerifier::new(&contents.identity)?;
         let is_first = |first: &Id| check.has_term(&row, &series_term(*first));
         let first = match self.object_ids.into_iter().find(is_first) {
@@ -112,11 +112,11 @@ impl Token {
             return Err(Error::GeneralError);
         };
         let mut lookup = ObjectLookup::new(id);
-        let contents = self.read_own_backup(&store, path, secrets, progress, &mut |_, row| {
+        let contents = self.read_backup_of_this_token(&store, path, secrets, progress, &mut |_, row| {
             lookup.process_row(row);
             Ok(())
         })?;
-        let series = lookup.series(&contents, || rotated_keys(&store))?.0;
+        let series = lookup.resolve_first_version(&contents, || find_rotated_keys(&store))?.0;
         let wanted = if let RestoreScope::Version(id) = scope {
             ObjectSelector::One(id)
         } else {
@@ -124,19 +124,24 @@ impl Token {
         };
         let mut distrusted = DistrustedObjects::read(&store)?;
         let (mut rows, mut restriction_rows) = (Vec::new(), Vec::new());
-        let contents = self.read_own_backup(&store, path, secrets, progress, &mut |read_state, row| {
-            distrusted.process_row(&store, read_state, row)?;
-            let ExportedRow::Record(row) = row else { return Ok(()) };
-            let header = row.record.header;
-            if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
-                restriction_rows.push(row.clone());
-            } else if header.kind == RecordKind::Object
-                && ObjectSelector::Versions(series).matches(&read_state.check, row)
-            {
-                rows.push(store.reencrypt_for_current_epoch(row, |record| read_state.check.open(record))?);
-            }
-            Ok(())
-        })?;
+        let contents =
+            self.read_backup_of_this_token(&store, path, secrets, progress, &mut |read_state, row| {
+                distrusted.process_row(&store, read_state, row)?;
+                let ExportedRow::Record(row) = row else { return Ok(()) };
+                let header = row.record.header;
+                if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
+                    restriction_rows.push(row.clone());
+                } else if header.kind == RecordKind::Object
+                    && ObjectSelector::Versions(series).matches(&read_state.check, row)
+                {
+                    rows.push(
+                        store.reencrypt_for_current_epoch(row, |record| {
+                            read_state.check.decrypt_body(record)
+                        })?,
+                    );
+                }
+                Ok(())
+            })?;
         let log = RotationLog::read(&store)?;
         let versions =
             KeyRestore { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted, log };
@@ -145,7 +150,7 @@ impl Token {
             restored = versions.restore(change, officer, (path, secrets), force)?;
             Ok(())
         });
-        restored.merged.pending = is_pending(written)?;
+        restored.merged.pending = is_awaiting_quorum(written)?;
         let _ = self.refresh_cache(&store);
         Ok(restored)
     }
@@ -176,13 +181,13 @@ impl KeyRestore<'_> {
     ) -> Result<RestoreOutcome> {
         check_login_valid(change, officer)?;
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
-        let owner = named.ok_or_else(|| no_such_object_error(self.id))?.record.header.owner;
+        let owner = named.ok_or_else(|| build_no_such_object_error(self.id))?.record.header.owner;
         self.check_owner_unchanged(change, owner)?;
-        let (mut ids, replaced) = self.missing(change, force)?;
+        let (mut ids, replaced) = self.find_versions_to_restore(change, force)?;
         let mut keys = ActiveVersions::read(change, &self.log, Some(self.series))?;
-        keys.compare_with(change, &self.restriction_rows)?;
+        keys.load_backup_restrictions(change, &self.restriction_rows)?;
         keys.set_backup_versions(self.series, &self.rows);
-        for id in keys.dependent_versions(self.series, &ids) {
+        for id in keys.find_dependent_versions(self.series, &ids) {
             let present = change.load(RecordKind::Object, id)?;
             ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }
@@ -195,18 +200,18 @@ impl KeyRestore<'_> {
         };
         let then = self.contents.accounts.get(&owner);
         if decryptability == Decryptability::No {
-            return Err(self.owner_keys_lost_error(change, owner)?);
+            return Err(self.build_owner_keys_lost_error(change, owner)?);
         }
         let mut restore_details = RestoreDetails {
             needs_former_password: decryptability == Decryptability::WithFormerPassword,
             ..RestoreDetails::default()
         };
-        let mut audit_entry = restore_audit_entry("key", from.0, &self.contents.header, replaced);
+        let mut audit_entry = build_restore_audit_entry("key", from.0, &self.contents.header, replaced);
         for row in self.rows.iter().filter(|row| ids.contains(&row.record.header.id)) {
             let id = row.record.header.id;
             importer.import(change, row, true)?;
             let key_restrictions = importer.restrictions_of(change, row);
-            restore_details.add(change, (id, key_restrictions), None)?;
+            restore_details.add_object(change, (id, key_restrictions), None)?;
             audit_entry = audit_entry.object(id);
         }
         change.audit(
@@ -218,9 +223,9 @@ impl KeyRestore<'_> {
             details: restore_details,
             ..RestoreOutcome::default()
         };
-        let changed = keys.record(change, |id| ids.contains(&id), &mut restored)?;
+        let changed = keys.record_active_versions(change, |id| ids.contains(&id), &mut restored)?;
         public_objects::update_for_restored_keys(change, from, self.contents, &changed)?;
-        public_objects::add_labels(change, &changed, &mut restored.notices)?;
+        public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
         restored.notices.untrusted = self.distrusted.filter_restored(&ids);
         raise_logout_counters(change, &self.contents.logout_counters)?;
         Ok(restored)
@@ -233,23 +238,27 @@ impl KeyRestore<'_> {
 
     /// Returns the versions to restore, and whether one of them replaces an existing object. Fails with
     /// `ActionProhibited` if there is nothing to restore.
-    fn missing(&self, change: &WriteTransaction<'_>, force: bool) -> Result<(BTreeSet<Id>, bool)> {
-        let (mut missing, mut replaced) = (BTreeSet::new(), false);
+    fn find_versions_to_restore(
+        &self,
+        change: &WriteTransaction<'_>,
+        force: bool,
+    ) -> Result<(BTreeSet<Id>, bool)> {
+        let (mut find_versions_to_restore, mut replaced) = (BTreeSet::new(), false);
         for row in self.selected_rows() {
             let id = row.record.header.id;
             let exists = change.load(RecordKind::Object, id)?.is_some();
             if !exists || force && id == self.id {
-                missing.insert(id);
+                find_versions_to_restore.insert(id);
                 replaced |= exists;
             }
         }
-        if missing.is_empty() {
-            return Err(prohibited_error(format_args!(
+        if find_versions_to_restore.is_empty() {
+            return Err(build_prohibited_error(format_args!(
                 "object {} exists, and no version is missing: --force replaces it with the one in the backup",
                 self.id
             )));
         }
-        Ok((missing, replaced))
+        Ok((find_versions_to_restore, replaced))
     }
 
     /// Checks that the key's existing versions have the same owner as in the backup. Fails with `ActionProhibited`.
@@ -270,16 +279,16 @@ impl KeyRestore<'_> {
         }
         let Some((id, now)) = others.first() else { return Ok(()) };
         let name = change.user(*now)?.map_or_else(|| "another user".to_owned(), |user| user.name);
-        Err(prohibited_error(format_args!(
+        Err(build_prohibited_error(format_args!(
             "the key now belongs to {name} (object {id}), and a restore does not change its owner: have it \
              transferred back first"
         )))
     }
 
     /// Builds the error that explains why the owner could not decrypt the restored key.
-    fn owner_keys_lost_error(&self, change: &mut WriteTransaction<'_>, owner: Id) -> Result<Error> {
+    fn build_owner_keys_lost_error(&self, change: &mut WriteTransaction<'_>, owner: Id) -> Result<Error> {
         let then = self.contents.accounts.get(&owner).map_or("its owner", |user| user.name.as_str());
-        Ok(prohibited_error(match change.user(owner)? {
+        Ok(build_prohibited_error(match change.user(owner)? {
             None => format!(
                 "the key's owner, {then}, was deleted: use --only-user {then} to restore the user and their keys"
             ),

@@ -6,7 +6,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{Store, WriteTransaction};
 use crate::token::Token;
-use crate::token::cluster::members::{add_first_member, check_name, drop_members};
+use crate::token::cluster::members::{add_first_member, remove_former_cluster_records, validate_member_name};
 use crate::token::records::{client, host};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -14,8 +14,8 @@ use strongroom_base::error::{Error, Result};
 /// Removes this token file from its cluster, and gives the host a new identity that the former members do not know.
 pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Result<()> {
     change.leave_cluster()?;
-    drop_members(change)?;
-    client::replace(change, &[])?;
+    remove_former_cluster_records(change)?;
+    client::replace_client_rows(change, &[])?;
     let host = host::generate_identity(change)?;
     change.append_audit_entry(
         PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", host.fingerprint()),
@@ -23,7 +23,7 @@ pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Resu
 }
 
 /// Makes this host the first member of a new cluster, in a token file that has left its previous cluster.
-pub(in crate::token) fn found_cloned_cluster(change: &mut WriteTransaction<'_>, name: &str) -> Result<()> {
+pub(in crate::token) fn create_cloned_cluster(change: &mut WriteTransaction<'_>, name: &str) -> Result<()> {
     let host = host::load_or_generate(change)?;
     add_first_member(change, host, name)?;
     change.append_audit_entry(PendingAuditEntry::of(Event::ClusterCloned).object(host.id))
@@ -37,13 +37,13 @@ impl Token {
     /// downloaded from a cluster, an officer of that cluster approved it ([`Token::approve_clone`]). Fails with
     /// `ActionProhibited` if this token already exists.
     pub fn create_as_clone_of(&self, other: &Token, name: &str) -> Result<()> {
-        check_name(name)?;
+        validate_member_name(name)?;
         if self.file_exists() {
             return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
         let new_store = Store::copy(&self.config, &*other.store()?, |change| {
             leave_cluster(change)?;
-            found_cloned_cluster(change, name)
+            create_cloned_cluster(change, name)
         })?;
         self.replace_store(Some(Arc::new(new_store)));
         Ok(())

@@ -20,13 +20,13 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, hpke};
 use strongroom_model::Id;
 
-const HPKE_INFO: &[u8] = b"strongroom cluster epoch";
+const EPOCH_HPKE_INFO: &[u8] = b"strongroom cluster epoch";
 /// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and
 /// HPKE-encrypted secret.
 const FORMAT_VERSION: u8 = 1;
 /// The name of the host-local row that records the last member removal performed on this host. It holds the epoch at
 /// that time (u32 LE), the member's id and the member's name.
-const LAST_REMOVED_ROW: &str = "left";
+const LAST_REMOVED_MEMBER_ROW_NAME: &str = "left";
 /// The length of the HPKE ciphertext of a 32-byte secret.
 const SEALED_SECRET_LENGTH: usize = 80;
 
@@ -64,24 +64,24 @@ impl EpochRecord {
 /// The id of an epoch's record.
 fn epoch_record_id(token: Id, number: u32) -> Id {
     let mut id = Id::NONE;
-    let hash = Hash::Sha256.digest(&[HPKE_INFO, &token.0, &number.to_le_bytes()].concat());
+    let hash = Hash::Sha256.digest(&[EPOCH_HPKE_INFO, &token.0, &number.to_le_bytes()].concat());
     id.0.copy_from_slice(&hash[..16]);
     id
 }
 
-fn associated_data(token: Id, number: u32, member: Id) -> Vec<u8> {
+fn build_associated_data(token: Id, number: u32, member: Id) -> Vec<u8> {
     [&token.0[..], &number.to_le_bytes(), &member.0].concat()
 }
 
 /// A proposed epoch, whose record has not been sent to any other host yet.
-pub struct NewEpoch {
+pub struct ProposedEpoch {
     pub number: u32,
     pub row: RecordRow,
 }
 
 /// The result of scanning the epoch records for new secrets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EpochScan {
+pub struct EpochImportResult {
     /// The highest epoch whose secret this host has just obtained.
     pub new: Option<u32>,
     /// The highest epoch later than `new` whose record contains no secret for this host, if any.
@@ -89,8 +89,8 @@ pub struct EpochScan {
 }
 
 /// Decrypts and stores the epoch secrets that this host does not have yet.
-pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochScan> {
-    let (mut scan, mut found) = (EpochScan::default(), BTreeMap::new());
+pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochImportResult> {
+    let (mut scan, mut found) = (EpochImportResult::default(), BTreeMap::new());
     let (token, present) = (change.token_id(), change.current_epoch());
     for header in change.list(RecordKind::Epoch)? {
         let Some(record) = change.load(RecordKind::Epoch, header.id)? else { continue };
@@ -104,7 +104,7 @@ pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochSc
         };
         let (private, host_id) = host::decryption_key(change)?;
         let secret = secrets.get(&host_id).and_then(|sealed| {
-            hpke::open(&private, HPKE_INFO, &associated_data(token, number, host_id), sealed).ok()
+            hpke::open(&private, EPOCH_HPKE_INFO, &build_associated_data(token, number, host_id), sealed).ok()
         });
         match secret {
             Some(secret) => drop(found.insert(number, (secret, header.author))),
@@ -142,7 +142,8 @@ impl Token {
         let name = self.members()?.into_iter().find(|member| member.id == id).map(|member| member.name);
         let name = name.unwrap_or_default();
         let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
-        let last_removal = store.seal_for((LAST_REMOVED_ROW, None), &[], &last_removal)?;
+        let last_removal =
+            store.encrypt_for_members((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &last_removal)?;
         // Commit locally only. The caller sends this change to the other members itself, so removal works without a
         // running agent.
         let removed = self.write(&store, WriteDurability::OnDisk, |change| {
@@ -156,18 +157,18 @@ impl Token {
                 return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
             }
             change.remove(RecordKind::Member, id)?;
-            change.set_local(LAST_REMOVED_ROW, &last_removal)?;
+            change.set_local(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
             change.audit(access.login, PendingAuditEntry::of(Event::MemberRemoved).object(id))
         });
         removed.map(drop)
     }
 
     /// Returns the epoch at the most recent member removal on this host, and that member's id and name.
-    fn last_removal(&self) -> Result<Option<(u32, Id, String)>> {
+    fn load_last_member_removal(&self) -> Result<Option<(u32, Id, String)>> {
         let store = self.store()?;
         let row = store
-            .local_value(LAST_REMOVED_ROW)?
-            .and_then(|row| store.open_for((LAST_REMOVED_ROW, None), &[], &row));
+            .local_value(LAST_REMOVED_MEMBER_ROW_NAME)?
+            .and_then(|row| store.decrypt_from_member((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &row));
         let parts = row.as_ref().and_then(|row| {
             let (epoch, rest) = row.split_first_chunk::<4>()?;
             let (id, name) = rest.split_first_chunk::<16>()?;
@@ -178,7 +179,7 @@ impl Token {
 
     /// Returns the id and name of the member most recently removed on this host.
     pub fn last_removed_member(&self) -> Result<Option<(Id, String)>> {
-        Ok(self.last_removal()?.map(|(_, id, name)| (id, name)))
+        Ok(self.load_last_member_removal()?.map(|(_, id, name)| (id, name)))
     }
 
     /// Returns whether a new epoch has started since `member` was removed on this host, and that epoch's secret was
@@ -186,7 +187,7 @@ impl Token {
     pub fn is_excluded_from_epoch(&self, member: Id) -> Result<bool> {
         let store = self.store()?;
         let present = store.ring().current_epoch();
-        if !self.last_removal()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
+        if !self.load_last_member_removal()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
             return Ok(false);
         }
         let Some(record) = store.load(RecordKind::Epoch, epoch_record_id(store.token_id(), present))? else {
@@ -198,7 +199,7 @@ impl Token {
 
     /// Generates a new epoch secret and encrypts it for each member. Fails with `ActionProhibited` if this host is not
     /// a member.
-    pub fn new_epoch(&self, access: Access<'_>) -> Result<NewEpoch> {
+    pub fn propose_epoch(&self, access: Access<'_>) -> Result<ProposedEpoch> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
@@ -208,7 +209,8 @@ impl Token {
         let secret = Secret::random(32)?;
         let mut secrets = BTreeMap::new();
         for Member { id, encryption_key: member_key, .. } in self.members()? {
-            let sealed = hpke::seal(&member_key, HPKE_INFO, &associated_data(token, number, id), &secret)?;
+            let sealed =
+                hpke::seal(&member_key, EPOCH_HPKE_INFO, &build_associated_data(token, number, id), &secret)?;
             secrets.insert(id, sealed.try_into().map_err(|_| Error::GeneralError)?);
         }
         let id = epoch_record_id(token, number);
@@ -223,13 +225,13 @@ impl Token {
         };
         let body = store.encrypt_body(&header, &EpochRecord { number, secrets }.encode())?;
         let record = Record { header, body };
-        Ok(NewEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
+        Ok(ProposedEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
     }
 
     /// Stores a new epoch locally, after its record has been written to etcd.
-    pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &NewEpoch) -> Result<()> {
+    pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &ProposedEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
-        self.write_from_members((store, member), |change| {
+        self.write_replicated_changes((store, member), |change| {
             // The replication agent may already have received the epoch record from etcd and stored it.
             if change.load(RecordKind::Epoch, new.row.record.header.id)?.is_none() {
                 change.apply_remote(&new.row)?;
@@ -241,15 +243,15 @@ impl Token {
     }
 
     /// Whether this host was removed from the cluster it was in.
-    pub fn was_removed(&self) -> Result<bool> {
+    pub fn was_removed_from_cluster(&self) -> Result<bool> {
         let store = self.store()?;
         store.member_id()?.map_or(Ok(false), |member| store.has_tombstone(member))
     }
 
     /// Returns the current epoch, and the number of records still encrypted under an earlier one.
-    pub fn epoch(&self) -> Result<(u32, u64)> {
+    pub fn epoch_and_stale_record_count(&self) -> Result<(u32, u64)> {
         let store = self.store()?;
-        Ok((store.ring().current_epoch(), store.stale()?))
+        Ok((store.ring().current_epoch(), store.stale_records()?))
     }
 }
 

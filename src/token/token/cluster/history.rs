@@ -9,7 +9,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 
 /// Returns the ids of all rotated keys, including first versions that have since been deleted.
-pub(in crate::token) fn rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {
+pub(in crate::token) fn find_rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
     for_each_entry(store, 1, &mut |_, entry| {
         let from = entry.details.get("from").filter(|_| entry.event == Event::Rotate.name());
@@ -20,7 +20,7 @@ pub(in crate::token) fn rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {
 }
 
 /// Returns the private keys from which an officer withdrew trust, and that no officer has trusted again since.
-pub(in crate::token) fn distrusted_keys(store: &Store) -> Result<BTreeSet<Id>> {
+pub(in crate::token) fn find_distrusted_keys(store: &Store) -> Result<BTreeSet<Id>> {
     let mut found = BTreeSet::new();
     for_each_entry(store, 1, &mut |_, entry| {
         if let (Some(trusted), [id]) = (entry.details.get("trusted"), &entry.objects[..])

@@ -59,7 +59,7 @@ pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
 }
 
 /// Returns the error for a change that was rejected because this host cannot reach a majority.
-pub fn no_quorum_error(reason: &str) -> Error {
+pub fn build_no_quorum_error(reason: &str) -> Error {
     Error::TokenWriteProtected
         .because(format_args!("durability is quorum, but {reason}; nothing was changed"))
 }
@@ -83,9 +83,9 @@ impl MajorityWriter for AgentOnlyWriter {
     ) -> Result<Box<dyn PendingWrite + 'a>> {
         match quorum_reachability(token.path()) {
             QuorumReachability::Reachable => Ok(Box::new(AgentOnlyWriter)),
-            QuorumReachability::Unreachable(reason) => Err(no_quorum_error(&reason)),
+            QuorumReachability::Unreachable(reason) => Err(build_no_quorum_error(&reason)),
             QuorumReachability::Connecting | QuorumReachability::NoAgent => {
-                Err(no_quorum_error("no process on this host is connected to the cluster"))
+                Err(build_no_quorum_error("no process on this host is connected to the cluster"))
             }
         }
     }
@@ -98,13 +98,13 @@ impl PendingWrite for AgentOnlyWriter {
         changed: &[RecordHeader],
         until: Instant,
     ) -> Result<ReplicationOutcome> {
-        wait(store, changed, until, &mut || false)
+        wait_for_replication_outcome(store, changed, until, &mut || false)
     }
 }
 
 /// Waits until the change is settled, the deadline `until` passes, or `should_stop` returns true. `should_stop` is
 /// called about every 50 ms.
-pub fn wait(
+pub fn wait_for_replication_outcome(
     store: &Store,
     changed: &[RecordHeader],
     until: Instant,

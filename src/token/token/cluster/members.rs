@@ -26,14 +26,14 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
 
 /// The field tag of the name in a member record.
-const NAME_FIELD: u64 = 1;
+const MEMBER_NAME_FIELD_TAG: u64 = 1;
 /// The field tag of the member's Ed25519 public key. The record's id is the first 16 bytes of that key's SHA-256 hash.
-const SIGNING_KEY_FIELD: u64 = 30;
+const SIGNING_KEY_FIELD_TAG: u64 = 30;
 /// The field tag of the member's X25519 public key, to which the secrets of new epochs are encrypted.
-const ENCRYPTION_KEY_FIELD: u64 = 31;
+const ENCRYPTION_KEY_FIELD_TAG: u64 = 31;
 
-const APPROVAL_INFO: &[u8] = b"strongroom cluster welcome 2";
-const MAX_NAME_LENGTH: usize = 64;
+const JOIN_APPROVAL_HPKE_INFO: &[u8] = b"strongroom cluster welcome 2";
+const MAX_MEMBER_NAME_LENGTH: usize = 64;
 
 /// A cluster member's id, name and public keys, decoded from its member record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,9 +60,9 @@ impl Member {
             flags: 0,
         };
         let fields = Object::new(vec![
-            (NAME_FIELD, Value::Bytes(self.name.as_bytes().to_vec())),
-            (SIGNING_KEY_FIELD, Value::Bytes(self.signing_key.to_vec())),
-            (ENCRYPTION_KEY_FIELD, Value::Bytes(self.encryption_key.to_vec())),
+            (MEMBER_NAME_FIELD_TAG, Value::Bytes(self.name.as_bytes().to_vec())),
+            (SIGNING_KEY_FIELD_TAG, Value::Bytes(self.signing_key.to_vec())),
+            (ENCRYPTION_KEY_FIELD_TAG, Value::Bytes(self.encryption_key.to_vec())),
         ]);
         change.put(header, BodyKey::Seal, &fields.encode(), &[])
     }
@@ -71,10 +71,10 @@ impl Member {
         let fields = Object::decode(body)?;
         let damaged = || Error::DeviceError.because("a member's record cannot be decoded");
         let signing_key = signing_key(&fields).ok_or_else(damaged)?;
-        let encryption_key = fields.bytes(ENCRYPTION_KEY_FIELD).try_into().map_err(|_| damaged())?;
+        let encryption_key = fields.bytes(ENCRYPTION_KEY_FIELD_TAG).try_into().map_err(|_| damaged())?;
         Ok(Member {
             id,
-            name: String::from_utf8_lossy(fields.bytes(NAME_FIELD)).into_owned(),
+            name: String::from_utf8_lossy(fields.bytes(MEMBER_NAME_FIELD_TAG)).into_owned(),
             signing_key,
             encryption_key,
         })
@@ -83,7 +83,7 @@ impl Member {
 
 /// The public key that verifies a member's signatures, from the fields of its record.
 pub fn signing_key(fields: &Object) -> Option<[u8; 32]> {
-    fields.bytes(SIGNING_KEY_FIELD).try_into().ok()
+    fields.bytes(SIGNING_KEY_FIELD_TAG).try_into().ok()
 }
 
 /// A new host's request to join a cluster. The matching private keys stay in that host's memory.
@@ -139,10 +139,10 @@ fn format_hex_groups(bytes: &[u8]) -> String {
 }
 
 fn is_valid_name(name: &str) -> bool {
-    (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
+    (1..=MAX_MEMBER_NAME_LENGTH).contains(&name.len()) && name.chars().all(|c| c.is_ascii_graphic())
 }
 
-pub(in crate::token) fn check_name(name: &str) -> Result<()> {
+pub(in crate::token) fn validate_member_name(name: &str) -> Result<()> {
     let format_error =
         || Error::ArgumentsBad.because("a host's name must be 1 to 64 visible ASCII characters");
     is_valid_name(name).then_some(()).ok_or_else(format_error)
@@ -163,18 +163,18 @@ impl PendingJoin {
     /// Generates the keys for a join request. Fails with `ArgumentsBad` unless `name` is 1 to 64 visible ASCII
     /// characters.
     pub fn new(name: &str) -> Result<PendingJoin> {
-        check_name(name)?;
+        validate_member_name(name)?;
         let seed = PrivateKey::generate()?;
         let HostIdentity { id, public } = HostIdentity::from_seed(&seed)?;
-        let (private, response_key) = host::encryption_key_pair(&seed);
+        let (private, response_key) = host::derive_encryption_key_pair(&seed);
         let member = Member { id, name: name.to_owned(), signing_key: public, encryption_key: response_key };
         Ok(PendingJoin { request: JoinRequest { member, response_key }, seed, private })
     }
 
     /// Decrypts the response. Fails with `EncryptedDataInvalid` if it belongs to another request.
-    pub fn open(&self, sealed: &[u8]) -> Result<ApprovedJoin<'_>> {
+    pub fn decrypt_approval(&self, sealed: &[u8]) -> Result<ApprovedJoin<'_>> {
         let fingerprint = self.request.fingerprint();
-        let plain = hpke::open(&self.private, APPROVAL_INFO, fingerprint.as_bytes(), sealed)?;
+        let plain = hpke::open(&self.private, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), sealed)?;
         let format_error = || {
             Error::EncryptedDataInvalid
                 .because("the response has a format that this version does not support")
@@ -201,7 +201,7 @@ impl ApprovedJoin<'_> {
     /// Returns the confirmation code, which must match the one shown to the approving officer.
     pub fn confirmation_code(&self) -> String {
         confirmation_code(
-            &Store::derive_secret(self.token, &self.ring, APPROVAL_INFO),
+            &Store::derive_secret(self.token, &self.ring, JOIN_APPROVAL_HPKE_INFO),
             &self.joining.request.fingerprint(),
         )
     }
@@ -222,7 +222,7 @@ impl ApprovedJoin<'_> {
         if Store::exists(config) {
             return Err(Error::ActionProhibited.because("a token already exists in this slot"));
         }
-        Store::create_from(config, self.token, self.ring, |change| {
+        Store::create_replica(config, self.token, self.ring, |change| {
             let host = host::store_identity(change, &self.joining.seed)?;
             change.join_cluster(host.id)?;
             change.skip_outbox();
@@ -236,9 +236,9 @@ impl ApprovedJoin<'_> {
 impl Token {
     /// Makes this token the first member of a new cluster. Members that join later receive all of its content. Fails
     /// with `ActionProhibited` if it is already a member.
-    pub fn found_cluster(&self, access: Access<'_>, name: &str) -> Result<()> {
+    pub fn create_cluster(&self, access: Access<'_>, name: &str) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
-        check_name(name)?;
+        validate_member_name(name)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
@@ -247,7 +247,7 @@ impl Token {
             }
             let host = host::load_or_generate(change)?;
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
-            drop_members(change)?;
+            remove_former_cluster_records(change)?;
             add_first_member(change, host, name)?;
             change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))
         })
@@ -300,11 +300,15 @@ impl Token {
         let length = (ring.len() as u32).to_le_bytes();
         let plain = Secret::from([&store.token_id().0[..], &length, &ring, &members].concat());
         let fingerprint = request.fingerprint();
-        let sealed = hpke::seal(&request.response_key, APPROVAL_INFO, fingerprint.as_bytes(), &plain)
-            .map_err(|_| Error::PublicKeyInvalid)?;
+        let sealed =
+            hpke::seal(&request.response_key, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), &plain)
+                .map_err(|_| Error::PublicKeyInvalid)?;
         Ok(JoinApproval {
             sealed,
-            confirmation_code: confirmation_code(&store.derived_secret(APPROVAL_INFO), &fingerprint),
+            confirmation_code: confirmation_code(
+                &store.derived_secret(JOIN_APPROVAL_HPKE_INFO),
+                &fingerprint,
+            ),
         })
     }
 
@@ -332,7 +336,7 @@ impl Token {
     /// Runs a transaction for changes that the other members already have, such as changes received from them. The
     /// changes are not replicated again, and the write does not wait for a quorum. Fails with `TokenNotRecognized` if
     /// the token file no longer belongs to `member`.
-    pub fn write_from_members<T>(
+    pub fn write_replicated_changes<T>(
         &self,
         (store, member): (&Store, Id),
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
@@ -350,7 +354,7 @@ impl Token {
 
 /// Removes the members of a former cluster, and the records of its epochs. The secrets of these epochs stay in the key
 /// ring.
-pub(in crate::token) fn drop_members(change: &mut WriteTransaction<'_>) -> Result<()> {
+pub(in crate::token) fn remove_former_cluster_records(change: &mut WriteTransaction<'_>) -> Result<()> {
     for kind in [RecordKind::Member, RecordKind::Epoch] {
         change.list(kind)?.into_iter().try_for_each(|old| change.remove(kind, old.id))?;
     }

@@ -22,7 +22,7 @@ use crate::token::records::resets::ResetKeyId;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User, unlinked_keys_term};
 use crate::token::records::user_keys::UserKeys;
-use crate::token::resets::reset_key::reset_key;
+use crate::token::resets::reset_key::load_reset_key;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Login, Token};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Login {
 
     #[doc(hidden)]
     pub fn has_no_earlier_keys(&self) -> bool {
-        self.earlier().is_empty()
+        self.earlier_keys().is_empty()
     }
 }
 
@@ -59,7 +59,7 @@ impl User {
 
     /// Merges into this user record the keys and the lock that only `other`, a conflicting version of the record, has.
     /// Returns whether this record changed.
-    fn inherit(&mut self, other: &User) -> bool {
+    fn merge_discarded_version(&mut self, other: &User) -> bool {
         let same = self.public == other.public;
         let known = |user: &User| {
             (user.earlier_keys.clone(), user.reset_key_id, user.former_reset_keys.clone(), user.last_lock)
@@ -72,7 +72,7 @@ impl User {
             // Inherit the other version's reset keys only if the officer's current keys can decrypt them, which
             // requires a link to that version's keys.
             if self.earlier_keys.has_link_path(&self.public, &other.public) {
-                self.inherit_reset_keys(other);
+                self.merge_reset_keys(other);
             }
         } else if same && other.reset_key_id > self.reset_key_id {
             self.escrowed_keys.clone_from(&other.escrowed_keys);
@@ -81,7 +81,7 @@ impl User {
         before != known(self)
     }
 
-    fn inherit_reset_keys(&mut self, other: &User) {
+    fn merge_reset_keys(&mut self, other: &User) {
         let present = (other.reset_key_id, &other.reset_key);
         if present.0 > self.reset_key_id && !present.1.is_empty() {
             let former = std::mem::replace(&mut self.reset_key, present.1.clone());
@@ -105,7 +105,7 @@ pub fn may_hold_unique_data(discarded: &RecordRow) -> bool {
 
 /// Merges data that exists only in the discarded version of a conflict into the local record, and replicates the
 /// result.
-pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Result<()> {
+pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Result<()> {
     let other = discarded.record.header;
     if !may_hold_unique_data(discarded) {
         return Ok(());
@@ -132,7 +132,7 @@ pub fn inherit(change: &mut WriteTransaction<'_>, discarded: &RecordRow) -> Resu
         let other = User::decode(other, &body)?;
         // If the user has been deleted, there is no record to merge into.
         let Some(mut user) = change.user(other.header.id)? else { return Ok(()) };
-        if !user.inherit(&other) {
+        if !user.merge_discarded_version(&other) {
             return Ok(());
         }
         user.save(change)?;
@@ -164,7 +164,7 @@ impl Token {
         if record.reset_key.is_empty() {
             return Ok(());
         }
-        let earlier = record.former_reset_keys.iter().map(|(key_id, _)| key_id.term());
+        let earlier = record.former_reset_keys.iter().map(|(key_id, _)| key_id.index_term());
         let mut needs_repair = false;
         for term in earlier.chain([unlinked_keys_term()]) {
             needs_repair |= !store.find(RecordKind::User, &[Id::NONE], &[term])?.is_empty();
@@ -174,7 +174,7 @@ impl Token {
         }
         let repaired = self.write(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
-            let mut resets = vec![reset_key(change, officer)?];
+            let mut resets = vec![load_reset_key(change, officer)?];
             let Some(record) = change.user(officer.user)? else { return Ok(()) };
             resets.extend(officer.former_reset_keys(&record));
             for header in change.find(RecordKind::User, &[Id::NONE], &[unlinked_keys_term()])? {
@@ -184,10 +184,10 @@ impl Token {
                 }
             }
             for earlier in &resets[1..] {
-                for header in change.find(RecordKind::User, &[Id::NONE], &[earlier.key_id.term()])? {
+                for header in change.find(RecordKind::User, &[Id::NONE], &[earlier.key_id.index_term()])? {
                     let Some(mut user) = change.user(header.id)? else { continue };
                     if let Ok(keys) = earlier.recover_keys(&user) {
-                        resets[0].escrow(&mut user, &keys)?;
+                        resets[0].escrow_user_keys(&mut user, &keys)?;
                         user.save(change)?;
                     }
                 }
@@ -200,13 +200,13 @@ impl Token {
     /// Re-encrypts data from a user's earlier keys to the current ones. Checks only the objects that changed on this
     /// host since the last checkpoint.
     fn reencrypt_for_current_keys(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
-        let earlier = login.earlier();
+        let earlier = login.earlier_keys();
         if earlier.is_empty() {
             return Ok(());
         }
-        let checkpoint = RepairCheckpoint::of(login, &earlier);
+        let checkpoint = RepairCheckpoint::for_login(login, &earlier);
         let since = checkpoint.load(store)?;
-        let changes = store.changes(since.unwrap_or(0))?;
+        let changes = store.changes_since(since.unwrap_or(0))?;
         let changed: Vec<Id> = match since {
             Some(_) if !changes.reset => {
                 let objects = changes.records.iter().filter(|(kind, _)| *kind == RecordKind::Object);
@@ -223,7 +223,8 @@ impl Token {
                 stale.push(id);
             }
         }
-        if stale.is_empty() && since.is_some_and(|since| changes.upto < since + CHECKPOINT_INTERVAL) {
+        if stale.is_empty() && since.is_some_and(|since| changes.upto < since + CHANGES_PER_REPAIR_CHECKPOINT)
+        {
             return Ok(());
         }
         let moved = self.write(store, WriteDurability::OnDisk, |change| {
@@ -245,7 +246,7 @@ impl Token {
 
 /// The number of file changes after which the checkpoint is saved even if nothing was re-encrypted. Until then, each
 /// login rescans these changes.
-const CHECKPOINT_INTERVAL: u64 = 1_000;
+const CHANGES_PER_REPAIR_CHECKPOINT: u64 = 1_000;
 
 /// A position in the file's change log. No object changed before this position is still encrypted for the user's
 /// earlier keys. The position is stored in the `meta` table, together with a hash of those earlier keys.
@@ -255,7 +256,7 @@ struct RepairCheckpoint {
 }
 
 impl RepairCheckpoint {
-    fn of(login: &Login, earlier: &[UserKeys]) -> RepairCheckpoint {
+    fn for_login(login: &Login, earlier: &[UserKeys]) -> RepairCheckpoint {
         let publics: Vec<u8> = earlier.iter().flat_map(|keys| keys.public).collect();
         let mut keys = [0; 32];
         keys.copy_from_slice(&Hash::Sha256.digest(&publics));

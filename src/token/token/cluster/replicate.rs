@@ -14,17 +14,17 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
-use crate::token::cluster::history::{distrusted_keys, rotated_keys};
-use crate::token::foreign_records::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::token::cluster::history::{find_distrusted_keys, find_rotated_keys};
 use crate::token::objects::restrictions;
 use crate::token::objects::rotation::undecrypted::series_of;
 use crate::token::policy::{self, Operation};
+use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::login::{check_login_valid, open_data_key};
 use crate::token::records::object::{record_owner, series_term};
 use crate::token::records::token::ReadTokenRecord;
-use crate::token::records::user::{ReadUsers, User, no_such_user};
+use crate::token::records::user::{ReadUsers, User, build_no_such_user_error};
 use crate::token::records::{host, user_keys};
-use crate::token::resets::reset_key::{ResetKey, reset_key};
+use crate::token::resets::reset_key::{ResetKey, load_reset_key};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,12 +38,12 @@ use strongroom_model::token::{Handle, Role};
 
 impl ImportOutcome {
     /// Returns the error to report for this outcome if no other record was copied.
-    fn refusal(self) -> Option<Error> {
+    fn to_error(self) -> Option<Error> {
         match self {
             ImportOutcome::LocalIsNewer => {
-                Some(prohibited_error("the destination has a newer version, which is kept"))
+                Some(build_prohibited_error("the destination has a newer version, which is kept"))
             }
-            ImportOutcome::Destroyed => Some(prohibited_error(
+            ImportOutcome::Destroyed => Some(build_prohibited_error(
                 "the record was destroyed at the destination, and replication does not recreate it: to restore it \
                  by name, run `strongroom backup restore --merge` at the destination",
             )),
@@ -52,11 +52,11 @@ impl ImportOutcome {
     }
 }
 
-fn prohibited_error(reason: impl std::fmt::Display) -> Error {
+fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
 }
 
-fn no_such_object_error(id: Id) -> Error {
+fn build_no_such_object_error(id: Id) -> Error {
     Error::ArgumentsBad.because(format_args!("there is no object {id}"))
 }
 
@@ -65,7 +65,7 @@ fn grantees(row: &RecordRow) -> impl Iterator<Item = Id> {
 }
 
 /// The source and destination tokens of a copy, with the login at each.
-struct Transfer<'a> {
+struct CloneTransfer<'a> {
     to: &'a Token,
     from: (Arc<Store>, &'a Arc<Login>),
     destination: (Arc<Store>, &'a Arc<Login>),
@@ -89,8 +89,9 @@ impl Token {
         destination: Access<'_>,
     ) -> Result<Vec<ImportOutcome>> {
         let id = |handle: &Handle| {
-            let (found, _) = self.resolve_for(access, Operation::Replicate, *handle)?;
-            let found = found.ok_or_else(|| prohibited_error("a session object cannot be replicated"))?;
+            let (found, _) = self.resolve_and_authorize(access, Operation::Replicate, *handle)?;
+            let found =
+                found.ok_or_else(|| build_prohibited_error("a session object cannot be replicated"))?;
             Ok(found.header.id)
         };
         let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;
@@ -99,16 +100,16 @@ impl Token {
 
     /// Returns the ids of all versions of the key with this record id, or just `id` if it has no other versions. For
     /// officers. Fails with `ArgumentsBad` if there is no such object.
-    pub fn versions_of_record(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
+    pub fn list_key_version_ids(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
         policy::may_access_record(access, Operation::Replicate, Id::NONE, true)?;
         let store = self.store()?;
         let row = store.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
-        let row = row.ok_or_else(|| no_such_object_error(id))?;
+        let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = row.record.header.owner;
         let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
         let first = match series_of(&store, &row)? {
             Some(first) => first,
-            None => rotated_keys(&store)?.into_iter().find(is_first).unwrap_or(id),
+            None => find_rotated_keys(&store)?.into_iter().find(is_first).unwrap_or(id),
         };
         let mut versions = store.find_ids(RecordKind::Object, &[owner], &[series_term(first)])?;
         if !versions.contains(&id) {
@@ -139,7 +140,7 @@ impl Token {
             .collect::<Result<Vec<_>>>()?;
         let new: Vec<_> = copies.iter().filter(|copied| copied.result == ImportOutcome::Imported).collect();
         if new.is_empty()
-            && let Some(refusal) = copies.iter().find_map(|copied| copied.result.refusal())
+            && let Some(refusal) = copies.iter().find_map(|copied| copied.result.to_error())
         {
             return Err(refusal);
         }
@@ -148,8 +149,10 @@ impl Token {
                 PendingAuditEntry::of(event).object(copied.row.record.header.id)
             };
             let origin = self.audit_origin_name(&transfer.from.0)?;
-            let (distrusted, restriction_rows) =
-                (distrusted_keys(&transfer.destination.0)?, restrictions::rows(&*transfer.from.0)?);
+            let (distrusted, restriction_rows) = (
+                find_distrusted_keys(&transfer.destination.0)?,
+                restrictions::load_restrictions_rows(&*transfer.from.0)?,
+            );
             let users = new.iter().flat_map(|copied| &copied.grantees);
             let users = users.map(|user| (user.header.id, user.clone())).collect();
             self.audit_export(&transfer, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
@@ -160,7 +163,7 @@ impl Token {
                     RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None), &distrusted)?;
                 for copied in &new {
                     if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
-                        return Err(prohibited_error(
+                        return Err(build_prohibited_error(
                             "a user with access to the key was changed at the destination in the meantime: try \
                              again",
                         ));
@@ -177,13 +180,13 @@ impl Token {
     /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
     fn prepare_copy(
         &self,
-        transfer: &Transfer<'_>,
+        transfer: &CloneTransfer<'_>,
         access: Access<'_>,
         destination: Access<'_>,
         id: Id,
     ) -> Result<PreparedCopy> {
         let row = transfer.from.0.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
-        let row = row.ok_or_else(|| no_such_object_error(id))?;
+        let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = record_owner(&row.record, |record| transfer.from.0.decrypt_body(record, BodyKey::Seal))?;
         let mut row = transfer.reencrypt_for_destination(&row)?;
         let private = row.record.header.owner != Id::NONE;
@@ -199,9 +202,9 @@ impl Token {
             let private = present.record.header.owner != Id::NONE;
             policy::may_access_record(destination, Operation::Replicate, owner, private)?;
         }
-        let grantees = self.grantees_at_destination(transfer, &mut row, owner)?;
+        let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;
         transfer.check_integrity(&row)?;
-        let result = transfer.import_outcome(present.as_ref(), &row)?;
+        let result = transfer.decide_import_outcome(present.as_ref(), &row)?;
         Ok(PreparedCopy { row, grantees, result })
     }
 
@@ -220,16 +223,16 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         Self::require_officer(destination, Operation::ManageUsers)?;
         let transfer = self.begin_transfer(access, to, destination)?;
-        let user = transfer.from.0.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+        let user = transfer.from.0.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
         let id = user.header.id;
         let row = transfer.reencrypt_for_destination(
-            &transfer.from.0.full_record(id)?.ok_or_else(|| no_such_user(name))?,
+            &transfer.from.0.full_record(id)?.ok_or_else(|| build_no_such_user_error(name))?,
         )?;
         let present = transfer.destination.0.full_record(id)?;
         // The destination's user record may differ from the source's, because the record was adapted to the destination
         // when it was first copied.
-        let import_outcome = transfer.import_outcome(present.as_ref(), &row)?;
-        if let Some(refusal) = import_outcome.refusal() {
+        let import_outcome = transfer.decide_import_outcome(present.as_ref(), &row)?;
+        if let Some(refusal) = import_outcome.to_error() {
             return Err(refusal);
         }
         if import_outcome == ImportOutcome::Unchanged {
@@ -237,7 +240,7 @@ impl Token {
         }
         let policy = transfer.from.0.reset_policy()?;
         if transfer.destination.0.reset_policy()? != policy {
-            return Err(prohibited_error("the tokens have different reset policies"));
+            return Err(build_prohibited_error("the tokens have different reset policies"));
         }
         let note = |event| PendingAuditEntry::of(event).user(user.audit_principal());
         let import_note = note(Event::ReplicatedIn).detail("from", self.audit_origin_name(&transfer.from.0)?);
@@ -254,7 +257,7 @@ impl Token {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
                     change.audit(Some(transfer.destination.1), import_note)
                 }
-                ImportOutcome::Rejected(_) => Err(prohibited_error(format_args!(
+                ImportOutcome::Rejected(_) => Err(build_prohibited_error(format_args!(
                     "the destination has another user named {}",
                     user.name
                 ))),
@@ -270,20 +273,20 @@ impl Token {
         access: Access<'a>,
         to: &'a Token,
         destination: Access<'a>,
-    ) -> Result<Transfer<'a>> {
+    ) -> Result<CloneTransfer<'a>> {
         let login = |access: Access<'a>| access.login.ok_or(Error::UserNotLoggedIn);
         let (source_store, destination_store) = (self.store()?, to.store()?);
         let path = |token: &Token| real_path(token.path()).unwrap_or_else(|_| token.path().to_owned());
         if path(self) == path(to) {
-            return Err(prohibited_error("a token cannot replicate to itself"));
+            return Err(build_prohibited_error("a token cannot replicate to itself"));
         }
         if !destination_store.is_clone_of(&source_store) {
-            return Err(prohibited_error(
+            return Err(build_prohibited_error(
                 "the tokens have different root secrets: neither can decrypt what the other encrypted. Only \
                  clones of one token can replicate (`strongroom cluster clone`)",
             ));
         }
-        Ok(Transfer {
+        Ok(CloneTransfer {
             to,
             from: (source_store, login(access)?),
             destination: (destination_store, login(destination)?),
@@ -292,9 +295,9 @@ impl Token {
 
     /// Returns the destination's records of the object's grantees, or of the owner of a public object. All of them must
     /// exist there. Rewraps the data key for those whose keys differ at the destination.
-    fn grantees_at_destination(
+    fn resolve_grantees_at_destination(
         &self,
-        transfer: &Transfer<'_>,
+        transfer: &CloneTransfer<'_>,
         row: &mut RecordRow,
         owner: Id,
     ) -> Result<Vec<User>> {
@@ -315,10 +318,10 @@ impl Token {
                 continue;
             }
             if data_key.is_none() {
-                data_key = self.data_key(transfer, row, owner)?;
+                data_key = self.unwrap_source_data_key(transfer, row, owner)?;
             }
             let Some(data_key) = &data_key else {
-                return Err(prohibited_error(format_args!(
+                return Err(build_prohibited_error(format_args!(
                     "{} has different keys at the destination after a password change, and this officer cannot \
                      re-encrypt the object for that user: ask the object's owner to replicate it",
                     source_user.name
@@ -332,7 +335,7 @@ impl Token {
         }
         match &missing[..] {
             [] => Ok(destination),
-            [first, ..] => Err(prohibited_error(format_args!(
+            [first, ..] => Err(build_prohibited_error(format_args!(
                 "the destination lacks these owners or users of the object: {}; run `strongroom user \
                  replicate {first} --to-slot NUMBER`",
                 missing.join(", ")
@@ -342,7 +345,12 @@ impl Token {
 
     /// Returns the data key of a private object, if the user logged in at the source can unwrap it. With reset policy
     /// `keeps`, an officer unwraps it with the owner's escrowed keys.
-    fn data_key(&self, transfer: &Transfer<'_>, row: &RecordRow, owner: Id) -> Result<Option<Secret>> {
+    fn unwrap_source_data_key(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        row: &RecordRow,
+        owner: Id,
+    ) -> Result<Option<Secret>> {
         let (id, login) = (row.record.header.id, transfer.from.1);
         let of = |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, wrapped)| wrapped);
         if let Some(wrapped) = of(login.user) {
@@ -356,14 +364,15 @@ impl Token {
         let Some(secret) = login.current_reset_key(&officer) else { return Ok(None) };
         let keys = ResetKey { secret, key_id: officer.reset_key_id }.recover_keys(&owner)?;
         // The data key may be wrapped for the owner's earlier keys.
-        let all = std::iter::once(keys.clone()).chain(owner.earlier_keys.open(owner.header.id, &keys));
+        let all =
+            std::iter::once(keys.clone()).chain(owner.earlier_keys.decrypt_history(owner.header.id, &keys));
         Ok(all.filter_map(|keys| keys.open_data_key(id, owner.header.id, wrapped).ok()).next())
     }
 
     /// Writes the source's audit entries, before the records are stored at the destination.
     fn audit_export(
         &self,
-        transfer: &Transfer<'_>,
+        transfer: &CloneTransfer<'_>,
         notes: impl Iterator<Item = PendingAuditEntry>,
     ) -> Result<()> {
         let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
@@ -377,7 +386,7 @@ impl Token {
     /// under which the user's keys are escrowed.
     fn audit_user_export(
         &self,
-        transfer: &Transfer<'_>,
+        transfer: &CloneTransfer<'_>,
         officer: &Arc<Login>,
         policy: ResetPolicy,
         note: PendingAuditEntry,
@@ -387,7 +396,7 @@ impl Token {
             check_login_valid(change, officer)?;
             change.audit(Some(officer), note)?;
             match policy {
-                ResetPolicy::Keeps => reset_key(change, officer).map(Some),
+                ResetPolicy::Keeps => load_reset_key(change, officer).map(Some),
                 _ => Ok(None),
             }
         })
@@ -396,15 +405,19 @@ impl Token {
     /// Returns the name under which this token appears in the other token's audit log. The name is the id of this
     /// host's identity, which differs between clones.
     fn audit_origin_name(&self, store: &Store) -> Result<String> {
-        let host = host::load(store)?;
+        let host = host::load_host_identity(store)?;
         Ok(host.map_or_else(|| self.path().display().to_string(), |host| host.id.to_string()))
     }
 }
 
-impl Transfer<'_> {
+impl CloneTransfer<'_> {
     /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
     /// between hosts.
-    fn import_outcome(&self, destination: Option<&RecordRow>, row: &RecordRow) -> Result<ImportOutcome> {
+    fn decide_import_outcome(
+        &self,
+        destination: Option<&RecordRow>,
+        row: &RecordRow,
+    ) -> Result<ImportOutcome> {
         // Compare only the records and the grantee ids. The wrapped data keys may differ, because the same users can
         // have different keys at the destination.
         if destination.is_some_and(|destination| {
@@ -414,7 +427,7 @@ impl Transfer<'_> {
         }
         match reason_to_skip(destination, row).unwrap_or(ImportOutcome::Imported) {
             ImportOutcome::Rejected(_) => {
-                Err(prohibited_error("the destination has a different kind of record with this id"))
+                Err(build_prohibited_error("the destination has a different kind of record with this id"))
             }
             known => Ok(known),
         }
@@ -449,7 +462,7 @@ fn check_objects_stay_readable(change: &WriteTransaction<'_>, before: &User) -> 
     {
         return Ok(());
     }
-    Err(prohibited_error(format_args!(
+    Err(build_prohibited_error(format_args!(
         "cannot replace user {0}: the user has different keys at the destination, and some objects there can only \
          be decrypted with those keys. {0} can still copy keys to the destination with `strongroom key replicate`",
         user.name

@@ -17,7 +17,7 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::restrictions::copy_stricter;
+use strongroom_model::object::restrictions::copy_stricter_restrictions;
 use strongroom_model::object::{Object, Template, version};
 use strongroom_model::token::Handle;
 
@@ -46,13 +46,13 @@ impl DecryptedObject {
 impl Token {
     /// Invalidates cached objects that other processes have changed since the last check.
     pub(in crate::token) fn refresh_cache(&self, store: &Store) -> Result<()> {
-        self.refresh_cache_at(store, store.data_version()?)
+        self.refresh_cache_at_version(store, store.data_version()?)
     }
 
     /// Like `refresh_cache`, for a caller that has already read the file's data `version`.
-    pub(in crate::token) fn refresh_cache_at(&self, store: &Store, version: i64) -> Result<()> {
+    pub(in crate::token) fn refresh_cache_at_version(&self, store: &Store, version: i64) -> Result<()> {
         let was_stale = !self.is_cache_fresh();
-        self.invalidate_changed(store, version)?;
+        self.invalidate_changed_records(store, version)?;
         if was_stale {
             // Purging may block while other processes use the file. The next refresh picks up any changes that they
             // make in the meantime.
@@ -61,7 +61,7 @@ impl Token {
         Ok(())
     }
 
-    fn invalidate_changed(&self, store: &Store, version: i64) -> Result<()> {
+    fn invalidate_changed_records(&self, store: &Store, version: i64) -> Result<()> {
         if self.index.read().version == Some(version) {
             self.last_poll_ms.store(now_ms(), Ordering::Relaxed);
             return Ok(());
@@ -75,7 +75,7 @@ impl Token {
             index.init_handle_key(store);
         }
         let seen = self.index.read().change_log_position;
-        let changes = match store.changes(seen) {
+        let changes = match store.changes_since(seen) {
             Ok(changes) => changes,
             Err(error) => {
                 // Another process may have reinitialised the token. Drop the store, so that the next call reopens it.
@@ -85,7 +85,8 @@ impl Token {
         };
         let all = changes.reset || seen == u64::MAX;
         let is_changed = |user| {
-            let records = [(RecordKind::User, user), (RecordKind::Object, client::invert_id(user))];
+            let records =
+                [(RecordKind::User, user), (RecordKind::Object, client::flip_user_and_counter_id(user))];
             all || records.iter().any(|record| changes.records.contains(record))
         };
         self.end_invalid_logins(store, is_changed)?;
@@ -116,11 +117,11 @@ impl Token {
         login: Option<&Arc<Login>>,
         id: Id,
     ) -> Result<Option<DecryptedObject>> {
-        Ok(self.open_cached(store, login, id)?.map(|cached| cached.opened))
+        Ok(self.open_cached_record(store, login, id)?.map(|cached| cached.opened))
     }
 
     /// Like [`Token::open_record`], but also returns the fields by which searches order their results.
-    pub(super) fn open_cached(
+    pub(super) fn open_cached_record(
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,
@@ -128,7 +129,7 @@ impl Token {
     ) -> Result<Option<CachedRecord>> {
         let (before, cached_record) = {
             let index = self.index.read();
-            ((index.version, self.generation()), index.opened(id).cloned())
+            ((index.version, self.key_cache_generation()), index.cached_record(id).cloned())
         };
         // A record cached by another login is decrypted again, since that login may have different keys.
         if let Some(cached_record) =
@@ -160,7 +161,7 @@ impl Token {
         let cached = CachedRecord { opened, row, has_own_data_key };
         let mut index = self.index.write();
         // Do not cache the result if the file was refreshed or changed in the meantime: it may be stale.
-        if (index.version, self.generation()) == before {
+        if (index.version, self.key_cache_generation()) == before {
             index.cache(id, cached.clone());
         }
         Ok(Some(cached))
@@ -176,7 +177,7 @@ impl Token {
     /// Assigns handles to all visible records, in order to resolve a handle issued by another process: a previous
     /// service instance, or the parent process.
     fn discover_handles(&self, access: Access<'_>, handle: Handle) -> Result<()> {
-        let store = self.refreshed_store()?;
+        let store = self.refresh_and_get_store()?;
         let user = access.login.map_or(Id::NONE, |login| login.user);
         let version = {
             let index = self.index.read();
@@ -185,7 +186,7 @@ impl Token {
             }
             index.version
         };
-        let all = self.candidates(&store, access, &Template::new())?;
+        let all = self.find_candidate_ids(&store, access, &Template::new())?;
         self.index.write().assign_handles(all, version, user)
     }
 
@@ -208,7 +209,7 @@ impl Token {
             }
             self.discover_handles(access, handle)?;
         };
-        let store = self.refreshed_store()?;
+        let store = self.refresh_and_get_store()?;
         match self.open_record(&store, access.login, id)? {
             Some(opened) => {
                 let key = Arc::clone(&opened.key);
@@ -220,25 +221,26 @@ impl Token {
 
     /// Like [`Token::resolve`], but also checks that the caller may perform `operation`. Fails with policy errors, or
     /// `SessionReadOnly`.
-    pub(in crate::token) fn resolve_for(
+    pub(in crate::token) fn resolve_and_authorize(
         &self,
         access: Access<'_>,
         operation: Operation,
         handle: Handle,
     ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
         let (found, key) = self.resolve(access, handle)?;
-        policy::may(access, operation, &key, found.as_ref())?;
+        policy::check_object_permission(access, operation, &key, found.as_ref())?;
         Ok((found, key))
     }
 
     /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or policy errors.
     pub fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
-        self.resolve_for(access, operation, handle).map(drop)
+        self.resolve_and_authorize(access, operation, handle).map(drop)
     }
 
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
     pub fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
-        generation == self.generation() && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
+        generation == self.key_cache_generation()
+            && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
     }
 
     /// Returns the milliseconds since this process last checked the file for changes.
@@ -253,14 +255,14 @@ impl Token {
 
     /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
     pub fn can_continue_operation(&self, generation: u64) -> bool {
-        generation == self.generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
+        generation == self.key_cache_generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
     }
 
     /// Returns the key for a handle, from the cache if the file was checked within the last 50 ms. Fails with
     /// `KeyHandleInvalid`, with `UserNotLoggedIn` if the login has ended, or with policy errors. Usage is not checked
     /// here: see [`Token::key_for_use`].
     pub(in crate::token) fn key(&self, access: Access<'_>, handle: Handle) -> Result<Arc<Key>> {
-        self.key_with(access, handle, |_, _| ()).map(|(key, ())| key)
+        self.get_and_inspect_key(access, handle, |_, _| ()).map(|(key, ())| key)
     }
 
     /// Updates a session copy of a key with the original key's current restrictions. Fails if the original is no longer
@@ -273,7 +275,7 @@ impl Token {
     ) -> Result<()> {
         let original = self.key(access, original)?;
         let mut object = as_created.object().clone();
-        copy_stricter(original.object(), &mut object);
+        copy_stricter_restrictions(original.object(), &mut object);
         version::remove_retired_usages(original.object(), &mut object);
         let is_up_to_date = match self.index.read().target(copy) {
             Some(HandleTarget::Session { key, .. }) => object == *key.object(),
@@ -287,11 +289,11 @@ impl Token {
 
     /// Links a session copy to its original. A copy that is a token object is an independent key, and is not linked.
     pub fn link_copy(&self, original: Handle, copy: Handle) {
-        self.index.write().link(original, copy);
+        self.index.write().link_copy_to_original(original, copy);
     }
 
     /// Like [`Token::key`], but also returns the result of calling `inspect` on the key.
-    pub(super) fn key_with<T>(
+    pub(super) fn get_and_inspect_key<T>(
         &self,
         access: Access<'_>,
         handle: Handle,
@@ -299,10 +301,10 @@ impl Token {
     ) -> Result<(Arc<Key>, T)> {
         if access.login.is_some() && !self.is_cache_fresh() {
             // In-memory keys must also become unusable when their user's login ends.
-            self.refreshed_store()?;
+            self.refresh_and_get_store()?;
         }
         let check = |key: &Arc<Key>, found: Option<&DecryptedObject>| {
-            policy::may(access, policy::use_operation(key), key, found)?;
+            policy::check_object_permission(access, policy::operation_for_key_use(key), key, found)?;
             if key.is_suspended() {
                 let reason = format_args!(
                     "key {} is suspended, either by its owner or by a restore because the key may have been \
@@ -313,7 +315,7 @@ impl Token {
             }
             Ok((Arc::clone(key), inspect(key, found)))
         };
-        let original = self.index.read().original(handle);
+        let original = self.index.read().original_of_copy(handle);
         if let Some((original, as_created)) = original {
             self.sync_copy_with_original(access, (original, &as_created), handle)?;
         }
@@ -335,7 +337,7 @@ impl Token {
             // not exist.
             Error::ObjectHandleInvalid => {
                 let ended = access.login.filter(|login| login.has_ended());
-                ended.map_or(Error::KeyHandleInvalid, |login| login.ended_error())
+                ended.map_or(Error::KeyHandleInvalid, |login| login.build_login_ended_error())
             }
             other => other,
         })?;

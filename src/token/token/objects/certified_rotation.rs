@@ -25,13 +25,13 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
-use strongroom_model::object::certificate::{CertificateStatus, without_period_suffix};
+use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, RotatedKey};
 
 /// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
 /// `None` for other key types.
-pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
+pub(super) fn extract_public_key_attribute(object: &Object) -> Option<(AttributeType, Value)> {
     match pkcs8::decode_public(object.bytes(CKA_PUBLIC_KEY_INFO))? {
         PublicKey::Rsa(key) => Some((CKA_MODULUS, Value::Bytes(key.modulus))),
         PublicKey::Ec(_, point) | PublicKey::Edwards(_, point) => {
@@ -43,7 +43,7 @@ pub(super) fn public_value(object: &Object) -> Option<(AttributeType, Value)> {
 
 /// Returns an attribute by which to search for a certificate's private key.
 fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, Value)> {
-    public_value(certificate).or_else(|| {
+    extract_public_key_attribute(certificate).or_else(|| {
         let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
         let id = match pkcs8::decode_public(info) {
             // Rotation sets the `CKA_ID` of a new key pair version to the SHA-1 hash of its public key.
@@ -63,7 +63,7 @@ fn certificate_status(object: &Object) -> CertificateStatus {
 
 /// Returns the `CKA_ID` values that programs commonly derive from a certificate's key: the SHA-1 hash of the public
 /// key, or (as NSS does) of the RSA modulus. Any other `CKA_ID` is assumed to be chosen by the user.
-fn computed_ids(certificate: &Object) -> Vec<Vec<u8>> {
+fn compute_conventional_key_ids(certificate: &Object) -> Vec<Vec<u8>> {
     let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
     let modulus = match pkcs8::decode_public(info) {
         Some(PublicKey::Rsa(key)) => Some(key.modulus),
@@ -95,7 +95,7 @@ impl KeyPairObjects {
         let plain_label = |object: &Object| {
             let label = object.bytes(CKA_LABEL);
             let text = str::from_utf8(label).ok().filter(|_| object.class() == CKO_CERTIFICATE);
-            text.map_or(label, |text| without_period_suffix(text).as_bytes()).to_vec()
+            text.map_or(label, |text| strip_validity_suffix(text).as_bytes()).to_vec()
         };
         let same = self.all().find(|one| one.key.class() == object.class());
         let follows_key = object.class() == CKO_PUBLIC_KEY || plain_label(object) == pending_label;
@@ -131,14 +131,14 @@ impl Token {
     }
 
     fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {
-        let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
+        let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let next = self.pending_versions_of(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
-        let old = self.key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
-        let new = self.key_pair_objects(access, next)?;
+        let old = self.collect_key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
+        let new = self.collect_key_pair_objects(access, next)?;
         let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
         let retired = version::retire_with_grace_period(key.object(), utc_date(1));
-        attacks::check_attribute_change(self.allowed(), key.object(), &retired)?;
+        attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             let audit_entry =
                 PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
@@ -156,7 +156,7 @@ impl Token {
             }
             for one in new.all() {
                 // The new version must not inherit an end date that has already passed.
-                let mut object = version::without_past_end(one.key.object(), utc_date(0));
+                let mut object = version::clear_expired_end_date(one.key.object(), utc_date(0));
                 if let Some(mut label) = old.inherited_label(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
                         label.extend(certificate_status(&object).label_suffix().as_bytes());
@@ -169,8 +169,8 @@ impl Token {
                     continue;
                 }
                 // Restrictions placed on the old version in the meantime also apply to the new one.
-                restrictions::copy_stricter(
-                    &version::without_past_end(key.object(), utc_date(0)),
+                restrictions::copy_stricter_restrictions(
+                    &version::clear_expired_end_date(key.object(), utc_date(0)),
                     &mut object,
                 );
                 record_succession(change, &old.key, (&object, one.header.id), None)?;
@@ -183,11 +183,11 @@ impl Token {
             index.invalidate_restrictions();
             old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
         }
-        self.rotation_result(access, &new.key)
+        self.build_rotation_result(access, &new.key)
     }
 
     /// Returns the handles and version number of a key version, for its owner.
-    pub(in crate::token) fn rotation_result(
+    pub(in crate::token) fn build_rotation_result(
         &self,
         access: Access<'_>,
         version: &DecryptedObject,
@@ -195,8 +195,8 @@ impl Token {
         let public = self.unretired_public_keys(access, &version.key)?;
         let mut index = self.index.write();
         Ok(RotatedKey {
-            key: index.handle(version.header.id),
-            public: public.first().map(|public_key| index.handle(public_key.header.id)),
+            key: index.get_or_assign_handle(version.header.id),
+            public: public.first().map(|public_key| index.get_or_assign_handle(public_key.header.id)),
             version: version::number(version.key.object()),
         })
     }
@@ -207,7 +207,7 @@ impl Token {
         access: Access<'_>,
         certificate: &mut Object,
     ) -> Result<()> {
-        let (id, computed) = (certificate.bytes(CKA_ID), computed_ids(certificate));
+        let (id, computed) = (certificate.bytes(CKA_ID), compute_conventional_key_ids(certificate));
         if !id.is_empty() && !computed.iter().any(|computed| computed == id) {
             return Ok(());
         }
@@ -241,7 +241,7 @@ impl Token {
     fn activate_key_for_certificate(&self, access: Access<'_>, certificate: &Object) -> Result<()> {
         let Some(term) = private_key_search_attribute(certificate) else { return Ok(()) };
         for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
-            if let Some(before) = self.predecessor(access, key)? {
+            if let Some(before) = self.find_predecessor(access, key)? {
                 if certificate_status(certificate) == CertificateStatus::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
@@ -264,7 +264,7 @@ impl Token {
 
     /// Returns whether the token has a certificate for a private key. Any user can import such a certificate, so the
     /// result must not be used to decide whether to activate a pending version.
-    pub fn is_certified(&self, access: Access<'_>, key: Handle) -> Result<bool> {
+    pub fn has_certificate(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (_, key) = self.resolve(access, key)?;
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));
         let certificate = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), id];
@@ -274,9 +274,9 @@ impl Token {
         Ok(by_id || by_key.is_some_and(|found| !found.is_empty()))
     }
 
-    fn key_pair_objects(&self, access: Access<'_>, key: DecryptedObject) -> Result<KeyPairObjects> {
+    fn collect_key_pair_objects(&self, access: Access<'_>, key: DecryptedObject) -> Result<KeyPairObjects> {
         let mut others = self.unretired_public_keys(access, &key.key)?;
-        others.extend(self.certificates(access, &key.key)?);
+        others.extend(self.find_certificates(access, &key.key)?);
         Ok(KeyPairObjects { key, others })
     }
 

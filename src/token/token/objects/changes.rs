@@ -7,7 +7,7 @@
 
 use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange};
-use super::{attribute_names, restrictions};
+use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
 use crate::token::policy::{self, Operation, attacks};
@@ -23,7 +23,9 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
 };
-use strongroom_model::object::restrictions::{apply_changes, has_liftable_restriction, is_restriction};
+use strongroom_model::object::restrictions::{
+    apply_restriction_changes, has_liftable_restriction, is_restriction,
+};
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
 
@@ -40,19 +42,19 @@ pub(super) fn with_attribute_values(audit_entry: PendingAuditEntry, changes: &Te
         // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`cluster/history.rs`).
         let audit_entry =
             if *kind == CKA_TRUSTED { audit_entry.detail("trusted", &text) } else { audit_entry };
-        audit_entry.detail(&attribute_names(&vec![(*kind, value.clone())]), text)
+        audit_entry.detail(&format_attribute_names(&vec![(*kind, value.clone())]), text)
     })
 }
 
 /// Builds the audit entries for changed attributes. Changes to a key's start or end date get a separate entry.
-fn audit_entries_for_changes(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
+fn build_change_audit_entries(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
     let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
     let (dates, rest): (Template, Template) =
         changes.iter().cloned().partition(|(kind, _)| is_date(*kind) && object.key_type().is_some());
     let mut audit_entries = Vec::new();
     if !rest.is_empty() || dates.is_empty() {
         audit_entries.push(with_attribute_values(
-            PendingAuditEntry::of(Event::Modify).detail("attributes", attribute_names(&rest)),
+            PendingAuditEntry::of(Event::Modify).detail("attributes", format_attribute_names(&rest)),
             &rest,
         ));
     }
@@ -92,13 +94,13 @@ impl ChangeRequest<'_> {
                 SharingChange::TransferTo(_) => Operation::Transfer,
                 _ => Operation::Share,
             };
-            policy::may(access, operation, key, found)
+            policy::check_object_permission(access, operation, key, found)
         })
     }
 }
 
 /// Returns the users who gain (true) or lose (false) access through these changes.
-fn access_changes(
+fn compute_access_changes(
     change: &mut WriteTransaction<'_>,
     id: Id,
     sharing_changes: &[SharingChange],
@@ -140,7 +142,11 @@ fn is_retired_version(object: &Object) -> bool {
 }
 
 /// Returns the object as stored in its record, without applying the restrictions record.
-fn stored_object(change: &WriteTransaction<'_>, login: &Login, found: &DecryptedObject) -> Result<Object> {
+fn load_stored_object(
+    change: &WriteTransaction<'_>,
+    login: &Login,
+    found: &DecryptedObject,
+) -> Result<Object> {
     let changed = || Error::FunctionFailed.because("the key was modified concurrently");
     let id = found.header.id;
     let record =
@@ -171,8 +177,8 @@ fn write_related_object(
 ) -> Result<()> {
     let mut object = other.key.object().clone();
     if version::is_versioned(&object) {
-        let stored_object = stored_object(change, login, other)?;
-        apply_changes(&request.restrictions(), &mut object);
+        let stored_object = load_stored_object(change, login, other)?;
+        apply_restriction_changes(&request.restrictions(), &mut object);
         let is_pending = !version::is_retired(&object);
         if !is_pending {
             keep_end_date(&stored_object, &mut object);
@@ -195,7 +201,7 @@ impl Token {
         let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
         let (_, key) = self.resolve(access, handle)?;
         sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
-        self.change(access, handle, &self.holder_changes(&sharing_changes)?, changes)
+        self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
     }
 
     /// Makes this session's later changes apply only to the key version whose handle is passed, instead of to all
@@ -204,7 +210,7 @@ impl Token {
         self.index.write().set_single_version(session);
     }
 
-    pub(in crate::token) fn change(
+    pub(in crate::token) fn change_object(
         &self,
         access: Access<'_>,
         handle: Handle,
@@ -216,7 +222,8 @@ impl Token {
         let mut applies_to_all = None;
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (found, key) = self.resolve(access, handle)?;
-            let (object, audit_entries) = self.changed(access, (found.as_ref(), &key), &request)?;
+            let (object, audit_entries) =
+                self.authorize_and_build_change(access, (found.as_ref(), &key), &request)?;
             let Some(found) = found else {
                 self.lock_handles_for_change()
                     .replace_session_object(handle, Arc::new(key.with_attributes(object)));
@@ -238,7 +245,7 @@ impl Token {
     }
 
     /// Checks permissions, and returns the modified object with the audit entries for the change.
-    fn changed(
+    fn authorize_and_build_change(
         &self,
         access: Access<'_>,
         (found, key): (Option<&DecryptedObject>, &Key),
@@ -248,16 +255,16 @@ impl Token {
         let (mut object, mut audit_entries) = (key.object().clone(), Vec::new());
         // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
         if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
-            policy::may(access, Operation::Change, key, found)?;
+            policy::check_object_permission(access, Operation::Change, key, found)?;
             let after =
                 template::modify(&object, request.changes.clone(), policy::caller_role(access.login))?;
-            attacks::check_attribute_change(self.allowed(), &object, &after)?;
+            attacks::check_attribute_change(self.relaxed_rules(), &object, &after)?;
             object = after;
-            audit_entries.extend(audit_entries_for_changes(&object, &request.changes));
+            audit_entries.extend(build_change_audit_entries(&object, &request.changes));
         }
         if let Some(value) = &request.suspended {
             rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
-            policy::may(access, Operation::Suspend, key, found)?;
+            policy::check_object_permission(access, Operation::Suspend, key, found)?;
             audit_entries.extend(rotation::suspend(&mut object, value)?);
         }
         Ok((object, audit_entries))
@@ -274,8 +281,11 @@ impl Token {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let restriction_changes = request.restrictions();
         let id = found.header.id;
-        let mut others =
-            if request.affects_all_versions() { self.other_versions(access, &found)? } else { Vec::new() };
+        let mut others = if request.affects_all_versions() {
+            self.find_other_own_versions(access, &found)?
+        } else {
+            Vec::new()
+        };
         let other_ids: Vec<_> = others.iter().map(|other| other.header.id.0).collect();
         let only_version = (!applies_to_all).then_some(id.0);
         if !applies_to_all {
@@ -284,18 +294,18 @@ impl Token {
         match request.sharing_changes {
             [] if restriction_changes.is_empty() => others.clear(),
             [.., SharingChange::TransferTo(_)] => {
-                others.extend(self.related_objects(access, others.iter().chain([&found]))?);
+                others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
             }
             _ => {}
         }
         self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
             check_login_valid(change, login)?;
-            let access_changes = access_changes(change, id, request.sharing_changes)?;
+            let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             if !(restriction_changes.is_empty() && access_changes.is_empty()) {
                 restrictions::update_for_object(change, (&object, id), |restrictions, author| {
-                    restrictions.change(author, &restriction_changes, only_version);
+                    restrictions.record_changes(author, &restriction_changes, only_version);
                     for (user, shared) in &access_changes {
-                        restrictions.share(author, user.0, *shared, only_version);
+                        restrictions.record_sharing(author, user.0, *shared, only_version);
                     }
                 })?;
             }
@@ -316,7 +326,7 @@ impl Token {
                 if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
                     && is_retired_version(&object)
                 {
-                    keep_end_date(&stored_object(change, login, &found)?, &mut object);
+                    keep_end_date(&load_stored_object(change, login, &found)?, &mut object);
                 }
                 write_next_revision(change, login, (&found, object), request.sharing_changes)?;
             }

@@ -16,11 +16,11 @@
 //! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
 
 use crate::store::{RecordKind, RowId, Store};
-use crate::token::objects::handles::{BUILT_IN_SESSION, CachedRecord};
+use crate::token::objects::handles::{BUILT_IN_OBJECTS_SESSION, CachedRecord};
 use crate::token::objects::{profile, restrictions, sharing};
 use crate::token::policy::{self, Operation};
 use crate::token::records::object::DecryptedObject;
-use crate::token::records::user_keys::OWN_DATA_KEY_LENGTH;
+use crate::token::records::user_keys::SELF_WRAPPED_DATA_KEY_LENGTH;
 use crate::token::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::cell::LazyCell;
@@ -44,7 +44,7 @@ struct SearchResults {
 /// The group that determines an object's position in search results. Another user can give the caller a key with any
 /// label, or create a public one, so such objects come after the caller's own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ResultGroup {
+enum SearchResultGroup {
     /// The caller's own objects. Without a login, all objects are in this group.
     Own,
     GivenOrShared,
@@ -72,9 +72,9 @@ enum SortKey {
 
 /// A matching token object, with the fields that determine its position.
 #[derive(Clone)]
-struct Match {
+struct SearchMatch {
     id: Id,
-    group: ResultGroup,
+    group: SearchResultGroup,
     row: RowId,
     sort_key: SortKey,
 }
@@ -85,7 +85,7 @@ impl Token {
     pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
         let (sharing_attributes, template) = sharing::split_sharing_attributes(template.clone());
         let found = match template.is_empty() && sharing_attributes.is_empty() {
-            true => self.all_records(access)?,
+            true => self.list_visible_records(access)?,
             false => sort_matches(self.find_records(access, &template, &sharing_attributes)?)?,
         };
         let (mut session_handles, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
@@ -97,7 +97,7 @@ impl Token {
                 && sharing_attributes.is_empty()
                 && matches_readable_attributes(access, key, None, &template)
             {
-                if session == BUILT_IN_SESSION {
+                if session == BUILT_IN_OBJECTS_SESSION {
                     built_in.push(handle);
                     conditional =
                         conditional.or(profile::is_public_certificates_profile(object).then_some(handle));
@@ -107,7 +107,7 @@ impl Token {
             }
         }
         session_handles.sort_unstable();
-        let mut handles = with_capacity(found.ids.len() + session_handles.len() + built_in.len())?;
+        let mut handles = try_allocate_vec(found.ids.len() + session_handles.len() + built_in.len())?;
         let (own, others) = found.ids.split_at(found.own_count);
         index.append_handles(own, &mut handles)?;
         handles.append(&mut session_handles);
@@ -122,8 +122,8 @@ impl Token {
 
     /// All records that the caller may see. They are not decrypted: that would be slow in a large token, and a damaged
     /// record is reported when it is used.
-    fn all_records(&self, access: Access<'_>) -> Result<SearchResults> {
-        let store = self.refreshed_store()?;
+    fn list_visible_records(&self, access: Access<'_>) -> Result<SearchResults> {
+        let store = self.refresh_and_get_store()?;
         let mut public = store.find_ids(RecordKind::Object, &[Id::NONE], &[])?;
         let Some(login) = access.login.filter(|login| policy::may_see(Some(login), true, true)) else {
             return Ok(SearchResults {
@@ -131,13 +131,17 @@ impl Token {
                 ids: public,
             });
         };
-        let (mut ids, mut others) =
-            store.objects_of(login.user, OWN_DATA_KEY_LENGTH, &sharing::shared_term())?;
+        let (mut ids, mut others) = store.list_private_objects(
+            login.user,
+            SELF_WRAPPED_DATA_KEY_LENGTH,
+            &sharing::shared_object_term(),
+        )?;
         if !others.is_empty() && !self.restriction_record_ids(&store)?.is_empty() {
             // The owner may have revoked a share on another host, which only shows once the record is decrypted.
-            let shared = store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_term()])?;
+            let shared =
+                store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_object_term()])?;
             let mut ended = HashSet::new();
-            self.open_all(&store, Some(login), shared, &mut |id, opened| {
+            self.decrypt_records(&store, Some(login), shared, &mut |id, opened| {
                 ended.extend(opened.is_none().then_some(id));
                 Ok(())
             })?;
@@ -158,10 +162,10 @@ impl Token {
         access: Access<'_>,
         template: &Template,
         sharing_attributes: &Template,
-    ) -> Result<Vec<Match>> {
-        let store = self.refreshed_store()?;
+    ) -> Result<Vec<SearchMatch>> {
+        let store = self.refresh_and_get_store()?;
         let mut found = Vec::new();
-        let now = LazyCell::new(|| certificate::timestamp(SystemTime::now()));
+        let now = LazyCell::new(|| certificate::format_generalized_time(SystemTime::now()));
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (version, seen) = {
                 let index = self.index.read();
@@ -170,22 +174,22 @@ impl Token {
             found.clear();
             let mut missed = Vec::new();
             // A damaged object is logged and skipped, so that the others are still returned.
-            let candidates = self.candidates(&store, access, template)?;
+            let candidates = self.find_candidate_ids(&store, access, template)?;
             found.try_reserve_exact(candidates.len()).map_err(|_| Error::HostMemory)?;
-            self.open_all(&store, access.login, candidates, &mut |id, cached| match cached
+            self.decrypt_records(&store, access.login, candidates, &mut |id, cached| match cached
                 .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
             {
                 Some(cached) => {
                     let sort_key = SortKey::of(cached.opened.key.object(), || &now[..]);
-                    let group = ResultGroup::of(cached, access);
-                    try_push(&mut found, Match { id, group, row: cached.row, sort_key })
+                    let group = SearchResultGroup::of(cached, access);
+                    try_push(&mut found, SearchMatch { id, group, row: cached.row, sort_key })
                 }
                 None => try_push(&mut missed, id),
             })?;
             if missed.is_empty() || version == Some(store.data_version()?) {
                 break;
             }
-            let changes = store.changes(seen)?;
+            let changes = store.changes_since(seen)?;
             let changed: HashSet<Id> = changes.records.iter().map(|(_, id)| *id).collect();
             if !changes.reset && !missed.iter().any(|id| changed.contains(id)) {
                 break;
@@ -197,7 +201,7 @@ impl Token {
 
     /// Returns the ids of the records that could match: the one named by CKA_UNIQUE_ID, or else the blind index's hits
     /// among public objects, the caller's own, and those shared with the caller.
-    pub(in crate::token) fn candidates(
+    pub(in crate::token) fn find_candidate_ids(
         &self,
         store: &Store,
         access: Access<'_>,
@@ -206,19 +210,23 @@ impl Token {
         if let Some((_, named)) = template.iter().find(|(kind, _)| *kind == CKA_UNIQUE_ID) {
             return Ok(named.bytes().and_then(Id::parse).into_iter().collect());
         }
-        let terms = search::query(template);
+        let terms = search::search_terms_for_template(template);
         let own = access.login.filter(|login| policy::may_see(Some(login), true, true));
         let mut scopes = vec![Id::NONE];
         scopes.extend(own.map(|login| login.user));
         let mut found = store.find_ids(RecordKind::Object, &scopes, &terms)?;
         if let (Some(login), true) = (own, terms.is_empty()) {
-            found.extend(store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_term()])?);
+            found.extend(store.find_ids(
+                RecordKind::Object,
+                &[login.user],
+                &[sharing::shared_object_term()],
+            )?);
         }
         if let (Some(login), false) =
             (own, terms.is_empty() || self.restriction_record_ids(store)?.is_empty())
         {
             let mut more =
-                store.find_ids(RecordKind::Object, &[login.user], &[restrictions::restored_term()])?;
+                store.find_ids(RecordKind::Object, &[login.user], &[restrictions::restored_marker_term()])?;
             // A key version that another host retired, or that was restored from a backup, is still indexed under its
             // label and `CKA_ID` without the `.vN` suffix. So search for the names without the suffix too.
             let (mut before, mut is_of_version) = (template.clone(), false);
@@ -229,7 +237,11 @@ impl Token {
                 }
             }
             if is_of_version {
-                more.extend(store.find_ids(RecordKind::Object, &[login.user], &search::query(&before))?);
+                more.extend(store.find_ids(
+                    RecordKind::Object,
+                    &[login.user],
+                    &search::search_terms_for_template(&before),
+                )?);
             }
             if !more.is_empty() {
                 found.append(&mut more);
@@ -249,7 +261,7 @@ impl Token {
         sharing_attributes: &Template,
     ) -> bool {
         let same = |(kind, wanted): &(AttributeType, Value)| {
-            self.attribute(access, (Some(opened), &opened.key), *kind)
+            self.read_attribute(access, (Some(opened), &opened.key), *kind)
                 .is_ok_and(|value| value.has_same_value(wanted))
         };
         matches_readable_attributes(access, &opened.key, Some(opened), template)
@@ -267,18 +279,18 @@ pub(super) fn matches_readable_attributes(
 ) -> bool {
     let secret = || template.iter().any(|(kind, _)| rules::is_key_material(key.object(), *kind));
     search::matches(key.object(), template)
-        && (!secret() || policy::may(access, Operation::Reveal, key, found).is_ok())
+        && (!secret() || policy::check_object_permission(access, Operation::Reveal, key, found).is_ok())
 }
 
-impl ResultGroup {
-    fn of(cached: &CachedRecord, access: Access<'_>) -> ResultGroup {
-        let Some(login) = access.login else { return ResultGroup::Own };
+impl SearchResultGroup {
+    fn of(cached: &CachedRecord, access: Access<'_>) -> SearchResultGroup {
+        let Some(login) = access.login else { return SearchResultGroup::Own };
         let DecryptedObject { header, key, .. } = &cached.opened;
         match header.owner {
-            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => ResultGroup::Own,
-            Id::NONE => ResultGroup::Public,
-            owner if owner == login.user && cached.has_own_data_key => ResultGroup::Own,
-            _ => ResultGroup::GivenOrShared,
+            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => SearchResultGroup::Own,
+            Id::NONE => SearchResultGroup::Public,
+            owner if owner == login.user && cached.has_own_data_key => SearchResultGroup::Own,
+            _ => SearchResultGroup::GivenOrShared,
         }
     }
 }
@@ -291,7 +303,7 @@ impl SortKey {
             };
         }
         if object.class() == CKO_CERTIFICATE
-            && let Some([begins, expires]) = certificate::validity(object.bytes(CKA_VALUE))
+            && let Some([begins, expires]) = certificate::parse_validity_period(object.bytes(CKA_VALUE))
         {
             return SortKey::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
         }
@@ -299,29 +311,29 @@ impl SortKey {
     }
 }
 
-fn sort_matches(mut matches: Vec<Match>) -> Result<SearchResults> {
+fn sort_matches(mut matches: Vec<SearchMatch>) -> Result<SearchResults> {
     if matches.len() > 1 {
         matches.sort_unstable_by_key(|one| (one.group, one.row));
         sort_subset_in_place(&mut matches, |sort_key| matches!(sort_key, SortKey::Key { .. }))?;
         sort_subset_in_place(&mut matches, |sort_key| matches!(sort_key, SortKey::Certificate { .. }))?;
     }
-    let mut ids = with_capacity(matches.len())?;
+    let mut ids = try_allocate_vec(matches.len())?;
     ids.extend(matches.iter().map(|one| one.id));
-    Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.group == ResultGroup::Own) })
+    Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.group == SearchResultGroup::Own) })
 }
 
 /// Sorts the selected objects by rank, within the positions that they occupy. All other objects keep their positions.
-fn sort_subset_in_place(matches: &mut [Match], is_selected: impl Fn(&SortKey) -> bool) -> Result<()> {
-    fn key(one: &Match) -> (ResultGroup, &SortKey, RowId) {
+fn sort_subset_in_place(matches: &mut [SearchMatch], is_selected: impl Fn(&SortKey) -> bool) -> Result<()> {
+    fn ordering_key(one: &SearchMatch) -> (SearchResultGroup, &SortKey, RowId) {
         (one.group, &one.sort_key, one.row)
     }
     let selected = || matches.iter().filter(|one| is_selected(&one.sort_key));
-    if selected().is_sorted_by_key(key) {
+    if selected().is_sorted_by_key(ordering_key) {
         return Ok(());
     }
-    let mut sorted = with_capacity(selected().count())?;
+    let mut sorted = try_allocate_vec(selected().count())?;
     sorted.extend(selected().cloned());
-    sorted.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
+    sorted.sort_unstable_by(|one, other| ordering_key(one).cmp(&ordering_key(other)));
     matches
         .iter_mut()
         .filter(|one| is_selected(&one.sort_key))
@@ -332,7 +344,7 @@ fn sort_subset_in_place(matches: &mut [Match], is_selected: impl Fn(&SortKey) ->
 
 /// Allocates a vector, returning `HostMemory` instead of aborting the process if memory runs out. A search can have
 /// millions of results.
-fn with_capacity<T>(capacity: usize) -> Result<Vec<T>> {
+fn try_allocate_vec<T>(capacity: usize) -> Result<Vec<T>> {
     let mut list = Vec::new();
     list.try_reserve_exact(capacity).map_err(|_| Error::HostMemory)?;
     Ok(list)

@@ -40,7 +40,7 @@ type HandleMap<T> = HashMap<u64, T, BuildHasherDefault<HandleHasher>>;
 type HandlesById = HashMap<Id, Handle, BuildHasherDefault<HandleHasher>>;
 
 /// The pseudo session handle that owns the built-in objects of [`profile`]. No real session has this handle.
-pub const BUILT_IN_SESSION: u64 = 0;
+pub const BUILT_IN_OBJECTS_SESSION: u64 = 0;
 
 /// A decrypted record, with what a search needs to order it without reading the file again.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ pub enum HandleTarget {
     /// A record in the token file. `open` caches the decrypted record while it is known to be current. It is boxed
     /// because most records are never cached.
     Token { id: Id, open: Option<Box<CachedRecord>> },
-    /// An in-memory object, belonging to `session` or to [`BUILT_IN_SESSION`].
+    /// An in-memory object, belonging to `session` or to [`BUILT_IN_OBJECTS_SESSION`].
     Session { session: u64, key: Arc<Key> },
 }
 
@@ -127,7 +127,7 @@ impl HandleTable {
 
     /// Creates a table with the built-in objects, whose handles start at 1.
     pub fn new() -> HandleTable {
-        HandleTable::empty().with_profile()
+        HandleTable::empty().with_built_in_objects()
     }
 
     /// Creates a table with stable handles. Handles of in-memory objects start after `last`, so that a handle from a
@@ -137,9 +137,9 @@ impl HandleTable {
         HandleTable { last: last.max(index.last), scheme: HandleScheme::Stable(None), ..index }
     }
 
-    fn with_profile(mut self) -> HandleTable {
-        for object in profile::objects() {
-            self.add_session_object(BUILT_IN_SESSION, Arc::new(Key::new(object)), None);
+    fn with_built_in_objects(mut self) -> HandleTable {
+        for object in profile::create_built_in_objects() {
+            self.add_session_object(BUILT_IN_OBJECTS_SESSION, Arc::new(Key::new(object)), None);
         }
         self
     }
@@ -161,16 +161,16 @@ impl HandleTable {
 
     /// Assigns handles to `records`, which must list every record that `user` can see in this `version` of the file.
     pub fn assign_handles(&mut self, records: Vec<Id>, version: Option<i64>, user: Id) -> Result<()> {
-        self.reserve_for(&records)?;
+        self.reserve_for_records(&records)?;
         for id in records {
-            self.handle(id);
+            self.get_or_assign_handle(id);
         }
         self.handles_assigned_for = version.map(|version| (version, user));
         Ok(())
     }
 
     /// Returns the last sequential handle assigned.
-    pub fn last(&self) -> Handle {
+    pub fn last_sequential_handle(&self) -> Handle {
         self.last
     }
 
@@ -179,7 +179,7 @@ impl HandleTable {
     }
 
     /// Returns a record's decrypted form, if it is cached.
-    pub fn opened(&self, id: Id) -> Option<&CachedRecord> {
+    pub fn cached_record(&self, id: Id) -> Option<&CachedRecord> {
         match self.entries.get(self.by_id.get(&id)?)? {
             HandleTarget::Token { open, .. } => open.as_deref(),
             HandleTarget::Session { .. } => None,
@@ -193,7 +193,7 @@ impl HandleTable {
     }
 
     /// Reserves capacity for those of `records` that have no handle yet.
-    pub fn reserve_for(&mut self, records: &[Id]) -> Result<()> {
+    pub fn reserve_for_records(&mut self, records: &[Id]) -> Result<()> {
         if self.by_id.is_empty() {
             return self.reserve(records.len());
         }
@@ -217,22 +217,22 @@ impl HandleTable {
     }
 
     /// Returns a record's handle, assigning one if necessary.
-    pub fn handle(&mut self, id: Id) -> Handle {
-        if let Some(handle) = self.by_id.get(&id) {
-            return *handle;
+    pub fn get_or_assign_handle(&mut self, id: Id) -> Handle {
+        if let Some(get_or_assign_handle) = self.by_id.get(&id) {
+            return *get_or_assign_handle;
         }
         let stable = match &self.scheme {
             HandleScheme::Stable(Some(key)) => {
                 let named = key.sha256(&[&id.0]).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
                 Some((named % STABLE_HANDLE_BIT) | STABLE_HANDLE_BIT)
-                    .filter(|handle| !self.entries.contains_key(handle))
+                    .filter(|get_or_assign_handle| !self.entries.contains_key(get_or_assign_handle))
             }
             _ => None,
         };
-        let handle = stable.unwrap_or_else(|| self.next_sequential_handle());
-        self.by_id.insert(id, handle);
-        self.entries.insert(handle, HandleTarget::Token { id, open: None });
-        handle
+        let get_or_assign_handle = stable.unwrap_or_else(|| self.next_sequential_handle());
+        self.by_id.insert(id, get_or_assign_handle);
+        self.entries.insert(get_or_assign_handle, HandleTarget::Token { id, open: None });
+        get_or_assign_handle
     }
 
     /// Appends the handles of these records to `handles`, which has capacity for them.
@@ -240,8 +240,8 @@ impl HandleTable {
         let known = handles.len();
         handles.extend(records.iter().map_while(|id| self.by_id.get(id).copied()));
         let rest = &records[handles.len() - known..];
-        self.reserve_for(rest)?;
-        handles.extend(rest.iter().map(|id| self.handle(*id)));
+        self.reserve_for_records(rest)?;
+        handles.extend(rest.iter().map(|id| self.get_or_assign_handle(*id)));
         Ok(())
     }
 
@@ -254,7 +254,7 @@ impl HandleTable {
                 !stays
             });
         }
-        let handle = self.handle(id);
+        let handle = self.get_or_assign_handle(id);
         self.set_cached(handle, Some(opened));
     }
 
@@ -315,8 +315,8 @@ impl HandleTable {
     }
 
     /// Records that an in-memory object is a copy of a token key, directly or through another copy.
-    pub fn link(&mut self, original: Handle, copy: Handle) {
-        let original = self.original(original).map_or(original, |(original, _)| original);
+    pub fn link_copy_to_original(&mut self, original: Handle, copy: Handle) {
+        let original = self.original_of_copy(original).map_or(original, |(original, _)| original);
         if let (Some(HandleTarget::Token { .. }), Some(HandleTarget::Session { key, .. })) =
             (self.target(original), self.target(copy))
         {
@@ -326,7 +326,7 @@ impl HandleTable {
     }
 
     /// For an in-memory copy, returns the handle of the original token key, and the copy as created.
-    pub fn original(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
+    pub fn original_of_copy(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
         self.copies.get(&copy).cloned()
     }
 
@@ -345,7 +345,7 @@ impl HandleTable {
 
     /// Returns whether a session has any objects or settings in this table.
     pub fn has_session(&self, session: u64) -> bool {
-        self.in_memory.range(Self::session_range(session)).next().is_some()
+        self.in_memory.range(Self::session_key_range(session)).next().is_some()
             || self.is_local_commit(session)
             || self.is_single_version(session)
     }
@@ -366,7 +366,7 @@ impl HandleTable {
         self.single_version_sessions.contains(&session)
     }
 
-    fn session_range(session: u64) -> RangeInclusive<(u64, Handle)> {
+    fn session_key_range(session: u64) -> RangeInclusive<(u64, Handle)> {
         (session, 0)..=(session, Handle::MAX)
     }
 
@@ -375,7 +375,7 @@ impl HandleTable {
         self.local_commit_sessions.remove(&session);
         self.single_version_sessions.remove(&session);
         let entries = &mut self.entries;
-        self.in_memory.extract_if(Self::session_range(session), |_| true).for_each(|(_, handle)| {
+        self.in_memory.extract_if(Self::session_key_range(session), |_| true).for_each(|(_, handle)| {
             entries.remove(&handle);
         });
         self.shrink();
@@ -394,7 +394,9 @@ impl HandleTable {
     pub fn drop_session_objects_if(&mut self, should_drop: impl Fn(&Key) -> bool) {
         let entries = &mut self.entries;
         self.in_memory.retain(|(session, handle)| match entries.get(handle) {
-            Some(HandleTarget::Session { key, .. }) if *session != BUILT_IN_SESSION && should_drop(key) => {
+            Some(HandleTarget::Session { key, .. })
+                if *session != BUILT_IN_OBJECTS_SESSION && should_drop(key) =>
+            {
                 entries.remove(handle);
                 false
             }
@@ -442,13 +444,13 @@ mod tests {
     use crate::store::{RecordHeader, RecordKind};
 
     /// Scans all records three times, and returns the number of cache misses in the last scan.
-    fn cache_misses(index: &mut HandleTable, records: u128) -> usize {
-        let key = Arc::new(Key::new(profile::objects().next().unwrap()));
+    fn count_cache_misses(index: &mut HandleTable, records: u128) -> usize {
+        let key = Arc::new(Key::new(profile::create_built_in_objects().next().unwrap()));
         let mut missed = 0;
         for _ in 0..3 {
             missed = 0;
             for id in (0..records).map(|number| Id(number.to_le_bytes())) {
-                if index.opened(id).is_none() {
+                if index.cached_record(id).is_none() {
                     missed += 1;
                     let header = RecordHeader {
                         kind: RecordKind::Object,
@@ -474,13 +476,13 @@ mod tests {
     fn large_search_misses_only_records_beyond_cache_capacity() {
         let mut index = HandleTable::empty();
         let capacity = MAX_CACHED_RECORDS as u128;
-        assert_eq!(cache_misses(&mut index, capacity), 0);
-        assert_eq!(cache_misses(&mut index, capacity + 1000), 1000);
+        assert_eq!(count_cache_misses(&mut index, capacity), 0);
+        assert_eq!(count_cache_misses(&mut index, capacity + 1000), 1000);
         // Even when the cache is full, `cache` stores a record that is used for an operation, and `cached_count` stays
         // correct.
-        let some = index.opened(Id(5_u128.to_le_bytes())).cloned().unwrap();
+        let some = index.cached_record(Id(5_u128.to_le_bytes())).cloned().unwrap();
         index.cache(Id((capacity + 5).to_le_bytes()), some);
-        assert!(index.opened(Id((capacity + 5).to_le_bytes())).is_some());
+        assert!(index.cached_record(Id((capacity + 5).to_le_bytes())).is_some());
         assert_eq!(index.cached_count, MAX_CACHED_RECORDS / 2 + 1);
         index.evict_all(true);
         assert_eq!(index.cached_count, MAX_CACHED_RECORDS / 2 + 1, "these are public");

@@ -24,7 +24,7 @@ thread_local! {
 
 /// Runs `f` with the request's idempotency key, if any, set for this thread. Returns the result of `f`, and the handles
 /// derived for the objects that it created. Those handles are meaningful only for session objects.
-pub fn with_request<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> (T, Vec<Handle>) {
+pub fn with_idempotency_key<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> (T, Vec<Handle>) {
     REQUEST.set(request.idempotency_key.map(|request_key| (request_key, 0)));
     WAS_SENT_ELSEWHERE.set(request.was_sent_elsewhere);
     let result = f();
@@ -42,7 +42,7 @@ pub fn has_idempotency_key() -> bool {
 
 /// Returns whether this request was first sent to another host, which did not respond. That host may have created the
 /// objects and replicate them much later, so creating them here could yield two different keys with one id.
-pub fn was_sent_elsewhere() -> bool {
+pub fn was_sent_to_another_host() -> bool {
     has_idempotency_key() && WAS_SENT_ELSEWHERE.get()
 }
 
@@ -54,7 +54,7 @@ fn next_object_index() -> Option<(IdempotencyKey, u32)> {
 }
 
 /// Derives the id of the next record that the request creates for `user`.
-pub fn next_id(user: Id) -> Option<Id> {
+pub fn derive_next_record_id(user: Id) -> Option<Id> {
     let (request_key, index) = next_object_index()?;
     let name = [&b"strongroom request"[..], &user.0, &request_key, &index.to_be_bytes()].concat();
     let mut id = [0; 16];
@@ -64,19 +64,19 @@ pub fn next_id(user: Id) -> Option<Id> {
     Some(Id(id))
 }
 
-/// Finalises the ids that [`next_id`] derived for a request's new objects, in the transaction that stores them.
+/// Finalises the ids that [`derive_next_record_id`] derived for a request's new objects, in the transaction that stores them.
 ///
 /// In a cluster the ids are left unchanged: tombstones prevent a reused idempotency key from creating anything, and
 /// other hosts need the exact id to wait for. A standalone host keeps no tombstones, so a reused idempotency key would
 /// give a new key the `CKA_UNIQUE_ID` and handle of a destroyed one. On a standalone host the end of each id is
 /// therefore random, and a retry finds its records by id prefix.
-pub fn finalize_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
+pub fn finalize_record_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
     if !has_idempotency_key() || change.member_id().is_some() {
         return Ok(());
     }
     let mut is_retry = None;
     for (id, object, _) in objects.iter_mut().filter(|(_, object, _)| object.is_token()) {
-        let earlier = change.id_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
+        let earlier = change.find_id_with_prefix(RecordKind::Object, &id.0[..ID_PREFIX_LENGTH])?;
         match (*is_retry.get_or_insert(earlier.is_some()), earlier) {
             (true, Some(earlier)) => *id = earlier,
             _ => random::fill(&mut id.0[ID_PREFIX_LENGTH..])?,
@@ -87,7 +87,7 @@ pub fn finalize_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object
 }
 
 /// Derives the handle of the next session object that the request creates.
-pub fn next_handle() -> Option<Handle> {
+pub fn derive_next_handle() -> Option<Handle> {
     next_object_index().map(|(request_key, index)| derive_handle(request_key, index))
 }
 

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::ops::Deref;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::approval::{FipsService, Unapproved};
+use strongroom_model::mechanism::approval::{ApprovalFailure, FipsService};
 use strongroom_model::mechanism::{Key, Mechanism, Params};
 use strongroom_model::object::template::attribute_label;
 use strongroom_model::object::validity::{Day, ValidityError};
@@ -35,7 +35,7 @@ impl<'a> KeyUse<'a> {
     }
 
     /// Describes this use as a FIPS 140-3 service, so that it can be checked for approval.
-    pub fn service(&self, key: Option<&'a Key>) -> FipsService<'a> {
+    pub fn to_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
         FipsService {
             mechanism: self.mechanism,
             usage: self.usage,
@@ -86,17 +86,17 @@ impl UsableKey<'_> {
     /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
     pub fn record_use(&self) -> Result<&Arc<Key>> {
         if self.key.audits_use() {
-            self.token.record_entry(self.audit_entry())?;
+            self.token.record_audit_entry(self.audit_entry())?;
         }
         Ok(&self.key)
     }
 
-    /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_entry`].
+    /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_audit_entry`].
     #[cold]
     pub fn audit_entry(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
         self.token
-            .key_use_entry(self.access, &self.key)
+            .build_key_use_entry(self.access, &self.key)
             .detail("purpose", purpose)
             .detail("mechanism", mechanism)
     }
@@ -117,14 +117,14 @@ impl Deref for UsableKey<'_> {
 }
 
 /// Returns the current UTC date as days since the Unix epoch, read from the kernel's coarse clock.
-fn today() -> Day {
+fn current_utc_day() -> Day {
     clock_gettime(ClockId::RealtimeCoarse).tv_sec.div_euclid(86_400)
 }
 
 /// Checks that today is within a key's dates for `usage` (a CKA_ flag, or 0 for any other use).
 fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
     let Some(validity) = key.validity() else { return Ok(()) };
-    let (attribute, object) = match validity.allows(usage, today()) {
+    let (attribute, object) = match validity.check_usage_on(usage, current_utc_day()) {
         Ok(()) => return Ok(()),
         Err(ValidityError::NotYetValid) => ("is not valid before CKA_START_DATE", key.id()),
         Err(ValidityError::Expired) => (
@@ -135,8 +135,8 @@ fn check_validity_dates(key: &Key, usage: u64) -> Result<()> {
     Err(Error::KeyFunctionNotPermitted.because(format_args!("key {object} {attribute}")))
 }
 
-/// Attaches a human-readable reason to an error returned by [`attacks::may_use`].
-fn add_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
+/// Attaches a human-readable reason to an error returned by [`attacks::check_key_permits_use`].
+fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
     let (id, name) = (key.id(), key_use.mechanism.name);
     match error {
         Error::KeyFunctionNotPermitted if version::is_retired(key.object()) => {
@@ -156,9 +156,10 @@ impl Token {
     /// Checks a use of a key that was already looked up: the mechanism is enabled, and the key's type, flags, dates and
     /// size allow it. In approved-only mode, the use must also be an approved service.
     pub fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
-        let (allowed, mechanism) = (self.allowed(), key_use.mechanism);
+        let (allowed, mechanism) = (self.relaxed_rules(), key_use.mechanism);
         mechanism.check_enabled(allowed, key_use.mechanism_flag())?;
-        attacks::may_use(key, mechanism, key_use.usage).map_err(|error| add_reason(error, key, key_use))?;
+        attacks::check_key_permits_use(key, mechanism, key_use.usage)
+            .map_err(|error| add_error_reason(error, key, key_use))?;
         if key_use.usage != 0 {
             check_validity_dates(key, key_use.usage)?;
             let (min, max) = mechanism.sizes;
@@ -167,7 +168,7 @@ impl Token {
             }
         }
         if allowed.is_approved_only() {
-            key_use.service(Some(key)).check().map_err(Unapproved::refused)?;
+            key_use.to_fips_service(Some(key)).check().map_err(ApprovalFailure::into_error)?;
         }
         if matches!(key_use.usage, CKA_WRAP | CKA_UNWRAP) {
             attacks::check_wrap_params(allowed, key_use.params)?;
@@ -184,12 +185,12 @@ impl Token {
         key_use: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
         // Check the mechanism first, so that a disabled one fails the same way whether or not the key exists.
-        key_use.mechanism.check_enabled(self.allowed(), key_use.mechanism_flag())?;
-        self.cached_key_for_use(access, self.key(access, handle)?, key_use)
+        key_use.mechanism.check_enabled(self.relaxed_rules(), key_use.mechanism_flag())?;
+        self.authorize_cached_key(access, self.key(access, handle)?, key_use)
     }
 
     /// Like [`Token::key_for_use`], for a key that the session has cached.
-    pub fn cached_key_for_use<'a>(
+    pub fn authorize_cached_key<'a>(
         &'a self,
         access: Access<'a>,
         key: Arc<Key>,
@@ -206,7 +207,7 @@ impl Token {
 
     /// Looks up a secret key for `C_DigestKey`. Fails with `KeyIndigestible` unless the caller may read the key's
     /// value.
-    pub fn key_to_digest<'a>(&'a self, access: Access<'a>, handle: Handle) -> Result<UsableKey<'a>> {
+    pub fn get_key_for_digest<'a>(&'a self, access: Access<'a>, handle: Handle) -> Result<UsableKey<'a>> {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);
         if key.class() != CKO_SECRET_KEY || !matches!(readable()?[..], [Ok(_)]) {
@@ -218,18 +219,20 @@ impl Token {
 
     /// Returns a key that may be exported under `wrapping`. `intermediate_bits` is the strength of the intermediate
     /// key, if the mechanism uses one.
-    pub fn key_to_wrap(
+    pub fn get_key_to_wrap(
         &self,
         access: Access<'_>,
         handle: Handle,
         wrapping: &Key,
         intermediate_bits: Option<u64>,
     ) -> Result<Arc<Key>> {
-        let export = |key: &Key, found: Option<&_>| policy::may(access, Operation::Export, key, found);
-        let (key, may_export) = self.key_with(access, handle, export)?;
+        let export = |key: &Key, found: Option<&_>| {
+            policy::check_object_permission(access, Operation::Export, key, found)
+        };
+        let (key, may_export) = self.get_and_inspect_key(access, handle, export)?;
         attacks::check_extractable(&key)?;
         may_export?;
-        attacks::may_wrap(self.allowed(), wrapping, intermediate_bits, &key)?;
+        attacks::check_wrap_allowed(self.relaxed_rules(), wrapping, intermediate_bits, &key)?;
         Ok(key)
     }
 }

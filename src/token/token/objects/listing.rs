@@ -20,13 +20,13 @@ use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::{AttributeResults, ObjectPage};
 
 /// Below this many uncached records, each is loaded individually instead of in a batch.
-const MIN_BATCH_LOAD: usize = 32;
+const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;
 
 impl Token {
     /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
     /// The page covers at most `limit` objects whose ids are greater than `after`. Nothing is cached. A damaged object
     /// is logged and skipped.
-    pub fn list(
+    pub fn list_objects(
         &self,
         access: Access<'_>,
         template: &Template,
@@ -34,11 +34,11 @@ impl Token {
         (after, limit): (Id, usize),
     ) -> Result<ObjectPage> {
         let (sharing_attributes, plain) = sharing::split_sharing_attributes(template.clone());
-        let store = self.refreshed_store()?;
+        let store = self.refresh_and_get_store()?;
         let mut page = ObjectPage::default();
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let version = store.data_version()?;
-            let mut ids = self.candidates(&store, access, &plain)?;
+            let mut ids = self.find_candidate_ids(&store, access, &plain)?;
             if after != Id::NONE || ids.len() > limit {
                 ids.retain(|id| *id > after);
                 // Sort only the ids on this page. A token with a million keys has about sixty pages, and sorting all
@@ -52,7 +52,13 @@ impl Token {
             page = ObjectPage { remaining: ids.len().saturating_sub(limit), ..ObjectPage::default() };
             ids.truncate(limit);
             (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
-            self.list_once(&store, access, (&plain, &sharing_attributes), kinds, (ids, &mut page.rows))?;
+            self.read_attribute_rows(
+                &store,
+                access,
+                (&plain, &sharing_attributes),
+                kinds,
+                (ids, &mut page.rows),
+            )?;
             // Retry if the file changed. Otherwise a search by label could find nothing while a concurrent rotation
             // moves that label to another key.
             if template.is_empty() || version == store.data_version()? {
@@ -62,7 +68,7 @@ impl Token {
         Ok(page)
     }
 
-    fn list_once(
+    fn read_attribute_rows(
         &self,
         store: &Store,
         access: Access<'_>,
@@ -75,7 +81,7 @@ impl Token {
             if let Some(name) = names.borrow().get(&id) {
                 return Ok(String::clone(name));
             }
-            let name = self.name_of(id)?;
+            let name = self.user_name_by_id(id)?;
             names.borrow_mut().insert(id, name.clone());
             Ok(name)
         };
@@ -85,13 +91,15 @@ impl Token {
             kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
         store.load_many(RecordKind::Object, ids, &mut |_, row| {
             let Some((row, _)) = skip_if_tampered(row)? else { return Ok(()) };
-            let Some(opened) = skip_if_tampered(self.open_row(store, access.login, &row, load_trust))? else {
+            let Some(opened) = skip_if_tampered(self.decrypt_row(store, access.login, &row, load_trust))?
+            else {
                 return Ok(());
             };
             let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
             let user_lookup = UserLookup { grantees: &grantees, name: &name };
-            let read =
-                |kind| self.attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &user_lookup);
+            let read = |kind| {
+                self.read_attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &user_lookup)
+            };
             let same = |(kind, wanted): &(AttributeType, Value)| {
                 read(*kind).is_ok_and(|value| value.has_same_value(wanted))
             };
@@ -106,18 +114,18 @@ impl Token {
 
     /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
     /// visible to the caller.
-    pub(super) fn open_all(
+    pub(super) fn decrypt_records(
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,
         ids: Vec<Id>,
         on_record: &mut dyn FnMut(Id, Option<&CachedRecord>) -> Result<()>,
     ) -> Result<()> {
-        let before = (self.index.read().version, self.generation());
+        let before = (self.index.read().version, self.key_cache_generation());
         let mut uncached = Vec::new();
         for id in ids {
             // Release the lock before calling `on_record`, which may need it.
-            let cached_record = self.index.read().opened(id).cloned();
+            let cached_record = self.index.read().cached_record(id).cloned();
             match cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login)) {
                 Some(cached_record) => on_record(id, Some(&cached_record))?,
                 None => {
@@ -126,13 +134,14 @@ impl Token {
                 }
             }
         }
-        if uncached.len() < MIN_BATCH_LOAD {
-            let open = |id| on_record(id, skip_if_tampered(self.open_cached(store, login, id))?.as_ref());
+        if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
+            let open =
+                |id| on_record(id, skip_if_tampered(self.open_cached_record(store, login, id))?.as_ref());
             return uncached.into_iter().try_for_each(open);
         }
         store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
             let Some((stored, row)) = skip_if_tampered(stored)? else { return on_record(id, None) };
-            let Some(opened) = skip_if_tampered(self.open_row(store, login, &stored, true))? else {
+            let Some(opened) = skip_if_tampered(self.decrypt_row(store, login, &stored, true))? else {
                 return on_record(id, None);
             };
             let has_own_data_key = stored
@@ -142,8 +151,8 @@ impl Token {
             let cached = CachedRecord { opened, row, has_own_data_key };
             on_record(id, Some(&cached))?;
             let mut index = self.index.write();
-            // As in `open_cached`, do not cache a result that may be stale.
-            if (index.version, self.generation()) == before {
+            // As in `open_cached_record`, do not cache a result that may be stale.
+            if (index.version, self.key_cache_generation()) == before {
                 index.cache_if_not_full(id, cached);
             }
             Ok(())
@@ -152,7 +161,7 @@ impl Token {
 
     /// Like `open_record`, for a record already loaded with its keys and terms. CKA_TRUSTED is only accurate if
     /// `load_trust` is set.
-    fn open_row(
+    fn decrypt_row(
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,

@@ -37,7 +37,7 @@ use strongroom_model::object::{Object, Template, Value, template};
 use strongroom_model::token::Handle;
 
 /// Formats the attribute names in a template for the audit log.
-fn attribute_names(template: &Template) -> String {
+fn format_attribute_names(template: &Template) -> String {
     let name = |kind| attribute::name(kind).map_or_else(|| format!("{kind:#x}"), str::to_owned);
     template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
 }
@@ -51,7 +51,7 @@ impl Token {
         objects: Vec<Object>,
         note: &dyn Fn() -> PendingAuditEntry,
     ) -> Result<Vec<Handle>> {
-        objects.iter().try_for_each(|object| attacks::check_new_object(self.allowed(), object))?;
+        objects.iter().try_for_each(|object| attacks::check_new_object(self.relaxed_rules(), object))?;
         self.index.write().reserve(objects.len())?;
         let mut new_objects = Vec::new();
         for mut object in objects {
@@ -67,15 +67,15 @@ impl Token {
         if new_objects.iter().any(|(_, object, _)| object.is_token()) {
             let store = self.store()?;
             self.index.write().init_handle_key(&store);
-            if idempotency::was_sent_elsewhere() {
-                self.wait_for(&new_objects, |store, (id, object, _)| {
+            if idempotency::was_sent_to_another_host() {
+                self.wait_until_replicated(&new_objects, |store, (id, object, _)| {
                     Ok(!object.is_token() || store.contains(*id)?)
                 })?;
             }
             self.write(&store, WriteDurability::ForSession(access.session), |change| {
                 let (kind, epoch, author) = (RecordKind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-                idempotency::finalize_ids(change, &mut new_objects)?;
+                idempotency::finalize_record_ids(change, &mut new_objects)?;
                 let stored = new_objects.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
@@ -98,7 +98,7 @@ impl Token {
                         let owner = Id::NONE;
                         let header =
                             RecordHeader { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };
-                        sharing::write(change, login, header, object, sharing_changes)
+                        sharing::write_object(change, login, header, object, sharing_changes)
                     },
                 )
             })?;
@@ -110,12 +110,12 @@ impl Token {
             let mut index = self.index.write();
             let handles = new_objects.into_iter().map(|(id, object, _)| {
                 if object.is_token() {
-                    index.handle(id)
+                    index.get_or_assign_handle(id)
                 } else {
                     index.add_session_object(
                         access.session,
                         Arc::new(Key::new(object)),
-                        idempotency::next_handle(),
+                        idempotency::derive_next_handle(),
                     )
                 }
             });
@@ -126,13 +126,13 @@ impl Token {
     }
 
     /// A fast path of [`Token::insert_all`] for one session object. Some programs create one per message.
-    pub fn insert_in_memory(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
-        attacks::check_new_object(self.allowed(), &object)?;
+    pub fn insert_session_object(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
+        attacks::check_new_object(self.relaxed_rules(), &object)?;
         self.assign_new_id(access, &mut object)?;
         let key = Arc::new(Key::new(object));
         let mut index = self.index.write();
         index.reserve(1)?;
-        Ok(index.add_session_object(access.session, key, idempotency::next_handle()))
+        Ok(index.add_session_object(access.session, key, idempotency::derive_next_handle()))
     }
 
     /// Returns whether an earlier attempt with the same idempotency key already created these records, and its response
@@ -153,9 +153,9 @@ impl Token {
         policy::may_create(access, object)?;
         let sharing_changes = self.take_initial_sharing(access, object)?;
         let id = match (object.is_token(), access.login) {
-            (false, _) => Id::in_memory()?,
+            (false, _) => Id::generate_for_memory_object()?,
             (true, login) => {
-                let derived_id = login.and_then(|login| idempotency::next_id(login.user));
+                let derived_id = login.and_then(|login| idempotency::derive_next_record_id(login.user));
                 derived_id.map_or_else(Id::random_clustered, Ok)?
             }
         };
@@ -178,7 +178,7 @@ impl Token {
         if !(object.is_token() && object.is_private()) {
             return Err(Error::TemplateInconsistent);
         }
-        self.holder_changes(&vec![(CKA_STRONGROOM_SHARED_WITH, names)])
+        self.parse_sharing_changes(&vec![(CKA_STRONGROOM_SHARED_WITH, names)])
     }
 
     /// Returns one result per attribute, in the order of `kinds`.
@@ -189,7 +189,7 @@ impl Token {
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
         let (found, key) = self.resolve(access, handle)?;
-        Ok(kinds.iter().map(|kind| self.attribute(access, (found.as_ref(), &key), *kind)).collect())
+        Ok(kinds.iter().map(|kind| self.read_attribute(access, (found.as_ref(), &key), *kind)).collect())
     }
 
     /// Implements `C_CopyObject`. Returns the copy to store, and the audit entry to record for it.
@@ -201,8 +201,11 @@ impl Token {
     ) -> Result<(Object, PendingAuditEntry)> {
         // If the source is itself a session copy of a token key, first apply the original key's current restrictions.
         // Otherwise copying again would bypass them.
-        let original =
-            self.index.read().original(handle).filter(|(_, as_created)| as_created.key_type().is_some());
+        let original = self
+            .index
+            .read()
+            .original_of_copy(handle)
+            .filter(|(_, as_created)| as_created.key_type().is_some());
         if let Some((original, as_created)) = original {
             self.sync_copy_with_original(access, (original, &as_created), handle).map_err(
                 |error| match error {
@@ -212,12 +215,14 @@ impl Token {
                 },
             )?;
         }
-        let (_, key) = self.resolve_for(access, Operation::Copy, handle)?;
+        let (_, key) = self.resolve_and_authorize(access, Operation::Copy, handle)?;
         let note = PendingAuditEntry::of(Event::Copy).detail("from", key.id());
-        let note =
-            changes::with_attribute_values(note.detail("attributes", attribute_names(&changes)), &changes);
+        let note = changes::with_attribute_values(
+            note.detail("attributes", format_attribute_names(&changes)),
+            &changes,
+        );
         let copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
-        attacks::check_attribute_change(self.allowed(), key.object(), &copy)?;
+        attacks::check_attribute_change(self.relaxed_rules(), key.object(), &copy)?;
         Ok((copy, note))
     }
 
@@ -235,7 +240,7 @@ impl Token {
                 if !key.object().flag(CKA_DESTROYABLE) {
                     return Err(Error::ActionProhibited);
                 }
-                policy::may(access, Operation::Destroy, &key, found.as_ref())?;
+                policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
                 records.extend(found.map(|found| found.header));
             }
             let destroyed = if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) };

@@ -20,7 +20,7 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
 pub const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
-fn built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {
+fn create_built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {
     let false_attributes = [CKA_PRIVATE, CKA_MODIFIABLE, CKA_COPYABLE, CKA_DESTROYABLE];
     let mut attributes = vec![
         (CKA_CLASS, Value::Ulong(class)),
@@ -45,11 +45,11 @@ impl Token {
     /// on this, and does not search again after login. A private key that has no public key object, as Java creates,
     /// violates the profile.
     pub fn meets_public_certificates_profile(&self) -> Result<bool> {
-        let store = self.refreshed_store()?;
-        let certificates = self.ids_of_certificates(&store)?;
+        let store = self.refresh_and_get_store()?;
+        let certificates = self.list_certificate_key_ids(&store)?;
         // List the users only if there are certificates: this function runs for every search that matches the profile
         // object, and a token may have thousands of users.
-        let owners = if certificates.is_empty() { Vec::new() } else { owners(&store)? };
+        let owners = if certificates.is_empty() { Vec::new() } else { list_possible_owners(&store)? };
         for id in certificates {
             let seen = !find_by_class(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
                 || !find_by_class(&store, &[Id::NONE], CKO_PRIVATE_KEY, Some(&id))?.is_empty();
@@ -61,11 +61,11 @@ impl Token {
     }
 
     /// Returns the private keys of all users that have no public certificate with the same CKA_ID.
-    pub fn keys_without_certificate(&self) -> Result<Vec<Id>> {
-        let store = self.refreshed_store()?;
-        let owners = owners(&store)?;
+    pub fn find_keys_without_certificate(&self) -> Result<Vec<Id>> {
+        let store = self.refresh_and_get_store()?;
+        let owners = list_possible_owners(&store)?;
         let mut keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, None)?;
-        for id in self.ids_of_certificates(&store)? {
+        for id in self.list_certificate_key_ids(&store)? {
             let certified_keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?;
             keys.retain(|key| !certified_keys.contains(key));
         }
@@ -73,7 +73,7 @@ impl Token {
     }
 
     /// Returns the `CKA_ID` of each public certificate that has one.
-    fn ids_of_certificates(&self, store: &Store) -> Result<Vec<Value>> {
+    fn list_certificate_key_ids(&self, store: &Store) -> Result<Vec<Value>> {
         let mut ids = Vec::new();
         for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
             let opened = match self.open_record(store, None, certificate) {
@@ -89,7 +89,7 @@ impl Token {
 }
 
 /// Returns every possible object owner: `Id::NONE` for public objects, and each user.
-fn owners(store: &Store) -> Result<Vec<Id>> {
+fn list_possible_owners(store: &Store) -> Result<Vec<Id>> {
     let users = store.list(RecordKind::User)?;
     Ok([Id::NONE].into_iter().chain(users.iter().map(|header| header.id)).collect())
 }
@@ -98,25 +98,25 @@ fn owners(store: &Store) -> Result<Vec<Id>> {
 fn find_by_class(store: &Store, owners: &[Id], class: u64, id: Option<&Value>) -> Result<Vec<Id>> {
     let mut template = vec![(CKA_CLASS, Value::Ulong(class))];
     template.extend(id.map(|id| (CKA_ID, id.clone())));
-    store.find_ids(RecordKind::Object, owners, &search::query(&template))
+    store.find_ids(RecordKind::Object, owners, &search::search_terms_for_template(&template))
 }
 
 /// Returns the built-in objects: one per profile, and the validation object if there is one.
-pub fn objects() -> impl Iterator<Item = Object> {
+pub fn create_built_in_objects() -> impl Iterator<Item = Object> {
     let profiles = PROFILES.iter().map(|(profile, label)| {
-        built_in_object(
+        create_built_in_object(
             CKO_PROFILE,
             format!("profile-{profile}"),
             label,
             vec![(CKA_PROFILE_ID, Value::Ulong(*profile))],
         )
     });
-    profiles.chain(validation())
+    profiles.chain(create_validation_object())
 }
 
 /// Returns the `CKO_VALIDATION` object of a FIPS build. The object only defines the validation flag; it names no
 /// validation authority or certificate.
-fn validation() -> Option<Object> {
+fn create_validation_object() -> Option<Object> {
     let version = strongroom_crypto::fips_module_version()?;
     let text = |text: &str| Value::Bytes(text.as_bytes().to_vec());
     let extra = vec![
@@ -132,5 +132,5 @@ fn validation() -> Option<Object> {
         (CKA_VALIDATION_VENDOR_URI, text("")),
         (CKA_VALIDATION_PROFILE, text("approved services of this module; no certificate covers this build")),
     ];
-    Some(built_in_object(CKO_VALIDATION, "validation".into(), "FIPS module", extra))
+    Some(create_built_in_object(CKO_VALIDATION, "validation".into(), "FIPS module", extra))
 }

@@ -9,7 +9,7 @@
 //! The record's body is the id of the key's first version, followed by [`Restrictions::encode`].
 //!
 //! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
-//! build overrides the record: see [`reconciled_term`].
+//! build overrides the record: see [`reconciled_marker_term`].
 
 use crate::store::{
     BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
@@ -38,7 +38,7 @@ const SHARED_ID_PREFIX_LENGTH: usize = 12;
 
 /// Computes the four-byte id suffix that identifies a restrictions record. The chance that an ordinary id has this
 /// suffix is one in four billion.
-fn id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
+fn compute_id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
     let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
     words
         .fold(0x5352_4553_u32, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b1).rotate_left(13))
@@ -46,10 +46,10 @@ fn id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
 }
 
 /// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
-fn record_id(series: Id) -> Id {
+fn restrictions_record_id(series: Id) -> Id {
     let mut id = series;
     if let Some(start) = series.0.first_chunk() {
-        id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&id_suffix(*start));
+        id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&compute_id_suffix(*start));
     }
     id
 }
@@ -57,36 +57,39 @@ fn record_id(series: Id) -> Id {
 /// Returns the index term that marks a key as restored from a backup, in each grantee's scope. The version may have
 /// been retired, and so renamed, after the backup, and its restored record does not show this. Every search therefore
 /// examines keys with this mark. The owner's next change to the key removes the mark.
-pub fn restored_term() -> IndexTerm {
+pub fn restored_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
 /// Returns the index term that marks a key as reconciled: the restrictions record already accounts for every
 /// restriction in the key's attributes, and so is authoritative. Each write replaces a key's index terms, so the mark
 /// disappears when an older Strongroom version changes the key.
-pub fn reconciled_term() -> IndexTerm {
+pub fn reconciled_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
 
-/// Returns whether a key that is about to be written should get [`reconciled_term`]. A key with no restrictions in its
+/// Returns whether a key that is about to be written should get [`reconciled_marker_term`]. A key with no restrictions in its
 /// attributes does not need it.
 pub fn is_reconciled(change: &WriteTransaction<'_>, header: &RecordHeader, object: &Object) -> Result<bool> {
-    let Some(series) = has_liftable_restriction(object).then(|| series(object, header.id)).flatten() else {
+    let Some(series) =
+        has_liftable_restriction(object).then(|| first_version_id(object, header.id)).flatten()
+    else {
         return Ok(false);
     };
-    let entry = RestrictionsRecord::load(change, record_id(series))?;
-    let is_stricter = entry.is_some_and(|(_, entry)| entry.restrictions.is_exceeded_by(object, header.id.0));
-    Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_term())?)
+    let entry = RestrictionsRecord::load(change, restrictions_record_id(series))?;
+    let is_stricter =
+        entry.is_some_and(|(_, entry)| entry.restrictions.has_stricter_attribute(object, header.id.0));
+    Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_marker_term())?)
 }
 
 /// Returns whether `id` is that of a restrictions record.
 pub fn is_restrictions_record(id: Id) -> bool {
-    id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == id_suffix(*start))
+    id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
 }
 
 /// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
 /// token file.
-fn series(object: &Object, id: Id) -> Option<Id> {
+fn first_version_id(object: &Object, id: Id) -> Option<Id> {
     version::is_versioned(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 
@@ -101,7 +104,7 @@ impl RestrictionsRecord {
     fn decode(id: Id, body: &[u8]) -> Result<RestrictionsRecord> {
         let split = body.split_first_chunk();
         let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode(rest)?)));
-        let read = read.filter(|(series, _)| record_id(*series) == id);
+        let read = read.filter(|(series, _)| restrictions_record_id(*series) == id);
         let (series, restrictions) = read.ok_or_else(|| {
             Error::DeviceError.because(format_args!(
                 "restrictions record {id} was written by a newer Strongroom version, or is damaged"
@@ -110,19 +113,19 @@ impl RestrictionsRecord {
         Ok(RestrictionsRecord { series, restrictions })
     }
 
-    fn open(records: &impl ReadRecords, record: &Record) -> Result<RestrictionsRecord> {
+    fn decrypt(records: &impl ReadRecords, record: &Record) -> Result<RestrictionsRecord> {
         let key = records.derived_secret(KEY_DERIVATION_LABEL);
         RestrictionsRecord::decode(record.header.id, &records.decrypt_body(record, BodyKey::Data(&key))?)
     }
 
     fn load(records: &impl ReadRecords, id: Id) -> Result<Option<(RecordHeader, RestrictionsRecord)>> {
         let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
-        let entry = RestrictionsRecord::open(records, &record)?;
+        let entry = RestrictionsRecord::decrypt(records, &record)?;
         Ok(Some((record.header, entry)))
     }
 
     fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
-        let (kind, id, author) = (RecordKind::Object, record_id(self.series), change.token_id());
+        let (kind, id, author) = (RecordKind::Object, restrictions_record_id(self.series), change.token_id());
         let new =
             RecordHeader { kind, id, version: 1, epoch: 1, author, owner: RESTRICTIONS_OWNER, flags: 0 };
         let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
@@ -137,7 +140,7 @@ pub fn update_for_object(
     (object, id): (&Object, Id),
     update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
-    series(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
+    first_version_id(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
 }
 
 /// Changes the restrictions of the key whose first version has this id.
@@ -146,7 +149,7 @@ pub fn update(
     series: Id,
     update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
-    let (before, mut entry) = match RestrictionsRecord::load(change, record_id(series))? {
+    let (before, mut entry) = match RestrictionsRecord::load(change, restrictions_record_id(series))? {
         Some((header, entry)) => (Some(header), entry),
         None => (None, RestrictionsRecord { series, restrictions: Restrictions::default() }),
     };
@@ -165,10 +168,9 @@ pub fn without_revoked_users(
     (object, id): (&Object, Id),
     users: BTreeSet<Id>,
 ) -> Result<BTreeSet<Id>> {
-    let restrictions = match series(object, id) {
-        Some(series) => {
-            RestrictionsRecord::load(change, record_id(series))?.map(|(_, entry)| entry.restrictions)
-        }
+    let restrictions = match first_version_id(object, id) {
+        Some(series) => RestrictionsRecord::load(change, restrictions_record_id(series))?
+            .map(|(_, entry)| entry.restrictions),
         None => None,
     };
     let is_revoked =
@@ -180,7 +182,7 @@ pub fn without_revoked_users(
 /// host or a backup. Returns whether the local record changed.
 pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
     let id = other.record.header.id;
-    let incoming = RestrictionsRecord::open(change, &other.record)?;
+    let incoming = RestrictionsRecord::decrypt(change, &other.record)?;
     let Some((header, local)) = RestrictionsRecord::load(change, id)? else {
         change.apply_remote(other)?;
         return Ok(true);
@@ -197,29 +199,35 @@ pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<boo
 /// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
 /// first version.
 pub fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
-    Ok(RestrictionsRecord::load(records, record_id(series))?
+    Ok(RestrictionsRecord::load(records, restrictions_record_id(series))?
         .and_then(|(_, entry)| entry.restrictions.active_version_id())
         .map(Id))
 }
 
 /// The ids of the first versions of all keys that have restrictions.
-pub fn recorded_series(records: &impl ReadRecords) -> Result<Vec<Id>> {
-    rows(records)?.iter().map(|row| Ok(RestrictionsRecord::open(records, &row.record)?.series)).collect()
+pub fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    load_restrictions_rows(records)?
+        .iter()
+        .map(|row| Ok(RestrictionsRecord::decrypt(records, &row.record)?.series))
+        .collect()
 }
 
 /// Returns all restrictions records in the file.
-pub fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
+pub fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
-    let rows = headers.into_iter().map(|header| records.full_record(header.id));
-    rows.filter_map(Result::transpose).collect()
+    let load_restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
+    load_restrictions_rows.filter_map(Result::transpose).collect()
 }
 
 /// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's
 /// restrictions.
-pub fn by_series(records: &impl ReadRecords, rows: &[RecordRow]) -> Result<BTreeMap<Id, Restrictions>> {
+pub fn decrypt_restrictions_by_key(
+    records: &impl ReadRecords,
+    rows: &[RecordRow],
+) -> Result<BTreeMap<Id, Restrictions>> {
     rows.iter()
         .map(|row| {
-            RestrictionsRecord::open(records, &row.record).map(|entry| (entry.series, entry.restrictions))
+            RestrictionsRecord::decrypt(records, &row.record).map(|entry| (entry.series, entry.restrictions))
         })
         .collect()
 }
@@ -231,7 +239,7 @@ pub fn merge_for_keys<'a>(
     keys: impl Iterator<Item = &'a RecordRow> + Clone,
 ) -> Result<()> {
     for other in others {
-        let first = RestrictionsRecord::open(change, &other.record)?.series;
+        let first = RestrictionsRecord::decrypt(change, &other.record)?.series;
         if keys.clone().any(|key| is_version_of(change, key, first)) {
             merge(change, other)?;
         }
@@ -265,25 +273,25 @@ impl Token {
             return Ok(Arc::clone(unchanged));
         }
         let (before, all): (_, Arc<HashSet<Id>>) = (
-            self.generation(),
+            self.key_cache_generation(),
             Arc::new(store.find_ids(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?.into_iter().collect()),
         );
         let mut index = self.index.write();
-        if self.generation() == before {
+        if self.key_cache_generation() == before {
             index.restriction_ids = Some(Arc::clone(&all));
         }
         Ok(all)
     }
 
     /// Returns a key's restrictions, if it has any.
-    pub(super) fn restrictions(
+    pub(super) fn load_key_restrictions(
         &self,
         store: &Store,
         object: &Object,
         id: Id,
     ) -> Result<Option<Restrictions>> {
-        let Some(series) = series(object, id) else { return Ok(None) };
-        let id = record_id(series);
+        let Some(series) = first_version_id(object, id) else { return Ok(None) };
+        let id = restrictions_record_id(series);
         if !self.restriction_record_ids(store)?.contains(&id) {
             return Ok(None);
         }
@@ -297,13 +305,17 @@ impl Token {
         login: Option<&Arc<Login>>,
         (header, mut object): (&RecordHeader, Object),
     ) -> Result<Option<Object>> {
-        let Some(entry) = self.restrictions(store, &object, header.id)? else { return Ok(Some(object)) };
+        let Some(entry) = self.load_key_restrictions(store, &object, header.id)? else {
+            return Ok(Some(object));
+        };
         let is_shared = |login: &&Arc<Login>| header.owner != Id::NONE && header.owner != login.user;
         if login.filter(is_shared).is_some_and(|login| entry.is_share_revoked(login.user.0, header.id.0)) {
             return Ok(None);
         }
         let id = header.id;
-        if entry.is_exceeded_by(&object, id.0) && !store.has_term(id, header.owner, &reconciled_term())? {
+        if entry.has_stricter_attribute(&object, id.0)
+            && !store.has_term(id, header.owner, &reconciled_marker_term())?
+        {
             entry.apply_keeping_stricter(&mut object, id.0);
         } else {
             entry.apply(&mut object, id.0);
@@ -312,13 +324,15 @@ impl Token {
     }
 
     /// Filters out the grantees whose access to the key was revoked.
-    pub(in crate::token) fn current_grantees(
+    pub(in crate::token) fn filter_unrevoked_grantees(
         &self,
         object: &Object,
         id: Id,
         grantees: Vec<Id>,
     ) -> Result<Vec<Id>> {
-        let Some(entry) = self.restrictions(&*self.store()?, object, id)? else { return Ok(grantees) };
+        let Some(entry) = self.load_key_restrictions(&*self.store()?, object, id)? else {
+            return Ok(grantees);
+        };
         Ok(grantees.into_iter().filter(|grantee| !entry.is_share_revoked(grantee.0, id.0)).collect())
     }
 }
@@ -332,11 +346,11 @@ mod tests {
         for _ in 0..100 {
             let key = Id::random().unwrap();
             assert!(
-                is_restrictions_record(record_id(key))
+                is_restrictions_record(restrictions_record_id(key))
                     && !is_restrictions_record(key)
-                    && record_id(key) != key
+                    && restrictions_record_id(key) != key
             );
-            assert_eq!(record_id(key), record_id(key));
+            assert_eq!(restrictions_record_id(key), restrictions_record_id(key));
         }
     }
 }

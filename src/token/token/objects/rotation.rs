@@ -11,7 +11,7 @@ mod pending;
 pub(in crate::token) mod undecrypted;
 mod without_active;
 
-use crate::audit::{Event, PendingAuditEntry, time};
+use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::objects::restrictions;
 use crate::token::objects::sharing::{self, SharingChange};
@@ -56,7 +56,7 @@ struct ObjectRotation {
 
 /// Returns the UTC date `days` days from now, as YYYYMMDD.
 pub(super) fn utc_date(days: u64) -> [u8; 8] {
-    let timestamp = time(SystemTime::now() + Duration::from_secs(days * 86_400));
+    let timestamp = format_audit_timestamp(SystemTime::now() + Duration::from_secs(days * 86_400));
     let mut day = *b"00000000";
     day.iter_mut().zip(timestamp.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
     day
@@ -64,7 +64,7 @@ pub(super) fn utc_date(days: u64) -> [u8; 8] {
 
 /// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
 pub(in crate::token) fn creation_timestamp() -> Value {
-    Value::Bytes(time(SystemTime::now()).into_bytes())
+    Value::Bytes(format_audit_timestamp(SystemTime::now()).into_bytes())
 }
 
 /// Separates CKA_STRONGROOM_SUSPENDED from the other changes. Fails with `TemplateInconsistent` if it occurs twice.
@@ -129,12 +129,12 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
     let mechanism =
         generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
-    let mut template = version::next_template(old, utc_date(0))?;
+    let mut template = version::next_version_template(old, utc_date(0))?;
     template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
     template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
     let builder = new_builder(template, login)?;
     let secret = generate(Params::None, builder.attributes())?;
-    let material = import::secret(old.key_type().unwrap_or_default(), secret)?;
+    let material = import::build_secret_key_attributes(old.key_type().unwrap_or_default(), secret)?;
     let mut new = build_generated_object(builder, material.into(), mechanism)?;
     let mut id = [0; 20];
     random::fill(&mut id)?;
@@ -153,10 +153,10 @@ fn generate_next_key_pair(
     let mechanism = generation_mechanism(allowed, key_type, |row| row.generate_pair.is_some())?;
     let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
     let mut template = match public {
-        Some(public) => version::next_template(public, utc_date(0))?,
+        Some(public) => version::next_version_template(public, utc_date(0))?,
         None => {
             let key = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
-            [key, version::public_template(private)].concat()
+            [key, version::public_key_template(private)].concat()
         }
     };
     if weakness::find_weakness(private).is_some() {
@@ -165,7 +165,7 @@ fn generate_next_key_pair(
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
     }
     let public_builder = new_builder(template, login)?;
-    let private_builder = new_builder(version::next_template(private, utc_date(0))?, login)?;
+    let private_builder = new_builder(version::next_version_template(private, utc_date(0))?, login)?;
     let (public_material, private_material) =
         generate(Params::None, public_builder.attributes(), private_builder.attributes())?;
     let mut new_public = build_generated_object(public_builder, public_material, mechanism)?;
@@ -225,7 +225,7 @@ impl Token {
         handle: Handle,
         activation: Activation,
     ) -> Result<RotatedKey> {
-        let (found, key) = self.resolve_for(access, Operation::Rotate, handle)?;
+        let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let found = found.ok_or(Error::ActionProhibited)?;
         if version::is_retired(key.object()) {
@@ -238,7 +238,7 @@ impl Token {
                 }
             };
         }
-        let family = self.own_family(access, key.object())?;
+        let family = self.find_own_key_versions(access, key.object())?;
         let is_later =
             |other: &&DecryptedObject| version::number(other.key.object()) > version::number(key.object());
         let is_pending =
@@ -250,11 +250,11 @@ impl Token {
                 let reason = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
                 return Err(Error::ActionProhibited.because(reason));
             }
-            (Activation::Pending, Some(next)) => return self.rotation_result(access, next),
+            (Activation::Pending, Some(next)) => return self.build_rotation_result(access, next),
             (Activation::Pending, None) => {}
             (Activation::Immediate { .. }, _) => {
                 attacks::check_attribute_change(
-                    self.allowed(),
+                    self.relaxed_rules(),
                     key.object(),
                     &version::retire(key.object()),
                 )?;
@@ -263,15 +263,15 @@ impl Token {
         let old_id = found.header.id;
         // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
         let highest_recorded = self
-            .restrictions(&*self.store()?, key.object(), old_id)?
-            .map_or(1, |key_restrictions| key_restrictions.highest_number());
+            .load_key_restrictions(&*self.store()?, key.object(), old_id)?
+            .map_or(1, |key_restrictions| key_restrictions.highest_version_number());
         let number = 1 + family
             .iter()
             .map(|other| version::number(other.key.object()))
             .fold(highest_recorded.max(1), u64::max);
         let (mut rotations, mut replaced) = self.generate_next_version(access, login, found, &key)?;
         if activation != Activation::Pending {
-            replaced.extend(self.certificates(access, &key)?);
+            replaced.extend(self.find_certificates(access, &key)?);
             // Also retire pending versions and versions in their grace period, because anyone who could use the current
             // version could use those too.
             let is_usable = |other: &DecryptedObject| {
@@ -295,7 +295,7 @@ impl Token {
                     if label.is_empty() {
                         // Java puts the label on the certificate and not on the key, so fall back to the certificate's
                         // label.
-                        let certificates = self.certificates(access, &key)?;
+                        let certificates = self.find_certificates(access, &key)?;
                         label = certificates
                             .first()
                             .map_or(label, |other| other.key.object().bytes(CKA_LABEL).to_vec());
@@ -303,13 +303,13 @@ impl Token {
                     rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
                 }
             }
-            attacks::check_new_object(self.allowed(), &rotation.new)?;
+            attacks::check_new_object(self.relaxed_rules(), &rotation.new)?;
         }
         let audit_entry =
             PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
         self.store_version(access, login, audit_entry, (&rotations, activation), &replaced)?;
         let mut index = self.index.write();
-        let mut handles = rotations.iter().map(|rotation| index.handle(rotation.id));
+        let mut handles = rotations.iter().map(|rotation| index.get_or_assign_handle(rotation.id));
         let key = handles.next().ok_or(Error::GeneralError)?;
         Ok(RotatedKey { key, public: handles.next(), version: number })
     }
@@ -359,14 +359,15 @@ impl Token {
     ) -> Result<(Vec<ObjectRotation>, Vec<DecryptedObject>)> {
         match key.class() {
             CKO_SECRET_KEY => {
-                let next = generate_next_secret_key(self.allowed(), key.object(), login)?;
+                let next = generate_next_secret_key(self.relaxed_rules(), key.object(), login)?;
                 Ok((vec![ObjectRotation::new(Some(found), next)?], Vec::new()))
             }
             CKO_PRIVATE_KEY => {
                 let mut public_keys = self.unretired_public_keys(access, key)?;
                 let first = if public_keys.is_empty() { None } else { Some(public_keys.remove(0)) };
                 let old = first.as_ref().map(|opened| opened.key.object());
-                let (public, private) = generate_next_key_pair(self.allowed(), (old, key.object()), login)?;
+                let (public, private) =
+                    generate_next_key_pair(self.relaxed_rules(), (old, key.object()), login)?;
                 Ok((
                     vec![ObjectRotation::new(Some(found), private)?, ObjectRotation::new(first, public)?],
                     public_keys,
@@ -425,7 +426,7 @@ pub(in crate::token) fn rewrite_object(
     sharing_changes: &[SharingChange],
 ) -> Result<()> {
     let header = RecordHeader { version: old.header.version + 1, ..old.header };
-    sharing::write(change, login, header, next, sharing_changes)
+    sharing::write_object(change, login, header, next, sharing_changes)
 }
 
 /// Returns the users that an object is shared with, excluding its owner.
@@ -473,6 +474,6 @@ impl ObjectRotation {
         }
         let (kind, id, author) = (RecordKind::Object, self.id, change.token_id());
         let header = RecordHeader { kind, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
-        sharing::write(change, login, header, &new, &[SharingChange::ShareWith(shared)])
+        sharing::write_object(change, login, header, &new, &[SharingChange::ShareWith(shared)])
     }
 }

@@ -38,7 +38,7 @@ pub struct SealedObject {
 }
 
 /// Derives the sealing key. `user` is the login for a private object, and `None` otherwise.
-fn sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
+fn derive_sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
     let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.wrapping_key[..], login.logouts));
     let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
     derive::hkdf_sha256(&store.derived_secret(b"session objects"), own, &purpose, 32)
@@ -69,7 +69,7 @@ impl Token {
             let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) else {
                 return Ok(None);
             };
-            let original = index.original(handle).filter(|(_, copy)| copy.key_type().is_some());
+            let original = index.original_of_copy(handle).filter(|(_, copy)| copy.key_type().is_some());
             original.unwrap_or_else(|| (CK_INVALID_HANDLE, Arc::clone(key)))
         };
         let is_private = key.is_private();
@@ -85,8 +85,11 @@ impl Token {
         let id = object.id_in_memory().ok_or(Error::GeneralError)?;
         let plain = Secret::from([&original.to_le_bytes()[..], &id, &object.encode()].concat());
         let user = access.login.filter(|_| is_private).map(|login| &**login);
-        let encrypted =
-            user_keys::wrap(&sealing_key(&*self.store()?, scope, user), &handle.to_le_bytes(), &plain)?;
+        let encrypted = user_keys::wrap(
+            &derive_sealing_key(&*self.store()?, scope, user),
+            &handle.to_le_bytes(),
+            &plain,
+        )?;
         Ok(Some(SealedObject { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
     }
 
@@ -112,7 +115,7 @@ impl Token {
                 key.object().get(kind).into_iter().for_each(|value| object.set(kind, value.clone()));
             }
         }
-        attacks::check_new_object(self.allowed(), &object)?;
+        attacks::check_new_object(self.relaxed_rules(), &object)?;
         policy::may_create(access, &object)?;
         let mut index = self.lock_handles_for_change();
         if let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) {
@@ -128,7 +131,7 @@ impl Token {
             index.remove(added);
             return Err(Error::ObjectHandleInvalid);
         }
-        index.link(original, handle);
+        index.link_copy_to_original(original, handle);
         Ok(())
     }
 
@@ -140,7 +143,8 @@ impl Token {
             (1, Some(login)) => Some(&**login),
             _ => return Err(Error::ObjectHandleInvalid),
         };
-        let opened = user_keys::unwrap(&sealing_key(&store, scope, user), &handle.to_le_bytes(), encrypted);
+        let opened =
+            user_keys::unwrap(&derive_sealing_key(&store, scope, user), &handle.to_le_bytes(), encrypted);
         opened.map_err(|_| Error::ObjectHandleInvalid)
     }
 }

@@ -45,7 +45,7 @@ pub(in crate::token) struct UserLookup<'a> {
 }
 
 /// The index term under which everything shared with a user is found, in that user's scope.
-pub fn shared_term() -> IndexTerm {
+pub fn shared_object_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
@@ -94,18 +94,19 @@ impl Token {
         to_change: fn(Id) -> SharingChange,
     ) -> Result<()> {
         let store = self.store()?;
-        let person = |name| {
-            self.person(&store, name).map_err(|error| match error {
+        let resolve_crypto_user_id = |name| {
+            self.resolve_crypto_user_id(&store, name).map_err(|error| match error {
                 Error::AttributeValueInvalid => Error::ArgumentsBad,
                 other => other,
             })
         };
         let names = names.iter().map(AsRef::as_ref);
-        let sharing_changes = names.map(|name| person(name).map(to_change)).collect::<Result<Vec<_>>>()?;
-        self.change(access, handle, &sharing_changes, Vec::new())
+        let sharing_changes =
+            names.map(|name| resolve_crypto_user_id(name).map(to_change)).collect::<Result<Vec<_>>>()?;
+        self.change_object(access, handle, &sharing_changes, Vec::new())
     }
 
-    fn person(&self, store: &Store, name: &str) -> Result<Id> {
+    fn resolve_crypto_user_id(&self, store: &Store, name: &str) -> Result<Id> {
         let user = store.user_named(name)?.filter(|user| user.role == Role::User);
         let unknown_user_error = || {
             Error::AttributeValueInvalid.because(format_args!("there is no crypto user (CU) named {name}"))
@@ -114,33 +115,40 @@ impl Token {
     }
 
     /// Parses owner and sharing attributes into changes. Fails with `AttributeValueInvalid` for an unknown user name.
-    pub(in crate::token) fn holder_changes(&self, attributes: &Template) -> Result<Vec<SharingChange>> {
+    pub(in crate::token) fn parse_sharing_changes(
+        &self,
+        attributes: &Template,
+    ) -> Result<Vec<SharingChange>> {
         let one = |(kind, value): &(AttributeType, Value)| {
             let text = std::str::from_utf8(value.bytes().unwrap_or_default());
             let text = text.map_err(|_| Error::AttributeValueInvalid)?;
             let store = self.store()?;
             if *kind == CKA_STRONGROOM_OWNER {
-                return self.person(&store, text).map(SharingChange::TransferTo);
+                return self.resolve_crypto_user_id(&store, text).map(SharingChange::TransferTo);
             }
             let names = text.split(['\n', '\0']).filter(|name| !name.is_empty());
-            names.map(|name| self.person(&store, name)).collect::<Result<_>>().map(SharingChange::ShareWith)
+            names
+                .map(|name| self.resolve_crypto_user_id(&store, name))
+                .collect::<Result<_>>()
+                .map(SharingChange::ShareWith)
         };
         attributes.iter().map(one).collect()
     }
 
     /// Reads one attribute, if the caller may: see `rules::read`.
-    pub(in crate::token) fn attribute(
+    pub(in crate::token) fn read_attribute(
         &self,
         access: Access<'_>,
         object: (Option<&DecryptedObject>, &Key),
         kind: AttributeType,
     ) -> Result<Value> {
-        let users = UserLookup { grantees: &|id| self.store()?.grantees(id), name: &|id| self.name_of(id) };
-        self.attribute_with_lookup(access, object, kind, &users)
+        let users =
+            UserLookup { grantees: &|id| self.store()?.grantees(id), name: &|id| self.user_name_by_id(id) };
+        self.read_attribute_with_lookup(access, object, kind, &users)
     }
 
     /// Like `attribute`, using `users` to look up grantees and names.
-    pub(in crate::token) fn attribute_with_lookup(
+    pub(in crate::token) fn read_attribute_with_lookup(
         &self,
         access: Access<'_>,
         (found, key): (Option<&DecryptedObject>, &Key),
@@ -167,11 +175,16 @@ impl Token {
                 Ok(Value::Bytes(owner.unwrap_or_default().into_bytes()))
             }
             (CKA_STRONGROOM_SHARED_WITH, Some(found)) if found.header.owner != Id::NONE => {
-                policy::may(Access { write: true, ..access }, Operation::Share, &found.key, Some(found))
-                    .map_err(|_| Error::AttributeSensitive)?;
+                policy::check_object_permission(
+                    Access { write: true, ..access },
+                    Operation::Share,
+                    &found.key,
+                    Some(found),
+                )
+                .map_err(|_| Error::AttributeSensitive)?;
                 let mut names = Vec::new();
                 let grantees = (users.grantees)(found.header.id)?;
-                for grantee in self.current_grantees(object, found.header.id, grantees)? {
+                for grantee in self.filter_unrevoked_grantees(object, found.header.id, grantees)? {
                     if grantee != found.header.owner {
                         names.push((users.name)(grantee)?);
                     }
@@ -180,14 +193,14 @@ impl Token {
                 Ok(Value::Bytes(names.join("\n").into_bytes()))
             }
             _ if rules::is_key_material(object, kind) => {
-                policy::may(access, Operation::Reveal, key, found).map(|()| value)
+                policy::check_object_permission(access, Operation::Reveal, key, found).map(|()| value)
             }
             _ => Ok(value),
         }
     }
 
     /// The name of a user; empty for [`Id::NONE`], and for a user who was deleted.
-    pub(in crate::token) fn name_of(&self, id: Id) -> Result<String> {
+    pub(in crate::token) fn user_name_by_id(&self, id: Id) -> Result<String> {
         if id == Id::NONE {
             return Ok(String::new());
         }
@@ -198,7 +211,7 @@ impl Token {
 /// Writes a revision of an object's record. A public object is readable by anyone who can open the token file. A
 /// private one is encrypted under a data key that is wrapped for its owner and each user it is shared with. A new
 /// object belongs to the logged-in user.
-pub fn write(
+pub fn write_object(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
     header: RecordHeader,
@@ -227,10 +240,12 @@ fn write_record(
     force_new_key: bool,
 ) -> Result<()> {
     check_login_valid(change, login)?;
-    let mut terms = search::terms(object);
-    terms.extend(restrictions::is_reconciled(change, &header, object)?.then(restrictions::reconciled_term));
+    let mut terms = search::index_terms_for_object(object);
+    terms.extend(
+        restrictions::is_reconciled(change, &header, object)?.then(restrictions::reconciled_marker_term),
+    );
     let id = header.id;
-    header.set_strictness(strictness(object));
+    header.set_strictness(compute_protection_level(object));
     if !object.is_private() {
         if let Some(SharingChange::TransferTo(owner)) = sharing_changes.last() {
             change.user(*owner)?.ok_or(Error::AttributeValueInvalid)?;
@@ -240,7 +255,7 @@ fn write_record(
     }
     let before: BTreeSet<Id> = change.grantees(id)?.into_iter().collect();
     let is_new = before.is_empty();
-    let (owner, mut wanted) = wanted(login, &header, &before, sharing_changes);
+    let (owner, mut wanted) = compute_owner_and_grantees(login, &header, &before, sharing_changes);
     // Skip the check for revoked users if the key is new and is not a later version of another key: such a key has no
     // restrictions yet.
     if !(is_new && object.bytes(CKA_STRONGROOM_SERIES).is_empty()) {
@@ -293,7 +308,7 @@ fn write_record(
         }
         if grantee != owner {
             change.add_terms(id, grantee, &terms)?;
-            change.add_terms(id, grantee, &[shared_term()])?;
+            change.add_terms(id, grantee, &[shared_object_term()])?;
         }
     }
     Ok(())
@@ -315,7 +330,7 @@ pub fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -> Resul
 
 /// Encodes an object's protection attributes as a number. They can only become stricter, so the number never decreases.
 /// If two hosts change an object concurrently, the stricter revision wins the conflict.
-fn strictness(object: &Object) -> u32 {
+fn compute_protection_level(object: &Object) -> u32 {
     let rules = [
         (CKA_SENSITIVE, true),
         (CKA_EXTRACTABLE, false),
@@ -337,11 +352,11 @@ pub fn is_retired(header: &RecordHeader) -> bool {
 
 /// Writes the next revision of a public object on behalf of an officer. In a cluster, the new revision replaces the
 /// current one even if its protection attributes are less strict.
-pub fn rewrite_public(change: &mut WriteTransaction<'_>, id: Id, object: &Object) -> Result<()> {
+pub fn rewrite_public_object(change: &mut WriteTransaction<'_>, id: Id, object: &Object) -> Result<()> {
     let before = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?.header;
     let mut header = RecordHeader { version: before.version + 1, ..before };
-    header.set_strictness(strictness(object));
-    change.put(header, BodyKey::Seal, &object.encode(), &search::terms(object))?;
+    header.set_strictness(compute_protection_level(object));
+    change.put(header, BodyKey::Seal, &object.encode(), &search::index_terms_for_object(object))?;
     match change.full_record(id)? {
         Some(row) if header.strictness() < before.strictness() => change.restore_record(&row),
         _ => Ok(()),
@@ -356,33 +371,35 @@ fn audit_access_change(
     object: Id,
     user: Id,
 ) -> Result<()> {
-    let person = change.user(user)?.map(|user| user.audit_principal());
+    let resolve_crypto_user_id = change.user(user)?.map(|user| user.audit_principal());
     let removed = || AuditPrincipal { id: user.to_string(), ..AuditPrincipal::default() };
-    change
-        .audit(Some(login), PendingAuditEntry::of(event).object(object).user(person.unwrap_or_else(removed)))
+    change.audit(
+        Some(login),
+        PendingAuditEntry::of(event).object(object).user(resolve_crypto_user_id.unwrap_or_else(removed)),
+    )
 }
 
 /// Returns the owner and the grantees after applying the changes.
-fn wanted(
+fn compute_owner_and_grantees(
     login: &Login,
     header: &RecordHeader,
     before: &BTreeSet<Id>,
     sharing_changes: &[SharingChange],
 ) -> (Id, BTreeSet<Id>) {
     let mut owner = if header.owner == Id::NONE { login.user } else { header.owner };
-    let mut wanted = before.clone();
+    let mut compute_owner_and_grantees = before.clone();
     for change in sharing_changes {
         match change {
-            SharingChange::Share(user) => drop(wanted.insert(*user)),
-            SharingChange::Unshare(user) => drop(wanted.remove(user)),
-            SharingChange::ShareWith(users) => wanted = users.iter().copied().collect(),
+            SharingChange::Share(user) => drop(compute_owner_and_grantees.insert(*user)),
+            SharingChange::Unshare(user) => drop(compute_owner_and_grantees.remove(user)),
+            SharingChange::ShareWith(users) => compute_owner_and_grantees = users.iter().copied().collect(),
             SharingChange::TransferTo(user) => {
-                wanted.remove(&owner);
+                compute_owner_and_grantees.remove(&owner);
                 owner = *user;
             }
         }
     }
-    (owner, wanted)
+    (owner, compute_owner_and_grantees)
 }
 
 /// Looks up the grantees' public keys. Fails with `AttributeValueInvalid` if a new grantee has been deleted in the

@@ -23,21 +23,21 @@ use strongroom_model::object::{Object, Value};
 
 /// Returns the blind-index term that records whether an officer trusts a key. It is stored in the scope of the key's
 /// owner.
-pub fn term(trusted: bool) -> IndexTerm {
+pub fn trust_index_term(trusted: bool) -> IndexTerm {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
 /// Returns whether this object's trust is stored as an index term.
-fn has_external_trust(header: &RecordHeader, object: &Object) -> bool {
+fn is_trust_stored_in_index(header: &RecordHeader, object: &Object) -> bool {
     header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
 }
 
 /// Sets CKA_TRUSTED according to the officer's decision. The callback `has` checks whether the key has a given index
 /// term in its owner's scope.
-fn apply_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<bool>) -> Result<Object> {
-    if has(&term(false))? {
+fn apply_trust_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<bool>) -> Result<Object> {
+    if has(&trust_index_term(false))? {
         object.set(CKA_TRUSTED, Value::Bool(false));
-    } else if attacks::is_confined_to_token(&object) && has(&term(true))? {
+    } else if attacks::is_confined_to_token(&object) && has(&trust_index_term(true))? {
         object.set(CKA_TRUSTED, Value::Bool(true));
     }
     Ok(object)
@@ -50,7 +50,7 @@ pub fn apply_trust_with(
     object: Object,
     has: impl Fn(&IndexTerm) -> Result<bool>,
 ) -> Result<Object> {
-    if has_external_trust(header, &object) { apply_decision(object, has) } else { Ok(object) }
+    if is_trust_stored_in_index(header, &object) { apply_trust_decision(object, has) } else { Ok(object) }
 }
 
 /// Applies the officer's trust decision, if any, to an object that was just read.
@@ -60,7 +60,7 @@ pub fn apply_trust(records: &impl ReadRecords, header: &RecordHeader, object: Ob
 
 /// Withdraws trust from an imported or restored object, whatever its record says. Otherwise, restoring an old record
 /// could undo an officer's later decision to stop trusting the key.
-pub fn distrust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
+pub fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
         let record = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?;
         let mut object = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
@@ -68,16 +68,16 @@ pub fn distrust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<
             return Ok(());
         }
         object.set(CKA_TRUSTED, Value::Bool(false));
-        return sharing::rewrite_public(change, id, &object);
+        return sharing::rewrite_public_object(change, id, &object);
     }
-    change.remove_term(id, owner, &term(true))?;
-    change.add_terms(id, owner, &[term(false)])
+    change.remove_term(id, owner, &trust_index_term(true))?;
+    change.add_terms(id, owner, &[trust_index_term(false)])
 }
 
 impl Token {
     /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
-    pub fn trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
+    pub fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let not_found = || {
             Error::ArgumentsBad
@@ -91,8 +91,8 @@ impl Token {
             if owner == Id::NONE || !change.has_term(id, owner, &class)? {
                 return Err(not_found());
             }
-            change.remove_term(id, owner, &term(!trusted))?;
-            change.add_terms(id, owner, &[term(trusted)])?;
+            change.remove_term(id, owner, &trust_index_term(!trusted))?;
+            change.add_terms(id, owner, &[trust_index_term(trusted)])?;
             change.bump_version(id)?;
             let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
             change.audit(Some(login), with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))

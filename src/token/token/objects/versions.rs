@@ -24,47 +24,56 @@ pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
 
 /// Returns whether `earlier` is an older version than `key` and is not yet retired. In that case `key` is still
 /// pending.
-fn is_pending_behind(key: &Object, earlier: &Object) -> bool {
+fn is_pending_successor_of(key: &Object, earlier: &Object) -> bool {
     !version::is_retired(earlier) && version::number(earlier) < version::number(key)
 }
 
 impl Token {
     /// Returns all existing versions of a key that the caller can see, oldest first.
-    pub(in crate::token) fn family(
+    pub(in crate::token) fn find_key_versions(
         &self,
         access: Access<'_>,
         object: &Object,
     ) -> Result<Vec<DecryptedObject>> {
         let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
-        let mut family: Vec<DecryptedObject> = Vec::new();
+        let mut find_key_versions: Vec<DecryptedObject> = Vec::new();
         // The first version of a key only gets CKA_STRONGROOM_SERIES when it is rotated. A first version restored from
         // a backup may lack that attribute, so search by CKA_UNIQUE_ID as well.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
                 let found = self.resolve(access, handle)?.0;
-                let known =
-                    |found: &DecryptedObject| family.iter().any(|one| one.header.id == found.header.id);
-                family.extend(found.filter(|found| !known(found)));
+                let known = |found: &DecryptedObject| {
+                    find_key_versions.iter().any(|one| one.header.id == found.header.id)
+                };
+                find_key_versions.extend(found.filter(|found| !known(found)));
             }
         }
-        family.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
-        Ok(family)
+        find_key_versions.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
+        Ok(find_key_versions)
     }
 
     /// The versions of a key that belong to the caller.
-    pub(super) fn own_family(&self, access: Access<'_>, object: &Object) -> Result<Vec<DecryptedObject>> {
-        let mut family = self.family(access, object)?;
-        family.retain(|one| policy::may(access, Operation::Rotate, &one.key, Some(one)).is_ok());
+    pub(super) fn find_own_key_versions(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut family = self.find_key_versions(access, object)?;
+        family.retain(|one| {
+            policy::check_object_permission(access, Operation::Rotate, &one.key, Some(one)).is_ok()
+        });
         Ok(family)
     }
 
     /// Returns handles to all existing versions of a key, oldest first.
-    pub fn versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+    pub fn key_version_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (found, known) = self.resolve(access, key)?;
         match found {
-            Some(_) => {
-                Ok(self.family(access, known.object())?.iter().map(|one| self.handle_of(one)).collect())
-            }
+            Some(_) => Ok(self
+                .find_key_versions(access, known.object())?
+                .iter()
+                .map(|one| self.handle_of(one))
+                .collect()),
             None => Ok(vec![key]),
         }
     }
@@ -78,13 +87,13 @@ impl Token {
         if !version::is_versioned(found.key.object()) || self.index.read().is_single_version(access.session) {
             return Ok(false);
         }
-        let family = self.own_family(access, found.key.object())?;
+        let family = self.find_own_key_versions(access, found.key.object())?;
         let active = family.iter().find(|one| !version::is_retired(one.key.object()));
         Ok(active.is_some_and(|one| one.header.id == found.header.id))
     }
 
     /// The other versions of a key that belong to the caller.
-    pub(super) fn other_versions(
+    pub(super) fn find_other_own_versions(
         &self,
         access: Access<'_>,
         found: &DecryptedObject,
@@ -92,7 +101,7 @@ impl Token {
         if !version::is_versioned(found.key.object()) {
             return Ok(Vec::new());
         }
-        let mut others = self.own_family(access, found.key.object())?;
+        let mut others = self.find_own_key_versions(access, found.key.object())?;
         others.retain(|one| one.header.id != found.header.id);
         Ok(others)
     }
@@ -104,7 +113,7 @@ impl Token {
         if !self.change_affects_all_versions(access, &found)? {
             return Ok(vec![key]);
         }
-        let family = self.own_family(access, found.key.object())?;
+        let family = self.find_own_key_versions(access, found.key.object())?;
         Ok(family.iter().map(|one| self.handle_of(one)).collect())
     }
 
@@ -114,7 +123,7 @@ impl Token {
         access: Access<'_>,
         object: &Object,
     ) -> Result<Vec<DecryptedObject>> {
-        let mut later = self.own_family(access, object)?;
+        let mut later = self.find_own_key_versions(access, object)?;
         later.retain(|one| {
             !version::is_retired(one.key.object())
                 && version::number(one.key.object()) > version::number(object)
@@ -123,37 +132,41 @@ impl Token {
     }
 
     /// Returns the pending version that will replace this key, if any.
-    pub fn successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+    pub fn find_pending_successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         let next = self.pending_versions_of(access, key.object())?.pop();
         Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
     }
 
     /// Returns the key that this pending version will replace, if any.
-    pub fn predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+    pub fn find_predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve(access, key)?;
         if version::is_retired(key.object()) {
             return Ok(None);
         }
-        let before = |one: &&DecryptedObject| is_pending_behind(key.object(), one.key.object());
-        Ok(self.own_family(access, key.object())?.iter().rfind(before).map(|one| self.handle_of(one)))
+        let before = |one: &&DecryptedObject| is_pending_successor_of(key.object(), one.key.object());
+        Ok(self
+            .find_own_key_versions(access, key.object())?
+            .iter()
+            .rfind(before)
+            .map(|one| self.handle_of(one)))
     }
 
     /// Returns whether a key is a pending version, that is, whether the caller can see an older version that is not yet
     /// retired. The two versions may have different owners.
     pub(super) fn has_active_predecessor(&self, access: Access<'_>, key: &Key) -> Result<bool> {
-        let family = self.family(access, key.object())?;
+        let family = self.find_key_versions(access, key.object())?;
         Ok(!version::is_retired(key.object())
-            && family.iter().any(|one| is_pending_behind(key.object(), one.key.object())))
+            && family.iter().any(|one| is_pending_successor_of(key.object(), one.key.object())))
     }
 
     fn handle_of(&self, opened: &DecryptedObject) -> Handle {
-        self.index.write().handle(opened.header.id)
+        self.index.write().get_or_assign_handle(opened.header.id)
     }
 
     /// Returns the caller's public key objects for a private key, including retired ones. A public key with the same
     /// CKA_ID as the private key comes first.
-    pub(super) fn all_public_keys(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
+    pub(super) fn find_public_keys(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
         let object = private.object();
         let value = version::pair_identifying_attribute(private.key_type());
         let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
@@ -171,7 +184,7 @@ impl Token {
         access: Access<'_>,
         private: &Key,
     ) -> Result<Vec<DecryptedObject>> {
-        let mut public_keys = self.all_public_keys(access, private)?;
+        let mut public_keys = self.find_public_keys(access, private)?;
         public_keys.retain(|public_key| !version::is_retired(public_key.key.object()));
         Ok(public_keys)
     }
@@ -182,7 +195,7 @@ impl Token {
         if key.class() != CKO_PRIVATE_KEY {
             return Ok(Vec::new());
         }
-        let public_keys = self.all_public_keys(access, &key)?;
+        let public_keys = self.find_public_keys(access, &key)?;
         Ok(public_keys.iter().map(|public_key| self.handle_of(public_key)).collect())
     }
 
@@ -191,15 +204,19 @@ impl Token {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
             let (found, key) = self.resolve(access, handle)?;
-            own.extend(
-                found.filter(|found| policy::may(access, Operation::Rotate, &key, Some(found)).is_ok()),
-            );
+            own.extend(found.filter(|found| {
+                policy::check_object_permission(access, Operation::Rotate, &key, Some(found)).is_ok()
+            }));
         }
         Ok(own)
     }
 
     /// Returns a private key's certificates, regardless of who imported them.
-    pub(super) fn certificates(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
+    pub(super) fn find_certificates(
+        &self,
+        access: Access<'_>,
+        private: &Key,
+    ) -> Result<Vec<DecryptedObject>> {
         let Some(wanted) = certificate_search_template(private) else { return Ok(Vec::new()) };
         let found = self.find(access, &wanted)?;
         let opened = found.into_iter().map(|handle| self.resolve(access, handle));
@@ -207,14 +224,14 @@ impl Token {
     }
 
     /// Returns the caller's public keys and certificates, which are transferred along with these key versions.
-    pub(super) fn related_objects<'a>(
+    pub(super) fn find_related_objects<'a>(
         &self,
         access: Access<'_>,
         versions: impl Iterator<Item = &'a DecryptedObject>,
     ) -> Result<Vec<DecryptedObject>> {
         let mut belongings = Vec::new();
         for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
-            belongings.extend(self.all_public_keys(access, &version.key)?);
+            belongings.extend(self.find_public_keys(access, &version.key)?);
             if let Some(certificates) = certificate_search_template(&version.key) {
                 belongings.extend(self.find_own_objects(access, &certificates)?);
             }

@@ -22,9 +22,9 @@ use cryptoki_sys::*;
 use rule::is_enforced;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
-use strongroom_model::mechanism::approval::{self, Unapproved};
+use strongroom_model::mechanism::approval::{self, ApprovalFailure};
 use strongroom_model::mechanism::{Key, Mechanism, weakness};
-use strongroom_model::object::template::merge;
+use strongroom_model::object::template::merge_templates;
 use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
 
 /// The usage flags that let a key wrap or unwrap other keys.
@@ -74,7 +74,7 @@ macro_rules! attributes {
 
 attributes!(Object, Key);
 
-fn has_any(object: &impl KeyAttributes, uses: &[AttributeType]) -> bool {
+fn has_any_usage(object: &impl KeyAttributes, uses: &[AttributeType]) -> bool {
     uses.iter().any(|usage| object.flag(*usage))
 }
 
@@ -95,14 +95,14 @@ fn has_cipher_mechanisms(object: &impl KeyAttributes) -> bool {
 fn has_mixed_usages(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
         && has_cipher_mechanisms(object)
-        && has_any(object, &KEY_MANAGEMENT_USAGES)
-        && has_any(object, &DATA_USAGES)
+        && has_any_usage(object, &KEY_MANAGEMENT_USAGES)
+        && has_any_usage(object, &DATA_USAGES)
 }
 
 /// Returns whether the secrecy of other keys depends on this key. If such a key were exported and imported again with a
 /// different usage, it could reveal the keys that it wrapped or derived.
 fn protects_other_keys(object: &impl KeyAttributes) -> bool {
-    has_cipher_mechanisms(object) && has_any(object, &KEY_MANAGEMENT_USAGES)
+    has_cipher_mechanisms(object) && has_any_usage(object, &KEY_MANAGEMENT_USAGES)
         || object.class() == CKO_SECRET_KEY && object.flag(CKA_DERIVE)
 }
 
@@ -110,9 +110,9 @@ fn protects_other_keys(object: &impl KeyAttributes) -> bool {
 /// oracle). CKA_VERIFY alone is enough, because the caller can guess a one-byte MAC and have the token confirm it.
 fn exposes_oracle(object: &impl KeyAttributes) -> bool {
     object.class() == CKO_SECRET_KEY
-        && (has_any(object, &[CKA_SIGN, CKA_VERIFY])
+        && (has_any_usage(object, &[CKA_SIGN, CKA_VERIFY])
             || has_cipher_mechanisms(object)
-                && (has_any(object, &KEY_MANAGEMENT_USAGES) || has_any(object, &DATA_USAGES)))
+                && (has_any_usage(object, &KEY_MANAGEMENT_USAGES) || has_any_usage(object, &DATA_USAGES)))
 }
 
 /// Returns whether a key was generated in the token and was never extractable, so that nobody can know its value. A
@@ -124,7 +124,7 @@ pub fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
 /// Checks the rules that apply to every new object, however it is created.
 pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
-        approval::object(object).map_err(Unapproved::refused)?;
+        approval::object(object).map_err(ApprovalFailure::into_error)?;
     }
     if object.key_type() == Some(CKK_DES3) && !allowed.has(AllowSwitch::TripleDes) {
         reject_with_switch_hint(
@@ -150,12 +150,12 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
     let reject_if_enforced =
         |rule, reason| reject_if_enforced(allowed, rule, Error::AttributeReadOnly, reason);
     let gains = |usage: &AttributeType| after.flag(*usage) && !before.flag(*usage);
-    let signs = |object: &Object| has_any(object, &[CKA_SIGN, CKA_SIGN_RECOVER]);
+    let signs = |object: &Object| has_any_usage(object, &[CKA_SIGN, CKA_SIGN_RECOVER]);
     let new = match before.class() {
         // CKM_RSA_X_509 signing is raw decryption, and key agreement can decrypt what was wrapped under the public key.
         CKO_PRIVATE_KEY => gains(&CKA_DERIVE) || gains(&CKA_DECRYPT) || signs(after) && !signs(before),
         CKO_SECRET_KEY => {
-            let gains_data_usage = !has_any(before, &DATA_USAGES) && has_any(after, &DATA_USAGES);
+            let gains_data_usage = !has_any_usage(before, &DATA_USAGES) && has_any_usage(after, &DATA_USAGES);
             gains_data_usage || KEY_MANAGEMENT_USAGES.iter().chain(&[CKA_DERIVE]).any(gains)
         }
         _ => false,
@@ -165,12 +165,16 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
             "a usage that could reveal the key's earlier results can only be enabled when the key is created";
         reject_if_enforced(Rule::NoNewUse, reason)?;
     }
-    if has_mixed_usages(before) && !has_mixed_usages(after) && has_any(after, &KEY_MANAGEMENT_USAGES) {
+    if has_mixed_usages(before) && !has_mixed_usages(after) && has_any_usage(after, &KEY_MANAGEMENT_USAGES) {
         let reason =
             "a key that could be used on data cannot be changed into a key that only wraps or unwraps";
         reject_if_enforced(Rule::StaysMixed, reason)?;
     }
-    if after.flag(CKA_DERIVE) && before.is_hidden() && exposes_oracle(before) && !exposes_oracle(after) {
+    if after.flag(CKA_DERIVE)
+        && before.is_sensitive_or_unextractable()
+        && exposes_oracle(before)
+        && !exposes_oracle(after)
+    {
         let reason = "a derivation key cannot have all its other usages disabled: they may already have revealed the \
              values that it derives";
         reject_if_enforced(Rule::RootStaysTold, reason)?;
@@ -190,7 +194,7 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
 
 /// Returns a template attribute of a key, such as CKA_WRAP_TEMPLATE. The key's owner uses these to constrain the keys
 /// that it wraps, unwraps or derives.
-pub fn imposed_template(key: &Key, kind: AttributeType) -> Option<&Template> {
+pub fn get_template_attribute(key: &Key, kind: AttributeType) -> Option<&Template> {
     match key.object().get(kind) {
         Some(Value::Template(template)) => Some(template),
         _ => None,
@@ -199,15 +203,15 @@ pub fn imposed_template(key: &Key, kind: AttributeType) -> Option<&Template> {
 
 /// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
 pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
-    match imposed_template(key, kind) {
-        Some(imposed) => merge(template, imposed),
+    match get_template_attribute(key, kind) {
+        Some(imposed) => merge_templates(template, imposed),
         None => Ok(template),
     }
 }
 
 /// Checks that a key's type, usage flag and allowed mechanisms permit this use. `usage` is a CKA_ flag, or 0 if none is
 /// needed.
-pub fn may_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result<()> {
+pub fn check_key_permits_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result<()> {
     if !key.key_type().is_some_and(|key_type| mechanism.keys.contains(&key_type)) {
         return Err(Error::KeyTypeInconsistent);
     }
@@ -225,7 +229,7 @@ fn requests_extractable(template: &Template) -> bool {
 }
 
 fn merge_required_attributes(template: Template, imposed: &Template) -> Result<Template> {
-    merge(template, imposed).map_err(|error| {
+    merge_templates(template, imposed).map_err(|error| {
         let switch = AllowSwitch::Loosening.name();
         error.because(format_args!(
             "the template makes the new key less protected than the old one (set `{switch} = true` in \

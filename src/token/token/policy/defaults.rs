@@ -13,7 +13,7 @@ mod tests;
 
 use crate::token::Token;
 use cryptoki_sys::*;
-use strongroom_base::error::{Result, succeeds};
+use strongroom_base::error::{Result, succeeds_without_logging};
 use strongroom_model::config::{AllowSwitch, AllowedSwitches, Defaults};
 use strongroom_model::object::template::{Origin, attribute_label};
 use strongroom_model::object::{AttributeType, Template, Value, defaults};
@@ -53,7 +53,7 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
         applies_to: "an AES key whose template sets CKA_WRAP",
         reason: "an extractable key cannot wrap sensitive keys",
         switch: AllowSwitch::ForeignWrappingKeys,
-        condition: |new| new.has_cipher() && new.requests_any(&[CKA_WRAP]),
+        condition: |new| new.is_cipher_key() && new.requests_any(&[CKA_WRAP]),
     },
     SkippedDefaults {
         defaults: &[(CKA_ENCRYPT, true), (CKA_DECRYPT, true), (CKA_SIGN, true), (CKA_VERIFY, true)],
@@ -61,7 +61,7 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
         reason: "a key with a data usage cannot wrap sensitive keys or unwrap any key",
         switch: AllowSwitch::WrapAndDecrypt,
         condition: |new| {
-            new.has_cipher() && new.requests_any(&KEY_MANAGEMENT_USAGES) && !new.requests_any(&DATA_USAGES)
+            new.is_cipher_key() && new.requests_any(&KEY_MANAGEMENT_USAGES) && !new.requests_any(&DATA_USAGES)
         },
     },
     SkippedDefaults {
@@ -83,7 +83,7 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
         applies_to: "an AES key with a data usage, such as encryption",
         reason: "a key with a data usage cannot unwrap keys",
         switch: AllowSwitch::WrapAndDecrypt,
-        condition: |new| new.has_cipher() && has_any(&new.completed, &DATA_USAGES),
+        condition: |new| new.is_cipher_key() && has_any_flag_set(&new.completed, &DATA_USAGES),
     },
     SkippedDefaults {
         defaults: &[(CKA_WRAP, true), (CKA_UNWRAP, true)],
@@ -91,7 +91,7 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
         reason: "a key that can wrap or unwrap can only be exported under CKA_TRUSTED keys",
         switch: AllowSwitch::WrapWrappingKeys,
         condition: |new| {
-            let guards = new.has_cipher() || new.class == CKO_PRIVATE_KEY;
+            let guards = new.is_cipher_key() || new.class == CKO_PRIVATE_KEY;
             guards && new.is_extractable_and_sensitive() && !new.requests_any(&KEY_MANAGEMENT_USAGES)
         },
     },
@@ -99,7 +99,7 @@ const SKIPPED_DEFAULTS: &[SkippedDefaults] = &[
 
 impl SkippedDefaults {
     /// Returns the names of the attributes for which the emulated `token` has these defaults.
-    pub fn attributes(&self, token: Defaults) -> String {
+    pub fn format_attribute_names(&self, token: Defaults) -> String {
         let matching = self.defaults.iter().filter(|default| defaults::has_default(token, **default));
         matching.map(|(kind, _)| attribute_label(*kind)).collect::<Vec<_>>().join(", ")
     }
@@ -110,7 +110,9 @@ pub fn skipped_defaults(
     token: Defaults,
     allowed: AllowedSwitches,
 ) -> impl Iterator<Item = &'static SkippedDefaults> {
-    SKIPPED_DEFAULTS.iter().filter(move |row| !allowed.has(row.switch) && !row.attributes(token).is_empty())
+    SKIPPED_DEFAULTS
+        .iter()
+        .filter(move |row| !allowed.has(row.switch) && !row.format_attribute_names(token).is_empty())
 }
 
 /// A new object whose template is being filled with defaults.
@@ -123,9 +125,9 @@ struct NewObject<'a> {
     completed: Template,
 }
 
-fn number(template: &Template, kind: AttributeType) -> Option<u64> {
+fn get_ulong_attribute(template: &Template, kind: AttributeType) -> Option<u64> {
     template.iter().find_map(|one| match one {
-        (found, Value::Ulong(number)) if *found == kind => Some(*number),
+        (found, Value::Ulong(get_ulong_attribute)) if *found == kind => Some(*get_ulong_attribute),
         _ => None,
     })
 }
@@ -134,24 +136,24 @@ fn has_attribute(template: &Template, kind: AttributeType) -> bool {
     template.iter().any(|(present, _)| *present == kind)
 }
 
-fn has_any(template: &Template, flags: &[AttributeType]) -> bool {
+fn has_any_flag_set(template: &Template, flags: &[AttributeType]) -> bool {
     flags.iter().any(|flag| template.contains(&(*flag, Value::Bool(true))))
 }
 
 impl NewObject<'_> {
     /// Returns whether the key is a cipher key. The other secret keys that have defaults are only for MACs and
     /// derivation.
-    fn has_cipher(&self) -> bool {
+    fn is_cipher_key(&self) -> bool {
         matches!(self.key_type, Some(CKK_AES | CKK_DES3))
     }
 
     fn requests_any(&self, flags: &[AttributeType]) -> bool {
-        has_any(self.requested, flags)
+        has_any_flag_set(self.requested, flags)
     }
 
     fn is_extractable_and_sensitive(&self) -> bool {
         let is_open = self.completed.contains(&(CKA_SENSITIVE, Value::Bool(false)));
-        has_any(&self.completed, &[CKA_EXTRACTABLE]) && !is_open
+        has_any_flag_set(&self.completed, &[CKA_EXTRACTABLE]) && !is_open
     }
 
     fn accepts_default(&self, allowed: AllowedSwitches, default: (AttributeType, bool)) -> bool {
@@ -162,7 +164,7 @@ impl NewObject<'_> {
     }
 
     /// Adds each default in turn, unless it is skipped or rejected.
-    fn fill(
+    fn fill_defaults(
         mut self,
         allowed: AllowedSwitches,
         defaults: impl Iterator<Item = (AttributeType, bool)>,
@@ -191,19 +193,19 @@ pub fn apply_defaults<T>(
     template: Template,
     validate: impl Fn(Template) -> Result<T>,
 ) -> Template {
-    let Some(class) = class.or_else(|| number(&template, CKA_CLASS)) else { return template };
-    let key_type = number(&template, CKA_KEY_TYPE).or(key_type);
-    let defaults = || defaults::for_object(token, class, key_type, origin == Origin::Generated);
+    let Some(class) = class.or_else(|| get_ulong_attribute(&template, CKA_CLASS)) else { return template };
+    let key_type = get_ulong_attribute(&template, CKA_KEY_TYPE).or(key_type);
+    let defaults = || defaults::defaults_for_object(token, class, key_type, origin == Origin::Generated);
     let new = || NewObject { class, key_type, origin, requested: &template, completed: template.clone() };
-    let is_accepted = |template: &Template| succeeds(|| validate(template.clone()));
-    let completed = new().fill(allowed, defaults(), |_| true);
-    if is_accepted(&completed) { completed } else { new().fill(allowed, defaults(), is_accepted) }
+    let is_accepted = |template: &Template| succeeds_without_logging(|| validate(template.clone()));
+    let completed = new().fill_defaults(allowed, defaults(), |_| true);
+    if is_accepted(&completed) { completed } else { new().fill_defaults(allowed, defaults(), is_accepted) }
 }
 
 impl Token {
     /// Calls [`apply_defaults`] with this slot's configuration. The template is unchanged if no other token is
     /// emulated.
-    pub fn with_defaults<T>(
+    pub fn apply_slot_defaults<T>(
         &self,
         origin: Origin,
         class_and_type: (Option<u64>, Option<u64>),
@@ -212,7 +214,7 @@ impl Token {
     ) -> Template {
         match self.config().defaults {
             Some(token) => {
-                apply_defaults((token, self.allowed()), origin, class_and_type, template, validate)
+                apply_defaults((token, self.relaxed_rules()), origin, class_and_type, template, validate)
             }
             None => template,
         }

@@ -19,7 +19,7 @@ const CLIENT_OWNER: Id = Id([0xfe; 16]);
 const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
 
 /// The derivation label of the key that encrypts these records.
-const BODY_KEY_LABEL: &[u8] = b"clients";
+const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
 
 /// The field tag of the name in a client record.
 const NAME_FIELD: u64 = 1;
@@ -52,21 +52,22 @@ pub fn is_client_record(header: &RecordHeader) -> bool {
     header.kind == RecordKind::Object && [CLIENT_OWNER, LOGOUT_COUNTER_OWNER].contains(&header.owner)
 }
 
-fn term(credential_digest: &[u8]) -> IndexTerm {
+fn credential_index_term(credential_digest: &[u8]) -> IndexTerm {
     (CREDENTIAL_DIGEST_FIELD, credential_digest.to_vec())
 }
 
 impl Client {
     /// Returns the secret that the client's login tickets and sealed session objects are bound to. Only the hosts know
     /// it; the client does not.
-    pub fn secret(&self) -> &[u8] {
+    pub fn ticket_secret(&self) -> &[u8] {
         &self.ticket_secret
     }
 
     fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
         let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
         let fields = Object::decode(
-            &records.decrypt_body(&record, BodyKey::Data(&records.derived_secret(BODY_KEY_LABEL)))?,
+            &records
+                .decrypt_body(&record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
         )?;
         let (users, []) = fields.bytes(USERS_FIELD).as_chunks() else {
             return Err(Error::DeviceError.because("a client's record cannot be decoded"));
@@ -95,8 +96,9 @@ impl Client {
         records: &impl ReadRecords,
         credential_digest: &[u8],
     ) -> Result<Option<Client>> {
-        let Some(header) =
-            records.find(RecordKind::Object, &[CLIENT_OWNER], &[term(credential_digest)])?.pop()
+        let Some(header) = records
+            .find(RecordKind::Object, &[CLIENT_OWNER], &[credential_index_term(credential_digest)])?
+            .pop()
         else {
             return Ok(None);
         };
@@ -115,57 +117,68 @@ impl Client {
         {
             time.into_iter().for_each(|time| fields.set(field, Value::Ulong(time)));
         }
-        put(change, (CLIENT_OWNER, self.id), &fields.encode(), &[term(&self.credential_digest)])
+        write_next_version(
+            change,
+            (CLIENT_OWNER, self.id),
+            &fields.encode(),
+            &[credential_index_term(&self.credential_digest)],
+        )
     }
 }
 
 /// Writes the next version of a record.
-fn put(
+fn write_next_version(
     change: &mut WriteTransaction<'_>,
     (owner, id): (Id, Id),
     body: &[u8],
     terms: &[IndexTerm],
 ) -> Result<()> {
-    let (version, author, key) =
-        (version(change, id)? + 1, change.token_id(), change.derived_secret(BODY_KEY_LABEL));
+    let (version, author, key) = (
+        load_record_version(change, id)? + 1,
+        change.token_id(),
+        change.derived_secret(RECORD_KEY_DERIVATION_LABEL),
+    );
     let header = RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
     change.put(header, BodyKey::Data(&key), body, terms)
 }
 
-fn version(records: &impl ReadRecords, id: Id) -> Result<u64> {
+fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load(RecordKind::Object, id)?.map_or(0, |record| record.header.version))
 }
 
 /// Converts a user id to the id of its logout counter, or back.
-pub(in crate::token) fn invert_id(id: Id) -> Id {
+pub(in crate::token) fn flip_user_and_counter_id(id: Id) -> Id {
     Id(id.0.map(|byte| !byte))
 }
 
 /// Returns a user's logout counter: how many times all their logins were ended.
 pub(in crate::token) fn logout_count(records: &impl ReadRecords, user: Id) -> Result<u64> {
-    version(records, invert_id(user))
+    load_record_version(records, flip_user_and_counter_id(user))
 }
 
 /// Returns the user id and the count if `header` belongs to a logout counter.
-pub fn logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
+pub fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
     (header.kind == RecordKind::Object && header.owner == LOGOUT_COUNTER_OWNER)
-        .then(|| (invert_id(header.id), header.version))
+        .then(|| (flip_user_and_counter_id(header.id), header.version))
 }
 
 /// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
 /// counter before that change.
 pub(in crate::token) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-    put(change, (LOGOUT_COUNTER_OWNER, invert_id(user)), &[], &[])
+    write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), &[], &[])
 }
 
 /// Returns all client records and logout counters.
-pub(in crate::token) fn rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
+pub(in crate::token) fn load_client_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])?;
     headers.into_iter().filter_map(|header| records.full_record(header.id).transpose()).collect()
 }
 
 /// Replaces all client records and logout counters with `others`. The token must not be in a cluster.
-pub(in crate::token) fn replace(change: &mut WriteTransaction<'_>, others: &[RecordRow]) -> Result<()> {
+pub(in crate::token) fn replace_client_rows(
+    change: &mut WriteTransaction<'_>,
+    others: &[RecordRow],
+) -> Result<()> {
     for header in change.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])? {
         change.remove(RecordKind::Object, header.id)?;
     }

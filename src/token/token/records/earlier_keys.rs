@@ -31,7 +31,7 @@ const MAX_EARLIER_KEYS: usize = 16;
 /// A user's earlier keys, encrypted for later keys of the same user. `of` and `under` are the earlier and the later
 /// public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Link {
+struct KeyHistoryLink {
     of: UserPublicKey,
     under: UserPublicKey,
     /// The encrypted earlier keys. This is empty if they are unrecoverable, because a reset destroyed them deliberately
@@ -52,7 +52,7 @@ pub struct UnlinkedKeys {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EarlierKeys {
-    links: Vec<Link>,
+    links: Vec<KeyHistoryLink>,
     pub unlinked: Vec<UnlinkedKeys>,
 }
 
@@ -66,7 +66,7 @@ impl EarlierKeys {
     fn reachable_via(
         &self,
         public: &UserPublicKey,
-        filter: impl Fn(&Link) -> bool,
+        filter: impl Fn(&KeyHistoryLink) -> bool,
     ) -> BTreeSet<UserPublicKey> {
         let (mut known, mut next) = (BTreeSet::from([*public]), vec![*public]);
         while let Some(under) = next.pop() {
@@ -87,7 +87,7 @@ impl EarlierKeys {
     }
 
     /// Decrypts the earlier keys reachable from `keys`, newest first.
-    pub fn open(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
+    pub fn decrypt_history(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
         let mut all = vec![keys.clone()];
         let mut at = 0;
         while let Some(under) = all.get(at).cloned() {
@@ -103,11 +103,11 @@ impl EarlierKeys {
 
     /// Moves keys from `unlinked` into the history once they have been decrypted, by encrypting them for the user's
     /// current keys.
-    pub fn link(&mut self, user: Id, current: &UserPublicKey, found: &UserKeys) -> Result<()> {
+    pub fn link_recovered_keys(&mut self, user: Id, current: &UserPublicKey, found: &UserKeys) -> Result<()> {
         if self.unlinked.iter().all(|one| one.public != found.public) {
             return Ok(());
         }
-        self.links.push(Link {
+        self.links.push(KeyHistoryLink {
             of: found.public,
             under: *current,
             sealed: found.encrypt_for_successor(user, current)?,
@@ -117,20 +117,24 @@ impl EarlierKeys {
     }
 
     /// Records that `new` replaces `former`, by encrypting `former` and `earlier` for `new`.
-    pub fn renew(
+    pub fn record_key_renewal(
         &mut self,
         user: Id,
         (former, earlier): (&UserKeys, &[UserKeys]),
         new: &UserPublicKey,
     ) -> Result<()> {
         let known = self.reachable_from(&former.public);
-        let mut links: Vec<Link> = Vec::new();
+        let mut links: Vec<KeyHistoryLink> = Vec::new();
         for keys in std::iter::once(former).chain(earlier).take(MAX_EARLIER_KEYS) {
-            links.push(Link { of: keys.public, under: *new, sealed: keys.encrypt_for_successor(user, new)? });
+            links.push(KeyHistoryLink {
+                of: keys.public,
+                under: *new,
+                sealed: keys.encrypt_for_successor(user, new)?,
+            });
         }
         let opened: BTreeSet<UserPublicKey> = links.iter().map(|link| link.of).collect();
         let rest = known.difference(&opened);
-        links.extend(rest.map(|of| Link { of: *of, under: *new, sealed: Vec::new() }));
+        links.extend(rest.map(|of| KeyHistoryLink { of: *of, under: *new, sealed: Vec::new() }));
         links.extend(self.links.drain(..).filter(|link| !known.contains(&link.of)));
         self.links = links;
         Ok(())
@@ -141,14 +145,15 @@ impl EarlierKeys {
         let mut all = self.reachable_from(former);
         all.extend(self.links.iter().map(|link| link.of));
         all.extend(self.unlinked.drain(..).map(|one| one.public));
-        self.links = all.into_iter().map(|of| Link { of, under: *new, sealed: Vec::new() }).collect();
+        self.links =
+            all.into_iter().map(|of| KeyHistoryLink { of, under: *new, sealed: Vec::new() }).collect();
     }
 
     /// Merges in the history of another version of the record. `current` is this version's public key, and `discarded`
     /// holds the other version's keys if they differ.
     pub fn merge(&mut self, current: &UserPublicKey, other: &EarlierKeys, discarded: Option<UnlinkedKeys>) {
         for link in &other.links {
-            let is_same = |one: &Link| (one.of, one.under) == (link.of, link.under);
+            let is_same = |one: &KeyHistoryLink| (one.of, one.under) == (link.of, link.under);
             if !self.reachable_from(current).contains(&link.of) && !self.links.iter().any(is_same) {
                 self.links.push(link.clone());
             }
@@ -165,14 +170,14 @@ impl EarlierKeys {
 
 /// The field tag of the public key in an encoded `UnlinkedKeys`. The tags of its other fields follow.
 const PUBLIC_KEY_FIELD: u64 = 1;
-const SALT: u64 = 2;
-const MEMORY_KIB: u64 = 3;
+const KDF_SALT_FIELD: u64 = 2;
+const KDF_MEMORY_KIB_FIELD: u64 = 3;
 const KDF_PASSES_FIELD: u64 = 4;
 const WRAPPED_KEYS_FIELD: u64 = 5;
 const ESCROWED_KEYS_FIELD: u64 = 6;
 
-fn bytes(bytes: &[u8]) -> Value {
-    Value::Bytes(bytes.to_vec())
+fn to_bytes_value(to_bytes_value: &[u8]) -> Value {
+    Value::Bytes(to_bytes_value.to_vec())
 }
 
 fn encode_list(of: impl Iterator<Item = Value>) -> Option<Value> {
@@ -192,15 +197,16 @@ fn decode_list<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> 
 /// earlier public key (32 bytes), the later public key (32 bytes) and the ciphertext.
 impl EarlierKeys {
     pub fn encode(&self) -> [Option<Value>; 2] {
-        let link = |link: &Link| bytes(&[&link.of[..], &link.under, &link.sealed].concat());
+        let link =
+            |link: &KeyHistoryLink| to_bytes_value(&[&link.of[..], &link.under, &link.sealed].concat());
         let unlinked = |one: &UnlinkedKeys| {
             Value::Template(vec![
-                (PUBLIC_KEY_FIELD, bytes(&one.public)),
-                (SALT, bytes(&one.kdf_params.salt)),
-                (MEMORY_KIB, Value::Ulong(one.kdf_params.memory_kib.into())),
+                (PUBLIC_KEY_FIELD, to_bytes_value(&one.public)),
+                (KDF_SALT_FIELD, to_bytes_value(&one.kdf_params.salt)),
+                (KDF_MEMORY_KIB_FIELD, Value::Ulong(one.kdf_params.memory_kib.into())),
                 (KDF_PASSES_FIELD, Value::Ulong(one.kdf_params.passes.into())),
-                (WRAPPED_KEYS_FIELD, bytes(&one.keys)),
-                (ESCROWED_KEYS_FIELD, bytes(&one.escrowed_keys)),
+                (WRAPPED_KEYS_FIELD, to_bytes_value(&one.keys)),
+                (ESCROWED_KEYS_FIELD, to_bytes_value(&one.escrowed_keys)),
             ])
         };
         [encode_list(self.links.iter().map(link)), encode_list(self.unlinked.iter().map(unlinked))]
@@ -210,7 +216,7 @@ impl EarlierKeys {
         let link = |value: &Value| {
             let (of, rest) = value.bytes()?.split_first_chunk::<32>()?;
             let (under, sealed) = rest.split_first_chunk::<32>()?;
-            Some(Link { of: *of, under: *under, sealed: sealed.to_vec() })
+            Some(KeyHistoryLink { of: *of, under: *under, sealed: sealed.to_vec() })
         };
         let one = |value: &Value| {
             let Value::Template(fields) = value else { return None };
@@ -219,8 +225,8 @@ impl EarlierKeys {
             Some(UnlinkedKeys {
                 public: fields.bytes(PUBLIC_KEY_FIELD).try_into().ok()?,
                 kdf_params: KdfParams {
-                    salt: fields.bytes(SALT).try_into().ok()?,
-                    memory_kib: small(MEMORY_KIB)?,
+                    salt: fields.bytes(KDF_SALT_FIELD).try_into().ok()?,
+                    memory_kib: small(KDF_MEMORY_KIB_FIELD)?,
                     passes: small(KDF_PASSES_FIELD)?,
                 },
                 keys: fields.bytes(WRAPPED_KEYS_FIELD).to_vec(),
@@ -233,8 +239,8 @@ impl EarlierKeys {
 
 impl UnlinkedKeys {
     /// Decrypts the keys with their original password.
-    pub fn unlock(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
-        let kek = self.kdf_params.kek(password, pepper).ok()?;
+    pub fn decrypt_with_password(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
+        let kek = self.kdf_params.derive_kek(password, pepper).ok()?;
         UserKeys::unwrap(&kek, &self.keys).ok()?.check_public_key(&self.public).ok()
     }
 }
@@ -243,83 +249,91 @@ impl UnlinkedKeys {
 mod tests {
     use super::*;
 
-    const USER: Id = Id([3; 16]);
+    const TEST_USER_ID: Id = Id([3; 16]);
 
-    fn keys() -> UserKeys {
+    fn random_user_keys() -> UserKeys {
         UserKeys::random().unwrap()
     }
 
     fn can_decrypt(earlier_keys: &EarlierKeys, by: &UserKeys) -> Vec<UserPublicKey> {
-        earlier_keys.open(USER, by).iter().map(|keys| keys.public).collect()
+        earlier_keys.decrypt_history(TEST_USER_ID, by).iter().map(|keys| keys.public).collect()
     }
 
-    fn unlinked(of: &UserKeys) -> UnlinkedKeys {
+    fn make_unlinked_keys(of: &UserKeys) -> UnlinkedKeys {
         let kdf_params = KdfParams { salt: [1; 16], memory_kib: 8, passes: 1 };
         UnlinkedKeys { public: of.public, kdf_params, keys: vec![1; 92], escrowed_keys: vec![2; 112] }
     }
 
     #[test]
     fn later_keys_decrypt_earlier_keys_but_not_the_reverse() {
-        let (one, two, three) = (keys(), keys(), keys());
+        let (one, two, three) = (random_user_keys(), random_user_keys(), random_user_keys());
         let mut earlier_keys = EarlierKeys::default();
-        earlier_keys.renew(USER, (&one, &[]), &two.public).unwrap();
+        earlier_keys.record_key_renewal(TEST_USER_ID, (&one, &[]), &two.public).unwrap();
         assert_eq!(
             (can_decrypt(&earlier_keys, &two), can_decrypt(&earlier_keys, &one)),
             (vec![one.public], vec![])
         );
-        earlier_keys.renew(USER, (&two, &earlier_keys.open(USER, &two)), &three.public).unwrap();
+        earlier_keys
+            .record_key_renewal(
+                TEST_USER_ID,
+                (&two, &earlier_keys.decrypt_history(TEST_USER_ID, &two)),
+                &three.public,
+            )
+            .unwrap();
         assert_eq!(can_decrypt(&earlier_keys, &three), [two.public, one.public]);
         assert!(can_decrypt(&earlier_keys, &two).is_empty() && can_decrypt(&earlier_keys, &one).is_empty());
-        assert!(earlier_keys.open(Id([4; 16]), &three).is_empty(), "it is bound to the user");
+        assert!(earlier_keys.decrypt_history(Id([4; 16]), &three).is_empty(), "it is bound to the user");
         let encoded = earlier_keys.encode();
         assert_eq!(EarlierKeys::decode(encoded.each_ref().map(Option::as_ref)), Some(earlier_keys.clone()));
-        earlier_keys.discard_all(&three.public, &keys().public);
+        earlier_keys.discard_all(&three.public, &random_user_keys().public);
         assert!(can_decrypt(&earlier_keys, &three).is_empty(), "given up");
     }
 
     #[test]
     fn history_is_bounded_and_dropped_keys_do_not_return() {
-        let (mut earlier_keys, mut now, first) = (EarlierKeys::default(), keys(), keys());
-        earlier_keys.renew(USER, (&first, &[]), &now.public).unwrap();
+        let (mut earlier_keys, mut now, first) =
+            (EarlierKeys::default(), random_user_keys(), random_user_keys());
+        earlier_keys.record_key_renewal(TEST_USER_ID, (&first, &[]), &now.public).unwrap();
         for _ in 0..2 * MAX_EARLIER_KEYS {
-            let next = keys();
-            let earlier = earlier_keys.open(USER, &now);
-            earlier_keys.renew(USER, (&now, &earlier), &next.public).unwrap();
+            let next = random_user_keys();
+            let earlier = earlier_keys.decrypt_history(TEST_USER_ID, &now);
+            earlier_keys.record_key_renewal(TEST_USER_ID, (&now, &earlier), &next.public).unwrap();
             now = next;
         }
         assert_eq!(can_decrypt(&earlier_keys, &now).len(), MAX_EARLIER_KEYS);
         // An old record version that arrives late does not restore dropped keys.
         let before = earlier_keys.clone();
-        earlier_keys.merge(&now.public, &EarlierKeys::default(), Some(unlinked(&first)));
+        earlier_keys.merge(&now.public, &EarlierKeys::default(), Some(make_unlinked_keys(&first)));
         assert_eq!(earlier_keys, before);
     }
 
     #[test]
     fn merge_is_commutative_and_idempotent() {
-        let (root, here, there, third) = (keys(), keys(), keys(), keys());
+        let (root, here, there, third) =
+            (random_user_keys(), random_user_keys(), random_user_keys(), random_user_keys());
         let renewed = |to: &UserKeys| {
             let mut earlier_keys = EarlierKeys::default();
-            earlier_keys.renew(USER, (&root, &[]), &to.public).unwrap();
+            earlier_keys.record_key_renewal(TEST_USER_ID, (&root, &[]), &to.public).unwrap();
             earlier_keys
         };
         let (of_here, of_there, of_third) = (renewed(&here), renewed(&there), renewed(&third));
         let (mut one, mut other) = (of_here.clone(), of_here.clone());
-        one.merge(&here.public, &of_there, Some(unlinked(&there)));
-        one.merge(&here.public, &of_third, Some(unlinked(&third)));
-        other.merge(&here.public, &of_third, Some(unlinked(&third)));
-        other.merge(&here.public, &of_there, Some(unlinked(&there)));
+        one.merge(&here.public, &of_there, Some(make_unlinked_keys(&there)));
+        one.merge(&here.public, &of_third, Some(make_unlinked_keys(&third)));
+        other.merge(&here.public, &of_third, Some(make_unlinked_keys(&third)));
+        other.merge(&here.public, &of_there, Some(make_unlinked_keys(&there)));
         let publics = |earlier_keys: &EarlierKeys| {
             earlier_keys.unlinked.iter().map(|one| one.public).collect::<BTreeSet<_>>()
         };
         assert_eq!(publics(&one), BTreeSet::from([there.public, third.public]));
         assert_eq!(publics(&one), publics(&other));
         // One host has linked the keys and the other has not. After the merge, they are linked on both.
-        one.link(USER, &here.public, &there).unwrap();
+        one.link_recovered_keys(TEST_USER_ID, &here.public, &there).unwrap();
         other.merge(&here.public, &one, None);
         assert_eq!(publics(&other), BTreeSet::from([third.public]));
         assert_eq!(can_decrypt(&other, &here), [root.public, there.public]);
         let before = other.clone();
-        other.merge(&here.public, &of_there, Some(unlinked(&there)));
+        other.merge(&here.public, &of_there, Some(make_unlinked_keys(&there)));
         assert_eq!(other, before, "once more changes nothing");
     }
 }

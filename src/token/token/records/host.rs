@@ -23,7 +23,7 @@ use strongroom_model::Id;
 
 /// The name of the row in the token file that stores the seed of the host's key, as nonce, AES-256-GCM ciphertext and
 /// tag. The seed is encrypted under a secret of the token, and bound to the token's id.
-const IDENTITY_ROW: &str = "appliance";
+const HOST_IDENTITY_ROW_NAME: &str = "appliance";
 const WRAPPING_KEY_LABEL: &[u8] = b"appliance identity";
 
 /// This host's identity.
@@ -65,71 +65,73 @@ pub(in crate::token) fn store_identity(
     seed: &Secret,
 ) -> Result<HostIdentity> {
     let sealed = user_keys::wrap(&change.derived_secret(WRAPPING_KEY_LABEL), &change.token_id().0, seed)?;
-    change.set_local(IDENTITY_ROW, &sealed)?;
+    change.set_local(HOST_IDENTITY_ROW_NAME, &sealed)?;
     HostIdentity::from_seed(seed)
 }
 
 /// Returns this file's identity within a transaction, generating one if there is none.
 pub(in crate::token) fn load_or_generate(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
-    match seed(change)? {
+    match load_identity_seed(change)? {
         Some(seed) => HostIdentity::from_seed(&seed),
         None => generate_identity(change),
     }
 }
 
-fn seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
-    let Some(sealed) = records.local_value(IDENTITY_ROW)? else { return Ok(None) };
-    let seed = user_keys::unwrap(&records.derived_secret(WRAPPING_KEY_LABEL), &records.token_id().0, &sealed);
-    seed.map(Some)
+fn load_identity_seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
+    let Some(sealed) = records.local_value(HOST_IDENTITY_ROW_NAME)? else { return Ok(None) };
+    let load_identity_seed =
+        user_keys::unwrap(&records.derived_secret(WRAPPING_KEY_LABEL), &records.token_id().0, &sealed);
+    load_identity_seed
+        .map(Some)
         .map_err(|_| Error::DeviceError.because("this host's identity key (appliance user, AU) was altered"))
 }
 
 /// Derives a host's X25519 key pair from its seed. Other hosts use it to encrypt secrets for this one.
-pub(in crate::token) fn encryption_key_pair(seed: &Secret) -> (Secret, [u8; 32]) {
+pub(in crate::token) fn derive_encryption_key_pair(seed: &Secret) -> (Secret, [u8; 32]) {
     hpke::key_pair_from_seed(&derive::hkdf_sha256(b"", seed, b"strongroom member receives", 32))
 }
 
 /// Returns this host's X25519 private key and its id. Fails with `DeviceError` if the file has no identity.
 pub(in crate::token) fn decryption_key(change: &WriteTransaction<'_>) -> Result<(Secret, Id)> {
     let seed = require_seed(change)?;
-    Ok((encryption_key_pair(&seed).0, HostIdentity::from_seed(&seed)?.id))
+    Ok((derive_encryption_key_pair(&seed).0, HostIdentity::from_seed(&seed)?.id))
 }
 
 /// Returns this host's X25519 public key. Errors as for [`decryption_key`].
 pub(in crate::token) fn encryption_key(change: &WriteTransaction<'_>) -> Result<[u8; 32]> {
-    Ok(encryption_key_pair(&require_seed(change)?).1)
+    Ok(derive_encryption_key_pair(&require_seed(change)?).1)
 }
 
 fn require_seed(change: &WriteTransaction<'_>) -> Result<Secret> {
-    seed(change)?
+    load_identity_seed(change)?
         .ok_or_else(|| Error::DeviceError.because("this host has no identity key (appliance user, AU)"))
 }
 
 /// Loads the host identity from the token file, and fails with `DeviceError` if it was altered. A file restored by
 /// Strongroom 0.1.0 has no identity until an officer logs in, and gives `None`.
-pub fn load(store: &Store) -> Result<Option<HostIdentity>> {
-    seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
+pub fn load_host_identity(store: &Store) -> Result<Option<HostIdentity>> {
+    load_identity_seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
 }
 
 /// The key that signs what this host sends.
 pub fn signing_key(store: &Store) -> Result<Option<PrivateKey>> {
-    seed(store)?.map(|seed| PrivateKey::new(&seed)).transpose()
+    load_identity_seed(store)?.map(|seed| PrivateKey::new(&seed)).transpose()
 }
 
 impl Token {
-    /// Returns this host's identity. See [`load`] for the errors, and for when there is none.
+    /// Returns this host's identity. See [`load_host_identity`] for the errors, and for when there is none.
     pub fn host_identity(&self) -> Result<Option<HostIdentity>> {
-        load(&*self.store()?)
+        load_host_identity(&*self.store()?)
     }
 
     /// Generates a host identity if the token file has none. Strongroom 0.1.0 did not generate one when it restored a
     /// backup.
     pub(in crate::token) fn ensure_host_identity(&self, store: &Store) -> Result<()> {
-        if store.read_only() || store.local_value(IDENTITY_ROW)?.is_some() {
+        if store.read_only() || store.local_value(HOST_IDENTITY_ROW_NAME)?.is_some() {
             return Ok(());
         }
         let written = self.write(store, WriteDurability::OnDisk, |change| {
-            if change.local_value(IDENTITY_ROW)?.is_some() {
+            if change.local_value(HOST_IDENTITY_ROW_NAME)?.is_some() {
                 return Ok(());
             }
             let identity = generate_identity(change)?;

@@ -50,7 +50,7 @@ pub struct Login {
 
 /// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
 /// processes.
-pub fn now() -> u64 {
+pub fn seconds_since_boot() -> u64 {
     clock_gettime(ClockId::Boottime).tv_sec as u64
 }
 
@@ -66,8 +66,8 @@ impl Login {
             credential_version: user.credential_version,
             keys,
             last_lock: user.last_lock.unwrap_or_default(),
-            earlier: EarlierKeyCache::of(user.earlier_keys),
-            authenticated_at: now(),
+            earlier: EarlierKeyCache::new(user.earlier_keys),
+            authenticated_at: seconds_since_boot(),
             logouts: 0,
             ended: AtomicBool::new(false),
             end_reason_logged: AtomicBool::new(false),
@@ -83,7 +83,7 @@ impl Login {
 
     /// Returns a login as the appliance user, for operations that run while no user is logged in.
     pub(in crate::token) fn for_appliance_user(store: &Store) -> Result<Arc<Login>> {
-        let known = host::load(store).ok().flatten();
+        let known = host::load_host_identity(store).ok().flatten();
         Ok(Arc::new(Login {
             earlier: EarlierKeyCache::default(),
             user: known.map_or(Id::NONE, |appliance| appliance.id),
@@ -94,7 +94,7 @@ impl Login {
             credential_version: 0,
             // The appliance user can decrypt nothing, so it gets random keys.
             keys: UserKeys::random()?,
-            authenticated_at: now(),
+            authenticated_at: seconds_since_boot(),
             logouts: 0,
             last_lock: 0,
             ended: AtomicBool::new(false),
@@ -105,7 +105,7 @@ impl Login {
 
     /// Returns the time since the user entered the password.
     pub fn age(&self) -> Duration {
-        Duration::from_secs(now().wrapping_sub(self.authenticated_at))
+        Duration::from_secs(seconds_since_boot().wrapping_sub(self.authenticated_at))
     }
 
     pub fn has_ended(&self) -> bool {
@@ -118,7 +118,7 @@ impl Login {
 
     /// Returns the error for using keys after the login has ended. The reason is logged only once, because a server may
     /// retry on every connection.
-    pub(in crate::token) fn ended_error(&self) -> Error {
+    pub(in crate::token) fn build_login_ended_error(&self) -> Error {
         if self.end_reason_logged.swap(true, Ordering::Relaxed) {
             return Error::UserNotLoggedIn;
         }
@@ -132,12 +132,12 @@ impl Login {
 
 impl Login {
     /// Keys that this user had earlier, newest first.
-    pub(in crate::token) fn earlier(&self) -> Arc<[UserKeys]> {
+    pub(in crate::token) fn earlier_keys(&self) -> Arc<[UserKeys]> {
         let earlier_keys = match &*self.earlier.0.lock() {
             (_, Some(open)) => return Arc::clone(open),
             (earlier_keys, None) => earlier_keys.clone(),
         };
-        let open: Arc<[UserKeys]> = earlier_keys.open(self.user, &self.keys).into();
+        let open: Arc<[UserKeys]> = earlier_keys.decrypt_history(self.user, &self.keys).into();
         let mut now = self.earlier.0.lock();
         if now.0 == earlier_keys {
             now.1 = Some(Arc::clone(&open));
@@ -157,12 +157,12 @@ pub struct EarlierKeyCache(Mutex<(EarlierKeys, Option<Arc<[UserKeys]>>)>);
 
 impl Default for EarlierKeyCache {
     fn default() -> EarlierKeyCache {
-        EarlierKeyCache::of(EarlierKeys::default())
+        EarlierKeyCache::new(EarlierKeys::default())
     }
 }
 
 impl EarlierKeyCache {
-    pub fn of(earlier_keys: EarlierKeys) -> EarlierKeyCache {
+    pub fn new(earlier_keys: EarlierKeys) -> EarlierKeyCache {
         EarlierKeyCache(Mutex::new(Rank::Leaf, (earlier_keys, None)))
     }
 
@@ -204,7 +204,7 @@ pub fn check_login_valid(change: &mut WriteTransaction<'_>, login: &Login) -> Re
 /// Unwraps an object's data key with the user's current or earlier keys.
 pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret> {
     let open = |keys: &UserKeys| keys.open_data_key(object, login.user, wrapped).ok();
-    open(&login.keys).or_else(|| login.earlier().iter().find_map(open)).ok_or_else(|| {
+    open(&login.keys).or_else(|| login.earlier_keys().iter().find_map(open)).ok_or_else(|| {
         Error::DeviceError.because(format_args!(
             "the data key of object {object} cannot be decrypted with the keys of {0}; if it was encrypted for a \
              former password, from a backup or a partitioned host, run `strongroom user former-password --user \

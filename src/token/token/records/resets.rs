@@ -28,7 +28,7 @@ pub enum ShareholderStatus {
 
 impl ShareholderStatus {
     /// Returns the value of the field in the officer's record, or `None` if it is omitted.
-    pub(in crate::token) fn number(self) -> Option<u64> {
+    pub(in crate::token) fn to_field_value(self) -> Option<u64> {
         match self {
             ShareholderStatus::Shareholder => None,
             ShareholderStatus::TemporaryPassword => Some(1),
@@ -86,7 +86,7 @@ impl ResetKeyId {
     }
 
     /// Returns the index term of users whose keys are escrowed under this reset key.
-    pub fn term(&self) -> IndexTerm {
+    pub fn index_term(&self) -> IndexTerm {
         (RESET_KEY_NUMBER_FIELD, [&self.number.to_le_bytes()[..], &self.public].concat())
     }
 
@@ -133,27 +133,27 @@ pub struct ResetRequest {
     pub approvals: EncryptedShares,
 }
 
-const OFFICER: u64 = 1;
-const NONCE: u64 = 2;
-const CREATED_AT: u64 = 3;
-const APPROVALS: u64 = 4;
+const REQUEST_OFFICER_FIELD: u64 = 1;
+const REQUEST_NONCE_FIELD: u64 = 2;
+const REQUEST_CREATED_AT_FIELD: u64 = 3;
+const REQUEST_APPROVALS_FIELD: u64 = 4;
 
 impl ResetRequest {
     pub fn new(officer: Id, nonce: [u8; 16]) -> ResetRequest {
-        ResetRequest { officer, nonce, created_at: now(), approvals: Vec::new() }
+        ResetRequest { officer, nonce, created_at: unix_time_secs(), approvals: Vec::new() }
     }
 
     /// Returns the expiry time, in Unix seconds.
-    pub fn expires(&self) -> u64 {
+    pub fn expires_at(&self) -> u64 {
         self.created_at.saturating_add(REQUEST_LIFETIME_SECS)
     }
 
     pub fn encode(&self) -> Value {
         Value::Template(vec![
-            (OFFICER, Value::Bytes(self.officer.0.to_vec())),
-            (NONCE, Value::Bytes(self.nonce.to_vec())),
-            (CREATED_AT, Value::Ulong(self.created_at)),
-            (APPROVALS, encode_shares(&self.approvals)),
+            (REQUEST_OFFICER_FIELD, Value::Bytes(self.officer.0.to_vec())),
+            (REQUEST_NONCE_FIELD, Value::Bytes(self.nonce.to_vec())),
+            (REQUEST_CREATED_AT_FIELD, Value::Ulong(self.created_at)),
+            (REQUEST_APPROVALS_FIELD, encode_shares(&self.approvals)),
         ])
     }
 
@@ -161,17 +161,17 @@ impl ResetRequest {
         let Value::Template(fields) = value else { return None };
         let fields = Object::new(fields.clone());
         Some(ResetRequest {
-            officer: Id(fields.bytes(OFFICER).try_into().ok()?),
-            nonce: fields.bytes(NONCE).try_into().ok()?,
-            created_at: fields.number(CREATED_AT)?,
-            approvals: decode_shares(fields.get(APPROVALS))?,
+            officer: Id(fields.bytes(REQUEST_OFFICER_FIELD).try_into().ok()?),
+            nonce: fields.bytes(REQUEST_NONCE_FIELD).try_into().ok()?,
+            created_at: fields.number(REQUEST_CREATED_AT_FIELD)?,
+            approvals: decode_shares(fields.get(REQUEST_APPROVALS_FIELD))?,
         })
     }
 
     /// Returns whether the request has expired. A request dated in the future counts as expired, because a clock was
     /// changed.
     pub(in crate::token) fn is_expired(&self) -> bool {
-        !(self.created_at..=self.expires()).contains(&now())
+        !(self.created_at..=self.expires_at()).contains(&unix_time_secs())
     }
 
     /// Returns the associated data that binds an approval to this request.
@@ -197,6 +197,6 @@ pub fn decode_shares(value: Option<&Value>) -> Option<EncryptedShares> {
     list.iter().map(one).collect()
 }
 
-fn now() -> u64 {
+fn unix_time_secs() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

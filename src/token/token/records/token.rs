@@ -9,27 +9,27 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::{Object, Value};
 
 /// Field tags of the token record. They share one number space with those of user records.
-const LABEL: u64 = 12;
-const RESET_POLICY: u64 = 13;
+const LABEL_FIELD: u64 = 12;
+const RESET_POLICY_FIELD: u64 = 13;
 /// How many officers a reset needs, with policy `quorum`.
-const RESET_THRESHOLD: u64 = 15;
+const RESET_THRESHOLD_FIELD: u64 = 15;
 
-const POLICY_KEEPS: u64 = 1;
-const POLICY_QUORUM: u64 = 2;
-const POLICY_DESTROYS: u64 = 3;
+const RESET_POLICY_KEEPS_KEYS: u64 = 1;
+const RESET_POLICY_QUORUM: u64 = 2;
+const RESET_POLICY_DESTROYS_KEYS: u64 = 3;
 
-pub fn token_fields(label: &str, policy: ResetPolicy) -> Object {
+pub fn build_token_fields(label: &str, policy: ResetPolicy) -> Object {
     let (number, threshold) = match policy {
-        ResetPolicy::Keeps => (POLICY_KEEPS, None),
-        ResetPolicy::Quorum { threshold } => (POLICY_QUORUM, Some(threshold)),
-        ResetPolicy::Destroys => (POLICY_DESTROYS, None),
+        ResetPolicy::Keeps => (RESET_POLICY_KEEPS_KEYS, None),
+        ResetPolicy::Quorum { threshold } => (RESET_POLICY_QUORUM, Some(threshold)),
+        ResetPolicy::Destroys => (RESET_POLICY_DESTROYS_KEYS, None),
     };
     let mut fields = Object::new(vec![
-        (LABEL, Value::Bytes(label.as_bytes().to_vec())),
-        (RESET_POLICY, Value::Ulong(number)),
+        (LABEL_FIELD, Value::Bytes(label.as_bytes().to_vec())),
+        (RESET_POLICY_FIELD, Value::Ulong(number)),
     ]);
     if let Some(threshold) = threshold {
-        fields.set(RESET_THRESHOLD, Value::Ulong(threshold.into()));
+        fields.set(RESET_THRESHOLD_FIELD, Value::Ulong(threshold.into()));
     }
     fields
 }
@@ -49,25 +49,25 @@ pub(in crate::token) trait ReadTokenRecord: ReadRecords {
     }
 
     fn label(&self) -> Result<String> {
-        Ok(String::from_utf8_lossy(&self.token_field(LABEL)?).into_owned())
+        Ok(String::from_utf8_lossy(&self.token_field(LABEL_FIELD)?).into_owned())
     }
 
     /// Returns the reset policy, which decides what a password reset does to a user's keys. It is fixed at
     /// initialisation.
     fn reset_policy(&self) -> Result<ResetPolicy> {
-        reset_policy_in(&self.token_record()?.1)
+        decode_reset_policy(&self.token_record()?.1)
     }
 }
 
 impl<T: ReadRecords> ReadTokenRecord for T {}
 
 /// Decodes the reset policy from the fields of the token's metadata record.
-pub(in crate::token) fn reset_policy_in(fields: &Object) -> Result<ResetPolicy> {
-    let threshold = fields.number(RESET_THRESHOLD).and_then(|number| u32::try_from(number).ok());
-    match (fields.number(RESET_POLICY), threshold) {
-        (Some(POLICY_KEEPS), _) => Ok(ResetPolicy::Keeps),
-        (Some(POLICY_QUORUM), Some(threshold)) => Ok(ResetPolicy::Quorum { threshold }),
-        (Some(POLICY_DESTROYS), _) => Ok(ResetPolicy::Destroys),
+pub(in crate::token) fn decode_reset_policy(fields: &Object) -> Result<ResetPolicy> {
+    let threshold = fields.number(RESET_THRESHOLD_FIELD).and_then(|number| u32::try_from(number).ok());
+    match (fields.number(RESET_POLICY_FIELD), threshold) {
+        (Some(RESET_POLICY_KEEPS_KEYS), _) => Ok(ResetPolicy::Keeps),
+        (Some(RESET_POLICY_QUORUM), Some(threshold)) => Ok(ResetPolicy::Quorum { threshold }),
+        (Some(RESET_POLICY_DESTROYS_KEYS), _) => Ok(ResetPolicy::Destroys),
         _ => Err(Error::DeviceError.because("this version does not support the token's reset policy")),
     }
 }
@@ -84,7 +84,7 @@ impl WriteTransaction<'_> {
     }
 
     pub(in crate::token) fn set_label(&mut self, label: &str) -> Result<()> {
-        self.set_token_field(LABEL, Some(Value::Bytes(label.as_bytes().to_vec())))
+        self.set_token_field(LABEL_FIELD, Some(Value::Bytes(label.as_bytes().to_vec())))
     }
 
     /// Writes the next version of the token's metadata record.

@@ -16,69 +16,69 @@ use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_model::token::Role;
 
-const NAME: u64 = 1;
+const NAME_FIELD: u64 = 1;
 /// The role: 0 for an officer, 1 for a user.
-const ROLE: u64 = 2;
+const ROLE_FIELD: u64 = 2;
 /// The password's Argon2id salt.
-const SALT: u64 = 3;
+const KDF_SALT_FIELD: u64 = 3;
 /// The Argon2id memory cost, in KiB.
-const MEMORY_KIB: u64 = 4;
+const KDF_MEMORY_KIB_FIELD: u64 = 4;
 /// The number of Argon2id passes.
-const KDF_PASSES: u64 = 5;
+const KDF_PASSES_FIELD: u64 = 5;
 /// The user keys, encrypted under the password-derived key (KEK): a 12-byte nonce, then the AES-256-GCM encryption of
 /// the user's 32-byte wrapping key and 32-byte X25519 private key. Associated data: "user keys".
-const KEYS: u64 = 6;
+const WRAPPED_KEYS_FIELD: u64 = 6;
 /// The X25519 public key.
-const PUBLIC_KEY: u64 = 7;
-/// The user keys, escrowed under the reset key. They are encrypted either like [`KEYS`] with the associated data "user
+const PUBLIC_KEY_FIELD: u64 = 7;
+/// The user keys, escrowed under the reset key. They are encrypted either like [`WRAPPED_KEYS_FIELD`] with the associated data "user
 /// keys for reset" (92 bytes), or with HPKE (112 bytes). The field is empty for officers, and under reset policy
 /// `destroys`.
-const ESCROWED_KEYS: u64 = 8;
+const ESCROWED_KEYS_FIELD: u64 = 8;
 /// An officer's copy of the token's reset key (reset policy `keeps`), encrypted to the officer with HPKE.
-const RESET_KEY: u64 = 9;
-const FAILURES: u64 = 10;
+const RESET_KEY_FIELD: u64 = 9;
+const FAILED_LOGIN_COUNT_FIELD: u64 = 10;
 /// The credential version, which is incremented with each new password. It ensures that a successful check of an
 /// earlier password does not count for the current one.
-const CREDENTIAL_VERSION: u64 = 11;
+const CREDENTIAL_VERSION_FIELD: u64 = 11;
 // 12, 13 and 15 are fields of the token record (`token.rs`). 14 used to count password attempts in progress; old
 // records may have it, and it is ignored.
 /// Shares of the user's reset key, each encrypted for an officer.
-const RESET_SHARES: u64 = 16;
+const RESET_SHARES_FIELD: u64 = 16;
 /// The pending password reset request. The field is absent if there is none.
-const RESET_REQUEST: u64 = 17;
+const RESET_REQUEST_FIELD: u64 = 17;
 /// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
-const SHAREHOLDER_STATUS: u64 = 18;
+const SHAREHOLDER_STATUS_FIELD: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
-pub const AUDIT_KEY: u64 = 20;
+pub const AUDIT_KEY_FIELD: u64 = 20;
 /// This field is present if the user chose the password, and absent if the password is temporary. (Tags 22 and 27
 /// belong to the token record: see `resets.rs`.)
-const USER_CHOSE_PASSWORD: u64 = 23;
+const USER_CHOSE_PASSWORD_FIELD: u64 = 23;
 /// The links to the user's earlier keys; the next field holds the unlinked keys (`earlier_keys.rs`). Each field is
 /// absent when empty.
-const EARLIER_KEY_LINKS: u64 = 24;
-const UNLINKED_KEYS: u64 = 25;
-/// The id of the token's reset key (policy `keeps`) that `ESCROWED_KEYS` and `RESET_KEY` refer to. The field is absent
+const EARLIER_KEY_LINKS_FIELD: u64 = 24;
+const UNLINKED_KEYS_FIELD: u64 = 25;
+/// The id of the token's reset key (policy `keeps`) that `ESCROWED_KEYS_FIELD` and `RESET_KEY_FIELD` refer to. The field is absent
 /// for the token's first reset key.
-const RESET_KEY_ID: u64 = 26;
+const RESET_KEY_ID_FIELD: u64 = 26;
 /// Up to 16 earlier reset keys that an officer received, each stored as its id and its HPKE ciphertext. The field is
 /// absent if there are none.
-const FORMER_RESET_KEYS: u64 = 28;
-/// A 16-byte tag for each wrong password counted in [`FAILURES`] (`accounts/failures.rs`). Absent if there are none.
-const FAILURE_TAGS: u64 = 31;
+const FORMER_RESET_KEYS_FIELD: u64 = 28;
+/// A 16-byte tag for each wrong password counted in [`FAILED_LOGIN_COUNT_FIELD`] (`accounts/failures.rs`). Absent if there are none.
+const FAILURE_TAGS_FIELD: u64 = 31;
 /// When an officer last locked the user, in Unix milliseconds, or 0 for never. Builds up to commit 02bb76b drop this
 /// field when they rewrite the record.
-const LAST_LOCK: u64 = 32;
+const LAST_LOCK_TIME_FIELD: u64 = 32;
 
 /// Identifies one wrong password that was counted as a failed login.
 pub type FailureTag = [u8; 16];
 
 /// The failure count that marks a user as locked by an officer. Wrong passwords can never reach it.
-const LOCKED_BY_OFFICER: u32 = u32::MAX;
+const OFFICER_LOCK_FAILURE_COUNT: u32 = u32::MAX;
 
 /// How much the record's strictness (its priority in replication conflicts) rises when the user gets new keys. The
 /// value is large enough to beat any concurrent changes by officers on other hosts: each password reset or unlock adds
 /// 2, and a lock adds 1 while it lasts.
-const KEY_RENEWAL_STRICTNESS: u32 = 1 << 10;
+const KEY_RENEWAL_PRIORITY_INCREMENT: u32 = 1 << 10;
 
 /// A decrypted user record.
 #[derive(Clone)]
@@ -108,22 +108,22 @@ pub struct User {
     pub has_temporary_password: bool,
 }
 
-fn name_term(name: &str) -> IndexTerm {
-    (NAME, name.as_bytes().to_vec())
+fn name_index_term(name: &str) -> IndexTerm {
+    (NAME_FIELD, name.as_bytes().to_vec())
 }
 
-fn officer_term() -> IndexTerm {
-    (ROLE, Vec::new())
+fn officer_index_term() -> IndexTerm {
+    (ROLE_FIELD, Vec::new())
 }
 
 /// Returns the index term of users with a pending reset request.
-pub fn request_term() -> IndexTerm {
-    (RESET_REQUEST, Vec::new())
+pub fn reset_request_index_term() -> IndexTerm {
+    (RESET_REQUEST_FIELD, Vec::new())
 }
 
 /// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
 pub fn unlinked_keys_term() -> IndexTerm {
-    (UNLINKED_KEYS, Vec::new())
+    (UNLINKED_KEYS_FIELD, Vec::new())
 }
 
 impl User {
@@ -167,34 +167,37 @@ impl User {
         let small = |kind| number(kind).and_then(|n| u32::try_from(n).map_err(|_| damaged()));
         Ok(User {
             header,
-            name: String::from_utf8(fields.bytes(NAME).to_vec()).map_err(|_| damaged())?,
-            role: if number(ROLE)? == 0 { Role::Officer } else { Role::User },
+            name: String::from_utf8(fields.bytes(NAME_FIELD).to_vec()).map_err(|_| damaged())?,
+            role: if number(ROLE_FIELD)? == 0 { Role::Officer } else { Role::User },
             kdf_params: KdfParams {
-                salt: fields.bytes(SALT).try_into().map_err(|_| damaged())?,
-                memory_kib: small(MEMORY_KIB)?,
-                passes: small(KDF_PASSES)?,
+                salt: fields.bytes(KDF_SALT_FIELD).try_into().map_err(|_| damaged())?,
+                memory_kib: small(KDF_MEMORY_KIB_FIELD)?,
+                passes: small(KDF_PASSES_FIELD)?,
             },
-            wrapped_keys: fields.bytes(KEYS).to_vec(),
-            public: fields.bytes(PUBLIC_KEY).try_into().map_err(|_| damaged())?,
-            escrowed_keys: fields.bytes(ESCROWED_KEYS).to_vec(),
-            reset_key: fields.bytes(RESET_KEY).to_vec(),
-            reset_key_id: ResetKeyId::decode(fields.bytes(RESET_KEY_ID)).ok_or_else(damaged)?,
-            former_reset_keys: resets::decode_former_reset_keys(fields.get(FORMER_RESET_KEYS))
+            wrapped_keys: fields.bytes(WRAPPED_KEYS_FIELD).to_vec(),
+            public: fields.bytes(PUBLIC_KEY_FIELD).try_into().map_err(|_| damaged())?,
+            escrowed_keys: fields.bytes(ESCROWED_KEYS_FIELD).to_vec(),
+            reset_key: fields.bytes(RESET_KEY_FIELD).to_vec(),
+            reset_key_id: ResetKeyId::decode(fields.bytes(RESET_KEY_ID_FIELD)).ok_or_else(damaged)?,
+            former_reset_keys: resets::decode_former_reset_keys(fields.get(FORMER_RESET_KEYS_FIELD))
                 .ok_or_else(damaged)?,
-            earlier_keys: EarlierKeys::decode([fields.get(EARLIER_KEY_LINKS), fields.get(UNLINKED_KEYS)])
-                .ok_or_else(damaged)?,
-            reset_shares: resets::decode_shares(fields.get(RESET_SHARES)).ok_or_else(damaged)?,
-            request: match fields.get(RESET_REQUEST) {
+            earlier_keys: EarlierKeys::decode([
+                fields.get(EARLIER_KEY_LINKS_FIELD),
+                fields.get(UNLINKED_KEYS_FIELD),
+            ])
+            .ok_or_else(damaged)?,
+            reset_shares: resets::decode_shares(fields.get(RESET_SHARES_FIELD)).ok_or_else(damaged)?,
+            request: match fields.get(RESET_REQUEST_FIELD) {
                 Some(request) => Some(ResetRequest::decode(request).ok_or_else(damaged)?),
                 None => None,
             },
-            shareholder_status: ShareholderStatus::of(fields.number(SHAREHOLDER_STATUS))
+            shareholder_status: ShareholderStatus::of(fields.number(SHAREHOLDER_STATUS_FIELD))
                 .ok_or_else(damaged)?,
-            failures: small(FAILURES)?,
-            failure_tags: fields.bytes(FAILURE_TAGS).as_chunks().0.to_vec(),
-            last_lock: fields.number(LAST_LOCK),
-            credential_version: number(CREDENTIAL_VERSION)?,
-            has_temporary_password: fields.number(USER_CHOSE_PASSWORD).is_none(),
+            failures: small(FAILED_LOGIN_COUNT_FIELD)?,
+            failure_tags: fields.bytes(FAILURE_TAGS_FIELD).as_chunks().0.to_vec(),
+            last_lock: fields.number(LAST_LOCK_TIME_FIELD),
+            credential_version: number(CREDENTIAL_VERSION_FIELD)?,
+            has_temporary_password: fields.number(USER_CHOSE_PASSWORD_FIELD).is_none(),
         })
     }
 
@@ -203,53 +206,53 @@ impl User {
         self.header.version += 1;
         let bytes = |bytes: &[u8]| Value::Bytes(bytes.to_vec());
         let mut fields = Object::new(vec![
-            (NAME, bytes(self.name.as_bytes())),
-            (ROLE, Value::Ulong(u64::from(self.role == Role::User))),
-            (SALT, bytes(&self.kdf_params.salt)),
-            (MEMORY_KIB, Value::Ulong(self.kdf_params.memory_kib.into())),
-            (KDF_PASSES, Value::Ulong(self.kdf_params.passes.into())),
-            (KEYS, bytes(&self.wrapped_keys)),
-            (PUBLIC_KEY, bytes(&self.public)),
-            (ESCROWED_KEYS, bytes(&self.escrowed_keys)),
-            (RESET_KEY, bytes(&self.reset_key)),
-            (FAILURES, Value::Ulong(self.failures.into())),
-            (CREDENTIAL_VERSION, Value::Ulong(self.credential_version)),
-            (LAST_LOCK, Value::Ulong(self.last_lock.unwrap_or_default())),
+            (NAME_FIELD, bytes(self.name.as_bytes())),
+            (ROLE_FIELD, Value::Ulong(u64::from(self.role == Role::User))),
+            (KDF_SALT_FIELD, bytes(&self.kdf_params.salt)),
+            (KDF_MEMORY_KIB_FIELD, Value::Ulong(self.kdf_params.memory_kib.into())),
+            (KDF_PASSES_FIELD, Value::Ulong(self.kdf_params.passes.into())),
+            (WRAPPED_KEYS_FIELD, bytes(&self.wrapped_keys)),
+            (PUBLIC_KEY_FIELD, bytes(&self.public)),
+            (ESCROWED_KEYS_FIELD, bytes(&self.escrowed_keys)),
+            (RESET_KEY_FIELD, bytes(&self.reset_key)),
+            (FAILED_LOGIN_COUNT_FIELD, Value::Ulong(self.failures.into())),
+            (CREDENTIAL_VERSION_FIELD, Value::Ulong(self.credential_version)),
+            (LAST_LOCK_TIME_FIELD, Value::Ulong(self.last_lock.unwrap_or_default())),
         ]);
         if !self.failure_tags.is_empty() {
-            fields.set(FAILURE_TAGS, bytes(self.failure_tags.as_flattened()));
+            fields.set(FAILURE_TAGS_FIELD, bytes(self.failure_tags.as_flattened()));
         }
-        let mut terms = vec![name_term(&self.name)];
+        let mut terms = vec![name_index_term(&self.name)];
         if self.role == Role::Officer {
-            terms.push(officer_term());
+            terms.push(officer_index_term());
         }
         if !self.reset_shares.is_empty() {
-            fields.set(RESET_SHARES, resets::encode_shares(&self.reset_shares));
+            fields.set(RESET_SHARES_FIELD, resets::encode_shares(&self.reset_shares));
         }
         if !self.has_temporary_password {
-            fields.set(USER_CHOSE_PASSWORD, Value::Ulong(1));
+            fields.set(USER_CHOSE_PASSWORD_FIELD, Value::Ulong(1));
         }
-        if let Some(number) = self.shareholder_status.number() {
-            fields.set(SHAREHOLDER_STATUS, Value::Ulong(number));
+        if let Some(number) = self.shareholder_status.to_field_value() {
+            fields.set(SHAREHOLDER_STATUS_FIELD, Value::Ulong(number));
         }
         if let Some(request) = &self.request {
-            fields.set(RESET_REQUEST, request.encode());
-            terms.push(request_term());
+            fields.set(RESET_REQUEST_FIELD, request.encode());
+            terms.push(reset_request_index_term());
         }
         // With policy `quorum` the keys are escrowed under a per-user reset key, so the token's reset key is
         // irrelevant.
         if !self.escrowed_keys.is_empty() && self.reset_shares.is_empty() {
-            terms.push(self.reset_key_id.term());
+            terms.push(self.reset_key_id.index_term());
         }
         if !self.earlier_keys.unlinked.is_empty() {
             terms.push(unlinked_keys_term());
         }
         let [earlier, unlinked] = self.earlier_keys.encode();
         let rest = [
-            (EARLIER_KEY_LINKS, earlier),
-            (UNLINKED_KEYS, unlinked),
-            (RESET_KEY_ID, self.reset_key_id.encode()),
-            (FORMER_RESET_KEYS, resets::encode_former_reset_keys(&self.former_reset_keys)),
+            (EARLIER_KEY_LINKS_FIELD, earlier),
+            (UNLINKED_KEYS_FIELD, unlinked),
+            (RESET_KEY_ID_FIELD, self.reset_key_id.encode()),
+            (FORMER_RESET_KEYS_FIELD, resets::encode_former_reset_keys(&self.former_reset_keys)),
         ];
         for (kind, value) in rest {
             value.into_iter().for_each(|value| fields.set(kind, value));
@@ -282,7 +285,7 @@ impl User {
     /// Raises the record's strictness (its priority in replication conflicts) after the user chose a password and got
     /// new keys. That password then wins over any that an officer set concurrently on another host.
     pub fn mark_keys_renewed(&mut self) {
-        self.header.set_strictness(self.header.strictness() + KEY_RENEWAL_STRICTNESS);
+        self.header.set_strictness(self.header.strictness() + KEY_RENEWAL_PRIORITY_INCREMENT);
     }
 
     /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
@@ -304,13 +307,13 @@ impl User {
     }
 
     fn lock_by_officer_at(&mut self, time: u64) {
-        (self.failures, self.last_lock) = (LOCKED_BY_OFFICER, Some(time));
+        (self.failures, self.last_lock) = (OFFICER_LOCK_FAILURE_COUNT, Some(time));
         self.mark_keys_renewed();
         self.lock();
     }
 
     pub fn is_locked_by_officer(&self) -> bool {
-        self.failures == LOCKED_BY_OFFICER
+        self.failures == OFFICER_LOCK_FAILURE_COUNT
     }
 
     /// Marks the record as locked by making its strictness (its priority in replication conflicts) odd. The lock then
@@ -333,7 +336,7 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
     /// Finds a user by name, or by id in its printed form. Partitioned hosts may have created two users with the same
     /// name; the one with the lower id is then returned.
     fn user_named(&self, name: &str) -> Result<Option<User>> {
-        for header in self.find(RecordKind::User, &[Id::NONE], &[name_term(name)])? {
+        for header in self.find(RecordKind::User, &[Id::NONE], &[name_index_term(name)])? {
             if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
                 return Ok(Some(user));
             }
@@ -343,7 +346,7 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
 
     fn officers(&self) -> Result<Vec<User>> {
         let mut officers = Vec::new();
-        for header in self.find(RecordKind::User, &[Id::NONE], &[officer_term()])? {
+        for header in self.find(RecordKind::User, &[Id::NONE], &[officer_index_term()])? {
             officers.extend(self.user(header.id)?.filter(|user| user.role == Role::Officer));
         }
         Ok(officers)
@@ -357,7 +360,7 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
 
 impl<T: ReadRecords> ReadUsers for T {}
 
-pub(in crate::token) fn no_such_user(name: &str) -> Error {
+pub(in crate::token) fn build_no_such_user_error(name: &str) -> Error {
     if name == host::NAME {
         return Error::ArgumentsBad.because(
             "the name appliance is reserved for this host's own identity (AU), and is not a user account",

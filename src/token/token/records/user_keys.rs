@@ -15,22 +15,22 @@ use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
 
 const NONCE_LENGTH: usize = 12;
-const TAG_LENGTH: usize = 16;
-const RESET_KEY_INFO: &[u8] = b"strongroom reset key";
-const RESET_SHARE_INFO: &[u8] = b"strongroom share of a reset key";
-const SHARED_DATA_KEY_INFO: &[u8] = b"strongroom shared data key";
-const ESCROW_INFO: &[u8] = b"strongroom user keys for reset";
-const EARLIER_KEYS_INFO: &[u8] = b"strongroom earlier user keys";
+const GCM_TAG_LENGTH: usize = 16;
+const RESET_KEY_HPKE_INFO: &[u8] = b"strongroom reset key";
+const RESET_SHARE_HPKE_INFO: &[u8] = b"strongroom share of a reset key";
+const SHARED_DATA_KEY_HPKE_INFO: &[u8] = b"strongroom shared data key";
+const ESCROW_HPKE_INFO: &[u8] = b"strongroom user keys for reset";
+const EARLIER_KEYS_HPKE_INFO: &[u8] = b"strongroom earlier user keys";
 /// The length in bytes of a data key that is wrapped under the user's own wrapping key. A longer value is an HPKE
 /// ciphertext.
-pub const OWN_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + TAG_LENGTH;
+pub const SELF_WRAPPED_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + GCM_TAG_LENGTH;
 /// The length in bytes of user keys that are wrapped under a reset key. A longer value is an HPKE ciphertext.
-const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + TAG_LENGTH;
+const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + GCM_TAG_LENGTH;
 
 /// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
 /// user's public key, when transferring or sharing the object.
 pub fn is_self_wrapped(wrapped: &[u8]) -> bool {
-    wrapped.len() == OWN_DATA_KEY_LENGTH
+    wrapped.len() == SELF_WRAPPED_DATA_KEY_LENGTH
 }
 
 /// Returns whether escrowed keys were wrapped with the secret reset key, rather than encrypted to its public key. Only
@@ -42,19 +42,19 @@ pub fn is_under_reset_key(wrapped: &[u8]) -> bool {
 /// Encrypts a key with AES-GCM, using `purpose` as the associated data. The result consists of nonce, ciphertext and
 /// tag.
 pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
-    let mut wrapped = vec![0; NONCE_LENGTH + plain.len() + TAG_LENGTH];
+    let mut wrapped = vec![0; NONCE_LENGTH + plain.len() + GCM_TAG_LENGTH];
     let (nonce, sealed) = wrapped.split_at_mut(NONCE_LENGTH);
     random::fill(nonce)?;
-    GcmKey::new(key)?.seal(nonce, purpose, TAG_LENGTH, plain, sealed)?;
+    GcmKey::new(key)?.seal(nonce, purpose, GCM_TAG_LENGTH, plain, sealed)?;
     Ok(wrapped)
 }
 
 /// Decrypts the output of [`wrap`]. Fails with `EncryptedDataInvalid` if authentication fails.
 pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
     let (nonce, sealed) = wrapped.split_at_checked(NONCE_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
-    let length = sealed.len().checked_sub(TAG_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
+    let length = sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
     let mut plain = Secret::zeroed(length);
-    GcmKey::new(key)?.open(nonce, purpose, TAG_LENGTH, sealed, &mut plain)?;
+    GcmKey::new(key)?.open(nonce, purpose, GCM_TAG_LENGTH, sealed, &mut plain)?;
     Ok(plain)
 }
 
@@ -70,24 +70,24 @@ pub fn encrypt_data_key_for(
     grantee: Id,
     data_key: &Secret,
 ) -> Result<Vec<u8>> {
-    hpke::seal(public, SHARED_DATA_KEY_INFO, &data_key_aad(object, grantee), data_key)
+    hpke::seal(public, SHARED_DATA_KEY_HPKE_INFO, &data_key_aad(object, grantee), data_key)
 }
 
 /// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
 /// is the associated data.
 pub fn encrypt_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
-    hpke::seal(officer, RESET_SHARE_INFO, purpose, share)
+    hpke::seal(officer, RESET_SHARE_HPKE_INFO, purpose, share)
 }
 
 /// The key pair derived from a reset key.
-fn reset_key_pair(reset: &Secret) -> (Secret, [u8; 32]) {
+fn derive_reset_key_pair(reset: &Secret) -> (Secret, [u8; 32]) {
     hpke::key_pair_from_seed(&derive::hkdf_sha256(b"", reset, b"strongroom reset key pair", 32))
 }
 
 /// Returns the public key of a reset key. Users do not have the reset key, so they escrow their keys to this public
 /// key.
 pub fn reset_public_key(reset: &Secret) -> [u8; 32] {
-    reset_key_pair(reset).1
+    derive_reset_key_pair(reset).1
 }
 
 /// The Argon2id salt and cost parameters of a password.
@@ -106,7 +106,7 @@ impl KdfParams {
     }
 
     /// Derives the user's KEK from the password. Slow by design. `pepper` is a secret of the token.
-    pub fn kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
+    pub fn derive_kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
         let derived = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
         Ok(derive::hkdf_sha256(pepper, &derived, b"strongroom user key encryption", 32))
     }
@@ -146,7 +146,7 @@ impl UserKeys {
 
     /// Decrypts the keys like `unwrap`, but takes a public key that was computed earlier instead of recomputing it.
     pub fn unwrap_with_public_key(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
-        Self::with_public(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
+        Self::from_secret_bytes_with(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
     }
 
     fn secret_bytes(&self) -> Secret {
@@ -154,12 +154,15 @@ impl UserKeys {
     }
 
     fn from_secret_bytes(secret_bytes: &Secret) -> Result<UserKeys> {
-        Self::with_public(secret_bytes, hpke::public_key)
+        Self::from_secret_bytes_with(secret_bytes, hpke::public_key)
     }
 
     /// Builds the keys from the concatenated wrapping key and private key. The callback `public` returns the public key
     /// for the private key.
-    fn with_public(secret_bytes: &Secret, public: impl Fn(&Secret) -> Result<[u8; 32]>) -> Result<UserKeys> {
+    fn from_secret_bytes_with(
+        secret_bytes: &Secret,
+        public: impl Fn(&Secret) -> Result<[u8; 32]>,
+    ) -> Result<UserKeys> {
         let (wrapping_key, private) = secret_bytes.split_at_checked(32).ok_or(Error::EncryptedDataInvalid)?;
         let private = Secret::from(private);
         Ok(UserKeys { wrapping_key: wrapping_key.into(), public: public(&private)?, private })
@@ -181,7 +184,7 @@ impl UserKeys {
         if is_self_wrapped(wrapped) {
             unwrap(&self.wrapping_key, &purpose, wrapped)
         } else {
-            hpke::open(&self.private, SHARED_DATA_KEY_INFO, &purpose, wrapped)
+            hpke::open(&self.private, SHARED_DATA_KEY_HPKE_INFO, &purpose, wrapped)
         }
     }
 
@@ -192,7 +195,7 @@ impl UserKeys {
 
     /// Escrows the wrapping key and the private key by encrypting them to the public key of the reset key.
     pub fn encrypt_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
-        hpke::seal(reset, ESCROW_INFO, &self.public, &self.secret_bytes())
+        hpke::seal(reset, ESCROW_HPKE_INFO, &self.public, &self.secret_bytes())
     }
 
     /// Decrypts the output of `wrap_for_reset` or `encrypt_for_reset`.
@@ -200,32 +203,32 @@ impl UserKeys {
         let secret_bytes = if is_under_reset_key(wrapped) {
             unwrap(reset, b"user keys for reset", wrapped)
         } else {
-            hpke::open(&reset_key_pair(reset).0, ESCROW_INFO, &public, wrapped)
+            hpke::open(&derive_reset_key_pair(reset).0, ESCROW_HPKE_INFO, &public, wrapped)
         };
         Self::from_secret_bytes(&secret_bytes?)?.check_public_key(&public)
     }
 
     /// Encrypts these keys to a later public key of the same user, so that the user can still decrypt older data.
     pub fn encrypt_for_successor(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
-        hpke::seal(later, EARLIER_KEYS_INFO, &[&user.0[..], &self.public].concat(), &self.secret_bytes())
+        hpke::seal(later, EARLIER_KEYS_HPKE_INFO, &[&user.0[..], &self.public].concat(), &self.secret_bytes())
     }
 
     pub fn decrypt_earlier_keys(&self, user: Id, public: [u8; 32], sealed: &[u8]) -> Result<UserKeys> {
         let secret_bytes =
-            hpke::open(&self.private, EARLIER_KEYS_INFO, &[&user.0[..], &public].concat(), sealed)?;
+            hpke::open(&self.private, EARLIER_KEYS_HPKE_INFO, &[&user.0[..], &public].concat(), sealed)?;
         Self::from_secret_bytes(&secret_bytes)?.check_public_key(&public)
     }
 
     /// Encrypts the reset key for an officer.
     pub fn encrypt_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
-        hpke::seal(officer, RESET_KEY_INFO, b"", reset)
+        hpke::seal(officer, RESET_KEY_HPKE_INFO, b"", reset)
     }
 
     pub fn decrypt_reset_share(&self, purpose: &[u8], sealed: &[u8]) -> Result<Secret> {
-        hpke::open(&self.private, RESET_SHARE_INFO, purpose, sealed)
+        hpke::open(&self.private, RESET_SHARE_HPKE_INFO, purpose, sealed)
     }
 
     pub fn decrypt_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
-        hpke::open(&self.private, RESET_KEY_INFO, b"", sealed)
+        hpke::open(&self.private, RESET_KEY_HPKE_INFO, b"", sealed)
     }
 }

@@ -13,7 +13,7 @@ use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::resets::ResetRequest;
 use crate::token::records::token::ReadTokenRecord;
-use crate::token::records::user::{ReadUsers, User, no_such_user, request_term};
+use crate::token::records::user::{ReadUsers, User, build_no_such_user_error, reset_request_index_term};
 use crate::token::records::user_keys::{self, UserKeys};
 use crate::token::resets::shareholders;
 use crate::token::transaction::WriteDurability;
@@ -45,7 +45,7 @@ fn share_aad(user: Id, officer: Id) -> Vec<u8> {
 }
 
 /// Returns an `ActionProhibited` error that names the user or officer, and the reason.
-pub(in crate::token) fn prohibited(name: &str, reason: &str) -> Error {
+pub(in crate::token) fn build_prohibited_error(name: &str, reason: &str) -> Error {
     Error::ActionProhibited.because(format_args!("{name}: {reason}"))
 }
 
@@ -81,11 +81,11 @@ pub fn distribute_shares(
 /// Decrypts a share with the officer's current or earlier keys.
 fn decrypt_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secret> {
     let open = |keys: &UserKeys| keys.decrypt_reset_share(purpose, sealed).ok();
-    open(&officer.keys).or_else(|| officer.earlier().iter().find_map(open))
+    open(&officer.keys).or_else(|| officer.earlier_keys().iter().find_map(open))
 }
 
 /// An officer's own share of a user's reset key, if they have one.
-fn own_share(officer: &Login, user: &User) -> Option<Secret> {
+fn decrypt_own_share(officer: &Login, user: &User) -> Option<Secret> {
     let (_, sealed) = user.reset_shares.iter().find(|(holder, _)| *holder == officer.user)?;
     decrypt_share(officer, &share_aad(user.header.id, officer.user), sealed)
 }
@@ -93,7 +93,7 @@ fn own_share(officer: &Login, user: &User) -> Option<Secret> {
 /// Recovers a user's keys from the approved shares and the requesting officer's own. Fails with `ActionProhibited` for
 /// any other officer, or if there are too few shares.
 pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
-    let prohibited = |reason: &str| prohibited(&format!("reset of {}", user.name), reason);
+    let prohibited = |reason: &str| build_prohibited_error(&format!("reset of {}", user.name), reason);
     let request = user.request.as_ref().ok_or_else(|| prohibited("nobody has requested this reset"))?;
     if request.officer != officer.user {
         return Err(prohibited("another officer requested this reset, and only that officer can finish it"));
@@ -101,7 +101,7 @@ pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result
     if request.is_expired() {
         return Err(prohibited("the request is more than a day old"));
     }
-    let mut shares: Vec<Secret> = own_share(officer, user).into_iter().collect();
+    let mut shares: Vec<Secret> = decrypt_own_share(officer, user).into_iter().collect();
     for (from, sealed) in &request.approvals {
         shares.extend(decrypt_share(officer, &request.approval_aad(user.header.id, *from), sealed));
     }
@@ -120,7 +120,7 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let mut nonce = [0; 16];
         random::fill(&mut nonce)?;
-        self.change_request(officer, name, Event::ResetRequested, |change, user, _| {
+        self.update_reset_request(officer, name, Event::ResetRequested, |change, user, _| {
             let request = ResetRequest::new(officer.user, nonce);
             user.request = Some(match user.role {
                 Role::Officer => shareholders::request_shareholder_status(change, officer, user, request)?,
@@ -134,12 +134,12 @@ impl Token {
     /// Fails with `ActionProhibited` if there is no request, if this officer made it, or if this officer has no share.
     pub fn approve_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.change_request(officer, name, Event::ResetApproved, |change, user, threshold| {
+        self.update_reset_request(officer, name, Event::ResetApproved, |change, user, threshold| {
             if user.role == Role::Officer {
-                return shareholders::approve(change, officer, user, threshold);
+                return shareholders::approve_new_shareholder(change, officer, user, threshold);
             }
-            let prohibited = |reason| prohibited(&format!("reset of {name}"), reason);
-            let share = own_share(officer, user);
+            let prohibited = |reason| build_prohibited_error(&format!("reset of {name}"), reason);
+            let share = decrypt_own_share(officer, user);
             let id = user.header.id;
             let request = user.request.as_mut().filter(|request| !request.is_expired());
             let request = request.ok_or_else(|| prohibited("nobody has requested this reset"))?;
@@ -166,14 +166,14 @@ impl Token {
     /// Withdraws a reset request together with its approvals. Any officer may do this.
     pub fn cancel_reset(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.change_request(officer, name, Event::ResetCanceled, |_, user, _| {
+        self.update_reset_request(officer, name, Event::ResetCanceled, |_, user, _| {
             let request = user.request.take();
             let none = || Error::ArgumentsBad.because(format_args!("no reset of {name} has been requested"));
             request.map(drop).ok_or_else(none)
         })
     }
 
-    fn change_request(
+    fn update_reset_request(
         &self,
         officer: &Arc<Login>,
         name: &str,
@@ -186,7 +186,7 @@ impl Token {
         };
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| no_such_user(name))?;
+            let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             // Audit the action first, so that its entry precedes those of its consequences.
             change.audit(Some(officer), PendingAuditEntry::of(event).user(user.audit_principal()))?;
             f(change, &mut user, threshold)?;
@@ -203,7 +203,7 @@ impl Token {
         };
         let name = |id| store.user(id).map(|user| user.map_or_else(String::new, |user| user.name));
         let mut pending = Vec::new();
-        for header in store.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
+        for header in store.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
             let Some(user) = store.user(header.id)? else { continue };
             let Some(request) = user.request.filter(|request| !request.is_expired()) else { continue };
             let requester_has_share = user.reset_shares.iter().any(|(holder, _)| *holder == request.officer);
@@ -215,7 +215,7 @@ impl Token {
                 officer: name(request.officer)?,
                 approved: approved.map(name).collect::<Result<_>>()?,
                 needed,
-                expires: request.expires(),
+                expires: request.expires_at(),
             });
         }
         Ok(pending)

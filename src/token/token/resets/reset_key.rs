@@ -16,7 +16,7 @@ use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::{self, UserKeys};
 use crate::token::resets::shareholders;
-use strongroom_base::error::{Error, Result, succeeds};
+use strongroom_base::error::{Error, Result, succeeds_without_logging};
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
@@ -55,7 +55,7 @@ impl ResetKey {
     /// Escrows a user's keys under this reset key. Keys that were previously encrypted to a reset public key are again
     /// encrypted to the public key. Wrapping them with the secret key would mark them as authentic, and nothing proves
     /// that they are the user's.
-    pub fn escrow(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
+    pub fn escrow_user_keys(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
         let is_authenticated =
             user.escrowed_keys.is_empty() || user_keys::is_under_reset_key(&user.escrowed_keys);
         user.escrowed_keys = match is_authenticated {
@@ -89,7 +89,8 @@ impl Login {
         let take = |keys: &UserKeys| keys.decrypt_reset_key(sealed).ok();
         // Try the officer's earlier keys too: a host that had not yet received the officer's new keys may have
         // encrypted the reset key for the old ones.
-        take(&self.keys).or_else(|| record.earlier_keys.open(self.user, &self.keys).iter().find_map(take))
+        take(&self.keys)
+            .or_else(|| record.earlier_keys.decrypt_history(self.user, &self.keys).iter().find_map(take))
     }
 
     /// Decrypts the current reset key from the officer's record.
@@ -115,16 +116,16 @@ impl User {
         user_keys::is_under_reset_key(&self.escrowed_keys) && reset.iter().any(opens)
     }
 
-    /// Adds recoverable earlier keys to the user's key history like [`User::link_by_reset_key`], but only if a reset
+    /// Adds recoverable earlier keys to the user's key history like [`User::link_keys_using_reset_key`], but only if a reset
     /// key authenticates the user's current keys. Otherwise this is left to the user's next login.
     pub(in crate::token) fn link_if_authenticated(&mut self, reset: &[ResetKey]) -> Result<bool> {
-        if self.is_authenticated_by(reset) { self.link_by_reset_key(reset) } else { Ok(false) }
+        if self.is_authenticated_by(reset) { self.link_keys_using_reset_key(reset) } else { Ok(false) }
     }
 
     /// Decrypts the user's unlinked earlier keys with these reset keys, and re-encrypts them for the user's current
     /// keys. Returns whether any were decrypted. Call this only on an officer's explicit request, because anyone who
     /// can write the file could have replaced the user's current keys.
-    pub(in crate::token) fn link_by_reset_key(&mut self, reset: &[ResetKey]) -> Result<bool> {
+    pub(in crate::token) fn link_keys_using_reset_key(&mut self, reset: &[ResetKey]) -> Result<bool> {
         let open = |one: &UnlinkedKeys| {
             let with = |reset: &ResetKey| {
                 UserKeys::unwrap_for_reset(&reset.secret, &one.escrowed_keys, one.public).ok()
@@ -132,7 +133,9 @@ impl User {
             reset.iter().find_map(with)
         };
         let found: Vec<UserKeys> = self.earlier_keys.unlinked.iter().filter_map(open).collect();
-        found.iter().try_for_each(|keys| self.earlier_keys.link(self.header.id, &self.public, keys))?;
+        found
+            .iter()
+            .try_for_each(|keys| self.earlier_keys.link_recovered_keys(self.header.id, &self.public, keys))?;
         Ok(!found.is_empty())
     }
 
@@ -150,7 +153,7 @@ impl User {
 
 /// Decrypts the reset key from the officer's record. Fails with `UserNotLoggedIn` if the officer's keys cannot decrypt
 /// it.
-pub fn reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
+pub fn load_reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
     let user = change.user(officer.user)?.ok_or(Error::UserNotLoggedIn)?;
     let secret = officer.current_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
     Ok(ResetKey { secret, key_id: user.reset_key_id })
@@ -194,7 +197,7 @@ pub fn prepare_officer_deletion(
         }
         ResetPolicy::Destroys => Ok(()),
         ResetPolicy::Keeps => {
-            let old = reset_key(change, acting)?;
+            let old = load_reset_key(change, acting)?;
             let (header, mut fields) = change.token_record()?;
             if old.key_id < ResetKeyId::of(&fields) {
                 return Err(Error::ActionProhibited.because(format_args!(
@@ -228,7 +231,7 @@ fn move_to_new_reset_key(
     } else {
         user.link_if_authenticated(std::slice::from_ref(old))?;
         match old.recover_keys(&user) {
-            Ok(keys) => new.escrow(&mut user, &keys)?,
+            Ok(keys) => new.escrow_user_keys(&mut user, &keys)?,
             Err(_) => {
                 log::warn!(
                     "{}'s escrowed keys cannot be decrypted, so they were not moved to the new reset key",
@@ -255,7 +258,7 @@ pub fn rekey_imported_user(
     if policy != ResetPolicy::Keeps {
         return Ok(false);
     }
-    let new = reset_key(change, acting)?;
+    let new = load_reset_key(change, acting)?;
     let other = user.reset_key_id != new.key_id;
     if user.role == Role::Officer {
         let other = other || old.is_none_or(|old| *old != new.secret);
@@ -268,12 +271,12 @@ pub fn rekey_imported_user(
     if user.escrowed_keys.is_empty() {
         return Ok(false);
     }
-    if succeeds(|| new.recover_keys(user)) {
+    if succeeds_without_logging(|| new.recover_keys(user)) {
         user.reset_key_id = new.key_id;
         return Ok(other);
     }
     match old.and_then(|old| UserKeys::unwrap_for_reset(old, &user.escrowed_keys, user.public).ok()) {
-        Some(keys) => new.escrow(user, &keys)?,
+        Some(keys) => new.escrow_user_keys(user, &keys)?,
         None => {
             log::warn!(
                 "{}: officer {} does not have the reset key that protects this user's keys, so no officer can \

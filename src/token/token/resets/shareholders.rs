@@ -11,8 +11,8 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::records::resets::{ResetRequest, ShareholderStatus};
-use crate::token::records::user::{ReadUsers, User, request_term};
-use crate::token::resets::approvals::prohibited;
+use crate::token::records::user::{ReadUsers, User, reset_request_index_term};
+use crate::token::resets::approvals::build_prohibited_error;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -41,7 +41,7 @@ pub fn withdraw_officer(change: &mut WriteTransaction<'_>, officer: &User, thres
         )));
     }
     let officer_id = officer.header.id;
-    for header in change.find(RecordKind::User, &[Id::NONE], &[request_term()])? {
+    for header in change.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
         let Some(mut user) = change.user(header.id)? else { continue };
         let Some(request) = &mut user.request else { continue };
         let before = request.approvals.len();
@@ -77,9 +77,9 @@ pub fn request_shareholder_status(
 ) -> Result<ResetRequest> {
     match officer.shareholder_status {
         ShareholderStatus::Shareholder => {
-            Err(prohibited(&officer.name, "already holds shares for password resets"))
+            Err(build_prohibited_error(&officer.name, "already holds shares for password resets"))
         }
-        ShareholderStatus::TemporaryPassword => Err(prohibited(
+        ShareholderStatus::TemporaryPassword => Err(build_prohibited_error(
             &officer.name,
             "another officer knows the password; the officer must change it first (`strongroom user \
              change-password`)",
@@ -96,7 +96,7 @@ pub fn request_shareholder_status(
 
 /// Records a shareholder's approval of a new shareholder. Once the threshold is reached, `officer` becomes a
 /// shareholder.
-pub fn approve(
+pub fn approve_new_shareholder(
     change: &mut WriteTransaction<'_>,
     approving: &Arc<Login>,
     officer: &mut User,
@@ -105,13 +105,14 @@ pub fn approve(
     let name = officer.name.clone();
     let shareholders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
     let request = officer.request.as_mut().filter(|request| !request.is_expired());
-    let request = request
-        .ok_or_else(|| prohibited(&name, "nobody has requested that this officer become a shareholder"))?;
+    let request = request.ok_or_else(|| {
+        build_prohibited_error(&name, "nobody has requested that this officer become a shareholder")
+    })?;
     if !shareholders.contains(&approving.user) {
-        return Err(prohibited(&name, "this officer holds no shares"));
+        return Err(build_prohibited_error(&name, "this officer holds no shares"));
     }
     if request.approvals.iter().any(|(from, _)| *from == approving.user) {
-        return Err(prohibited(&name, "this officer has already approved the request"));
+        return Err(build_prohibited_error(&name, "this officer has already approved the request"));
     }
     request.approvals.push((approving.user, Vec::new()));
     let approval_count = request.approvals.iter().filter(|(from, _)| shareholders.contains(from)).count();

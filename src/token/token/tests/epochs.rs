@@ -4,45 +4,45 @@ use super::members::{drain_outbox, found_test_cluster};
 use super::*;
 use crate::store::{BodyKey, RecordKind, RecordRow, ReencryptCursor, WriteTransaction};
 use crate::token::PendingJoin;
-use crate::token::cluster::epochs::{EpochScan, import_epoch_secrets};
+use crate::token::cluster::epochs::{EpochImportResult, import_epoch_secrets};
 
 /// Joins a new host to the cluster, and copies all records to it.
 fn join_new_host(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
     let officer = first.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let pending_join = PendingJoin::new(name).unwrap();
-    let welcome = first.approve_join(access(&officer), &pending_join.request).unwrap();
+    let welcome = first.approve_join(read_write_access(&officer), &pending_join.request).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
-    pending_join.open(&welcome.sealed).unwrap().create_token(&config).unwrap();
+    pending_join.decrypt_approval(&welcome.sealed).unwrap().create_token(&config).unwrap();
     let token = Token::new(config);
-    deliver_records(&token, &all_records(first));
+    deliver_records(&token, &load_all_records(first));
     (directory, token)
 }
 
-fn all_records(token: &Token) -> Vec<RecordRow> {
+fn load_all_records(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let ids = store.all_ids().unwrap();
     store.write(|change| ids.iter().map(|id| Ok(change.full_record(*id)?.unwrap())).collect()).unwrap()
 }
 
-fn as_member<T>(token: &Token, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> T {
+fn write_as_cluster_member<T>(token: &Token, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> T {
     let store = token.store().unwrap();
     let member = store.member_id().unwrap().unwrap();
-    let result = token.write_from_members((&store, member), f).unwrap();
+    let result = token.write_replicated_changes((&store, member), f).unwrap();
     store.refresh().unwrap();
     result
 }
 
 fn deliver_records(token: &Token, rows: &[RecordRow]) {
-    as_member(token, |change| rows.iter().try_for_each(|row| change.apply_remote(row)));
+    write_as_cluster_member(token, |change| rows.iter().try_for_each(|row| change.apply_remote(row)));
 }
 
 fn reencrypt_and_drop_old_epochs(token: &Token) -> Vec<u32> {
     let mut mark = ReencryptCursor::default();
-    while let Some(next) = as_member(token, |change| change.reencrypt_batch(mark, 3)) {
+    while let Some(next) = write_as_cluster_member(token, |change| change.reencrypt_batch(mark, 3)) {
         mark = next;
     }
-    as_member(token, |change| change.drop_old_epochs())
+    write_as_cluster_member(token, |change| change.drop_old_epochs())
 }
 
 #[test]
@@ -54,16 +54,16 @@ fn removed_member_cannot_decrypt_later_epochs() {
     let alice = one.log_in(Role::User, None, b"alice:pw-alice").unwrap();
     drain_outbox(&one);
     let (own, other) = (one.member_id().unwrap().unwrap(), out.member_id().unwrap().unwrap());
-    assert_eq!(one.remove_member(access(&alice), other), Err(Error::UserNotLoggedIn));
-    assert_eq!(one.remove_member(ANONYMOUS, other), Err(Error::UserNotLoggedIn));
-    assert_eq!(one.remove_member(access(&officer), own), Err(Error::ActionProhibited));
-    assert_eq!(one.remove_member(access(&officer), Id([1; 16])), Err(Error::ArgumentsBad));
-    one.remove_member(access(&officer), other).unwrap();
-    one.remove_member(access(&officer), other).unwrap();
+    assert_eq!(one.remove_member(read_write_access(&alice), other), Err(Error::UserNotLoggedIn));
+    assert_eq!(one.remove_member(ANONYMOUS_ACCESS, other), Err(Error::UserNotLoggedIn));
+    assert_eq!(one.remove_member(read_write_access(&officer), own), Err(Error::ActionProhibited));
+    assert_eq!(one.remove_member(read_write_access(&officer), Id([1; 16])), Err(Error::ArgumentsBad));
+    one.remove_member(read_write_access(&officer), other).unwrap();
+    one.remove_member(read_write_access(&officer), other).unwrap();
     assert_eq!(one.members().unwrap().len(), 2);
-    let new = one.new_epoch(access(&officer)).unwrap();
+    let new = one.propose_epoch(read_write_access(&officer)).unwrap();
     assert_eq!(new.number, 2);
-    one.store_epoch(access(&officer), &one.store().unwrap(), &new).unwrap();
+    one.store_epoch(read_write_access(&officer), &one.store().unwrap(), &new).unwrap();
     let sent = drain_outbox(&one);
     assert!(
         sent.iter().any(|row| row.record.header.kind == RecordKind::Gone && row.record.header.id == other)
@@ -74,14 +74,20 @@ fn removed_member_cannot_decrypt_later_epochs() {
         deliver_records(token, &sent);
         deliver_records(token, std::slice::from_ref(&new.row));
     }
-    assert_eq!(as_member(&two, import_epoch_secrets), EpochScan { new: Some(2), missing: None });
-    assert_eq!(as_member(&two, import_epoch_secrets), EpochScan::default(), "once");
-    assert_eq!(as_member(&out, import_epoch_secrets), EpochScan { new: None, missing: Some(2) });
-    assert_eq!((two.was_removed(), out.was_removed()), (Ok(false), Ok(true)));
+    assert_eq!(
+        write_as_cluster_member(&two, import_epoch_secrets),
+        EpochImportResult { new: Some(2), missing: None }
+    );
+    assert_eq!(write_as_cluster_member(&two, import_epoch_secrets), EpochImportResult::default(), "once");
+    assert_eq!(
+        write_as_cluster_member(&out, import_epoch_secrets),
+        EpochImportResult { new: None, missing: Some(2) }
+    );
+    assert_eq!((two.was_removed_from_cluster(), out.was_removed_from_cluster()), (Ok(false), Ok(true)));
     // The removed host may receive later writes, but cannot decrypt them.
-    let handle = insert(&one, access(&alice), key("after", true)).unwrap();
+    let handle = insert_object(&one, read_write_access(&alice), make_aes_key("after", true)).unwrap();
     let object_rows = drain_outbox(&one);
-    let alice = one.set_pin(access(&alice), b"pw-alice", b"alice-new").unwrap().unwrap_or(alice);
+    let alice = one.set_pin(read_write_access(&alice), b"pw-alice", b"alice-new").unwrap().unwrap_or(alice);
     let changed = drain_outbox(&one);
     let store = out.store().unwrap();
     for row in changed.iter().filter(|row| row.record.header.kind == RecordKind::User) {
@@ -89,10 +95,10 @@ fn removed_member_cannot_decrypt_later_epochs() {
         assert!(store.decrypt_body(&row.record, BodyKey::Seal).is_err());
     }
     let decrypt_with_old_epoch = |purpose| {
-        store.open_for(
+        store.decrypt_from_member(
             (purpose, Some(1)),
             b"key",
-            &one.store().unwrap().seal_for((purpose, Some(2)), b"key", b"x").unwrap(),
+            &one.store().unwrap().encrypt_for_members((purpose, Some(2)), b"key", b"x").unwrap(),
         )
     };
     assert!(decrypt_with_old_epoch("strongroom cluster").is_none());
@@ -103,21 +109,21 @@ fn removed_member_cannot_decrypt_later_epochs() {
         (reencrypt_and_drop_old_epochs(&one), reencrypt_and_drop_old_epochs(&two)),
         (vec![1], vec![1])
     );
-    assert_eq!(one.epoch(), Ok((2, 0)));
+    assert_eq!(one.epoch_and_stale_record_count(), Ok((2, 0)));
     assert_eq!(
         one.store().unwrap().digest_summary().unwrap(),
         two.store().unwrap().digest_summary().unwrap()
     );
     let there = two.log_in(Role::User, None, b"alice:alice-new").unwrap();
-    assert_eq!(two.find(access(&there), &label_template("after")).unwrap().len(), 1);
+    assert_eq!(two.find(read_write_access(&there), &label_template("after")).unwrap().len(), 1);
     for token in [&one, &two] {
         assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
     }
-    one.destroy(access(&alice), handle).unwrap();
+    one.destroy(read_write_access(&alice), handle).unwrap();
     // A host that joins now gets only the present epoch.
     let (_folder, three) = join_new_host(&one, "three");
     assert_eq!(three.store().unwrap().ring().epochs.keys().collect::<Vec<_>>(), [&2]);
-    assert_eq!(as_member(&three, import_epoch_secrets), EpochScan::default());
+    assert_eq!(write_as_cluster_member(&three, import_epoch_secrets), EpochImportResult::default());
     // The removed host still serves the data that it had before its removal.
     out.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert!(!out.users().unwrap().is_empty());

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::RecordKind;
-use crate::token::records::host::{HostIdentity, NAME, load};
+use crate::token::records::host::{HostIdentity, NAME, load_host_identity};
 
 /// Attempts each kind of operation as the appliance user (AU), the account that represents the host itself.
 #[test]
@@ -14,10 +14,10 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
         token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap(),
         token.log_in(Role::Officer, None, OFFICER_PIN).unwrap(),
     );
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
-    let open = insert(&token, access(&alice), key("open", false)).unwrap();
+    let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let open = insert_object(&token, read_write_access(&alice), make_aes_key("open", false)).unwrap();
     let host = Login::for_appliance_user(&store).unwrap();
-    let au = access(&host);
+    let au = read_write_access(&host);
     assert_eq!(host.audit_principal().role, "AU");
     assert!(token.find(au, &label_template("hers")).unwrap().is_empty());
     assert_eq!(token.object(au, hers).err(), Some(Error::ObjectHandleInvalid));
@@ -25,17 +25,17 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     assert_eq!(token.find(au, &label_template("open")).unwrap(), [open], "as everybody");
     assert_eq!(token.key(au, open).err(), Some(Error::KeyFunctionNotPermitted));
     let forbidden = Some(Error::ActionProhibited);
-    assert_eq!(insert(&token, au, key("own", true)).err(), forbidden);
-    assert_eq!(insert(&token, au, key("own", false)).err(), forbidden);
+    assert_eq!(insert_object(&token, au, make_aes_key("own", true)).err(), forbidden);
+    assert_eq!(insert_object(&token, au, make_aes_key("own", false)).err(), forbidden);
     assert_eq!(token.destroy(au, open).err(), forbidden);
     assert_eq!(token.modify(au, open, label_template("renamed")).err(), forbidden);
     assert!(token.share(au, hers, &["bob"]).is_err());
     assert_eq!(token.create_user(au, "eve", Role::User, b"pw-eve").err(), forbidden);
     assert_eq!(token.reset_password(au, "alice", b"new-password").err(), forbidden);
     assert_eq!(token.delete_user(au, "alice", true).err(), forbidden);
-    assert_eq!(token.unlock(au, "alice").err(), forbidden);
+    assert_eq!(token.unlock_user(au, "alice").err(), forbidden);
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
-    assert_eq!(token.audit_lines(au, 1, |_, _| true).err(), forbidden);
+    assert_eq!(token.read_audit_log(au, 1, |_, _| true).err(), forbidden);
     // The appliance user gets random keys at each login, so it cannot decrypt any record.
     for object in
         store.list(RecordKind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE)
@@ -52,13 +52,13 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     }
     let none = Some(Error::ArgumentsBad);
     for role in [Role::User, Role::Officer] {
-        assert_eq!(token.create_user(access(&so), NAME, role, b"password").err(), none);
+        assert_eq!(token.create_user(read_write_access(&so), NAME, role, b"password").err(), none);
     }
-    assert_eq!(token.delete_user(access(&so), NAME, true).err(), none);
-    assert_eq!(token.reset_password(access(&so), NAME, b"password").err(), none);
-    assert_eq!(token.unlock(access(&so), NAME).err(), none);
+    assert_eq!(token.delete_user(read_write_access(&so), NAME, true).err(), none);
+    assert_eq!(token.reset_password(read_write_access(&so), NAME, b"password").err(), none);
+    assert_eq!(token.unlock_user(read_write_access(&so), NAME).err(), none);
     let config = SlotConfig { default_user: NAME.into(), ..fixture.config.clone() };
-    assert_eq!(Token::new(config).init_pin(access(&so), b"password").err(), none);
+    assert_eq!(Token::new(config).init_pin(read_write_access(&so), b"password").err(), none);
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn host_identity_is_bound_to_its_token_file() {
             events.extend(entry.details.get("appliance").map(|name| (entry.event.clone(), name.clone())));
             true
         };
-        token.audit_lines(access(&so), 1, take).unwrap();
+        token.read_audit_log(read_write_access(&so), 1, take).unwrap();
         events
     };
     assert_eq!(identity_events(), [("token-initialized".into(), here.fingerprint())]);
@@ -88,7 +88,7 @@ fn host_identity_is_bound_to_its_token_file() {
     };
     let kept = row().unwrap();
     file.execute("DELETE FROM meta WHERE name = 'appliance'", []).unwrap();
-    assert_eq!(load(&store).unwrap(), None);
+    assert_eq!(load_host_identity(&store).unwrap(), None);
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
     token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     assert_eq!(token.host_identity().unwrap(), None, "users bring none");

@@ -9,12 +9,12 @@ fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
-fn set(kind: u64, value: Value) -> Template {
+fn single_attribute_template(kind: u64, value: Value) -> Template {
     vec![(kind, value)]
 }
 
-fn suspended(value: bool) -> Template {
-    set(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))
+fn suspension_template(value: bool) -> Template {
+    single_attribute_template(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))
 }
 
 /// A fixture with one of alice's keys in three versions, oldest first, and the logins that use it.
@@ -31,9 +31,9 @@ impl VersionedKey {
         let fixture = TokenFixture::new();
         let token = fixture.open_token();
         let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-        let first = insert(&token, access(&alice), key("k", true)).unwrap();
-        let second = token.rotate(access(&alice), first).unwrap().key;
-        let third = token.rotate(access(&alice), second).unwrap().key;
+        let first = insert_object(&token, read_write_access(&alice), make_aes_key("k", true)).unwrap();
+        let second = token.rotate(read_write_access(&alice), first).unwrap().key;
+        let third = token.rotate(read_write_access(&alice), second).unwrap().key;
         VersionedKey { token, alice, bob, versions: vec![first, second, third], _fixture: fixture }
     }
 
@@ -43,21 +43,21 @@ impl VersionedKey {
 
     /// Returns the indexes of the versions that a login can use.
     fn versions_usable_by(&self, login: &Arc<Login>) -> Vec<usize> {
-        let uses = |at: &usize| self.token.key(access(login), self.versions[*at]).is_ok();
+        let uses = |at: &usize| self.token.key(read_write_access(login), self.versions[*at]).is_ok();
         (0..self.versions.len()).filter(uses).collect()
     }
 
     /// Returns an `Access` for a session of alice in which a change affects only one key version.
     fn single_version_access(&self) -> Access<'_> {
         self.token.limit_changes_to_one_version(2);
-        Access { session: 2, ..access(&self.alice) }
+        Access { session: 2, ..read_write_access(&self.alice) }
     }
 }
 
 #[test]
 fn share_and_unshare_apply_to_all_versions() {
     let family = VersionedKey::new();
-    let (token, alice, bob) = (&family.token, access(&family.alice), &family.bob);
+    let (token, alice, bob) = (&family.token, read_write_access(&family.alice), &family.bob);
     token.share(alice, family.active_version(), &["bob"]).unwrap();
     assert_eq!(family.versions_usable_by(bob), [0, 1, 2]);
     token.unshare(alice, family.versions[1], &["bob"]).unwrap();
@@ -74,63 +74,72 @@ fn share_and_unshare_apply_to_all_versions() {
 #[test]
 fn suspension_survives_rotation() {
     let mut family = VersionedKey::new();
-    family.token.modify(access(&family.alice), family.active_version(), suspended(true)).unwrap();
+    family
+        .token
+        .modify(read_write_access(&family.alice), family.active_version(), suspension_template(true))
+        .unwrap();
     assert!(family.versions_usable_by(&family.alice).is_empty());
-    let next = family.token.rotate(access(&family.alice), family.active_version()).unwrap();
+    let next = family.token.rotate(read_write_access(&family.alice), family.active_version()).unwrap();
     family.versions.push(next.key);
     assert!(family.versions_usable_by(&family.alice).is_empty(), "a timer that rotates keys resumes none");
-    let (token, alice) = (&family.token, access(&family.alice));
-    token.modify(alice, family.versions[0], suspended(false)).unwrap();
+    let (token, alice) = (&family.token, read_write_access(&family.alice));
+    token.modify(alice, family.versions[0], suspension_template(false)).unwrap();
     assert_eq!(family.versions_usable_by(&family.alice), [0]);
-    token.modify(alice, next.key, suspended(false)).unwrap();
+    token.modify(alice, next.key, suspension_template(false)).unwrap();
     assert_eq!(family.versions_usable_by(&family.alice), [0, 1, 2, 3]);
 }
 
 #[test]
 fn new_version_inherits_only_a_future_end_date() {
     let family = VersionedKey::new();
-    let (token, alice) = (&family.token, access(&family.alice));
+    let (token, alice) = (&family.token, read_write_access(&family.alice));
     let end = |handle| token.attributes(alice, handle, &[CKA_END_DATE]).unwrap().remove(0).unwrap();
     let day = |text: &[u8; 8]| Value::Date(Some(*text));
-    token.modify(alice, family.active_version(), set(CKA_END_DATE, day(b"29990101"))).unwrap();
+    token
+        .modify(alice, family.active_version(), single_attribute_template(CKA_END_DATE, day(b"29990101")))
+        .unwrap();
     let next = token.rotate(alice, family.active_version()).unwrap().key;
     assert_eq!(end(next), day(b"29990101"), "a day to come is that of the next version, too");
-    token.modify(alice, next, set(CKA_END_DATE, day(b"20000101"))).unwrap();
+    token.modify(alice, next, single_attribute_template(CKA_END_DATE, day(b"20000101"))).unwrap();
     let last = token.rotate(alice, next).unwrap().key;
     assert_eq!((end(last), end(next)), (Value::Date(None), day(b"20000101")));
-    let later = token.modify(alice, next, set(CKA_END_DATE, day(b"29990101")));
+    let later = token.modify(alice, next, single_attribute_template(CKA_END_DATE, day(b"29990101")));
     assert_eq!(later, Err(Error::AttributeReadOnly), "a replaced version gets no time back");
 }
 
 #[test]
 fn transfer_moves_all_versions() {
     let family = VersionedKey::new();
-    let (token, alice) = (&family.token, access(&family.alice));
+    let (token, alice) = (&family.token, read_write_access(&family.alice));
     token.transfer(alice, family.active_version(), "bob").unwrap();
     assert!(family.versions_usable_by(&family.alice).is_empty());
     assert_eq!(family.versions_usable_by(&family.bob), [0, 1, 2]);
-    let versions = token.versions(access(&family.bob), family.active_version()).unwrap();
+    let versions =
+        token.key_version_handles(read_write_access(&family.bob), family.active_version()).unwrap();
     assert_eq!(versions, family.versions);
 }
 
 #[test]
 fn session_copy_follows_the_state_of_its_original() {
     let family = VersionedKey::new();
-    let (token, alice) = (&family.token, access(&family.alice));
-    let audited = set(CKA_STRONGROOM_AUDIT_USE, Value::Bool(true));
+    let (token, alice) = (&family.token, read_write_access(&family.alice));
+    let audited = single_attribute_template(CKA_STRONGROOM_AUDIT_USE, Value::Bool(true));
     token.modify(alice, family.active_version(), audited).unwrap();
-    let unseen = [set(CKA_TOKEN, Value::Bool(false)), set(CKA_STRONGROOM_AUDIT_USE, Value::Bool(false))];
+    let unseen = [
+        single_attribute_template(CKA_TOKEN, Value::Bool(false)),
+        single_attribute_template(CKA_STRONGROOM_AUDIT_USE, Value::Bool(false)),
+    ];
     assert_eq!(
         token.copy(alice, family.active_version(), unseen.concat()).err(),
         Some(Error::AttributeReadOnly)
     );
     let (copy, _) = token.copy(alice, family.active_version(), unseen[0].clone()).unwrap();
-    let copy = insert(token, alice, copy).unwrap();
+    let copy = insert_object(token, alice, copy).unwrap();
     token.link_copy(family.active_version(), copy);
     assert!(token.key(alice, copy).unwrap().audits_use());
-    token.modify(alice, family.active_version(), suspended(true)).unwrap();
+    token.modify(alice, family.active_version(), suspension_template(true)).unwrap();
     assert_eq!(token.key(alice, copy).err(), Some(Error::KeyFunctionNotPermitted));
-    token.modify(alice, family.active_version(), suspended(false)).unwrap();
+    token.modify(alice, family.active_version(), suspension_template(false)).unwrap();
     assert!(token.key(alice, copy).unwrap().has_usage(CKA_ENCRYPT));
     token.rotate(alice, family.active_version()).unwrap();
     assert!(!token.key(alice, copy).unwrap().has_usage(CKA_ENCRYPT), "a replaced key makes nothing new");

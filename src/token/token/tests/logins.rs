@@ -5,11 +5,11 @@ use crate::store::{BodyKey, RecordKind};
 use crate::token::records::user::{ReadUsers, User};
 use strongroom_crypto::argon2id::probe::computed;
 
-fn record(token: &Token, name: &str) -> User {
+fn load_user_record(token: &Token, name: &str) -> User {
     token.store().unwrap().user_named(name).unwrap().unwrap()
 }
 
-fn guess(number: usize) -> Vec<u8> {
+fn make_wrong_password(number: usize) -> Vec<u8> {
     format!("guess {number}").into_bytes()
 }
 
@@ -19,7 +19,7 @@ fn failures_count_across_processes() {
     let tokens = [fixture.open_token(), fixture.open_token()];
     tokens[0].log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
     for attempt in 0..5 {
-        let wrong = tokens[attempt % 2].log_in(Role::User, Some("bob"), &guess(attempt));
+        let wrong = tokens[attempt % 2].log_in(Role::User, Some("bob"), &make_wrong_password(attempt));
         assert_eq!(wrong.err(), Some(Error::PinIncorrect), "attempt {attempt}");
     }
     for token in &tokens {
@@ -31,7 +31,7 @@ fn failures_count_across_processes() {
 }
 
 /// Logs in as bob from 12 simulated processes at once, and returns their errors.
-fn concurrent_logins(fixture: &TokenFixture, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
+fn run_concurrent_logins(fixture: &TokenFixture, password: fn(usize) -> Vec<u8>) -> Vec<Option<Error>> {
     let start = std::sync::Barrier::new(12);
     let attempt = |number| {
         let token = fixture.open_token();
@@ -48,7 +48,7 @@ fn concurrent_logins(fixture: &TokenFixture, password: fn(usize) -> Vec<u8>) -> 
 #[test]
 fn concurrent_correct_passwords_cause_no_lockout() {
     let fixture = TokenFixture::new();
-    assert_eq!(concurrent_logins(&fixture, |_| b"pw-bob".into()), vec![None; 12]);
+    assert_eq!(run_concurrent_logins(&fixture, |_| b"pw-bob".into()), vec![None; 12]);
     let bob = fixture.open_token().users().unwrap().into_iter().find(|user| user.name == "bob").unwrap();
     assert!(!bob.locked && bob.failures == 0);
 }
@@ -56,24 +56,30 @@ fn concurrent_correct_passwords_cause_no_lockout() {
 #[test]
 fn concurrent_wrong_passwords_cannot_exceed_the_failure_limit() {
     let fixture = TokenFixture::new();
-    let results = concurrent_logins(&fixture, guess);
+    let results = run_concurrent_logins(&fixture, make_wrong_password);
     let count = |error| results.iter().filter(|result| **result == Some(error)).count();
     assert_eq!((count(Error::PinIncorrect), count(Error::PinLocked)), (5, 7));
 }
 
 #[test]
-fn repeated_wrong_password_is_counted_and_derived_once() {
+fn repeated_wrong_password_counts_once_and_runs_kdf_once() {
     let fixture = TokenFixture::new();
-    assert_eq!(concurrent_logins(&fixture, |_| guess(0)), vec![Some(Error::PinIncorrect); 12]);
+    assert_eq!(
+        run_concurrent_logins(&fixture, |_| make_wrong_password(0)),
+        vec![Some(Error::PinIncorrect); 12]
+    );
     let token = fixture.open_token();
-    let salt = record(&token, "bob").kdf_params.salt;
+    let salt = load_user_record(&token, "bob").kdf_params.salt;
     let before = computed(&salt);
     for _ in 0..20 {
-        assert_eq!(token.log_in(Role::User, Some("bob"), &guess(0)).err(), Some(Error::PinIncorrect));
+        assert_eq!(
+            token.log_in(Role::User, Some("bob"), &make_wrong_password(0)).err(),
+            Some(Error::PinIncorrect)
+        );
     }
-    assert_eq!((record(&token, "bob").failures, computed(&salt) - before), (1, 1));
+    assert_eq!((load_user_record(&token, "bob").failures, computed(&salt) - before), (1, 1));
     token.log_in(Role::User, Some("bob"), b"pw-bob").unwrap();
-    assert!(record(&token, "bob").failure_tags.is_empty());
+    assert!(load_user_record(&token, "bob").failure_tags.is_empty());
 }
 
 #[test]
@@ -102,7 +108,7 @@ fn kdf_failure_does_not_count_as_failed_login() {
 fn concurrent_logins_share_one_key_derivation() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let salt = record(&token, "bob").kdf_params.salt;
+    let salt = load_user_record(&token, "bob").kdf_params.salt;
     let before = computed(&salt);
     let start = std::sync::Barrier::new(100);
     let log_in = || {
@@ -124,7 +130,7 @@ fn concurrent_logins_share_one_key_derivation() {
 fn wrong_password_of_each_thread_is_counted() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let attempt = |number| token.log_in(Role::User, Some("bob"), &guess(number)).err();
+    let attempt = |number| token.log_in(Role::User, Some("bob"), &make_wrong_password(number)).err();
     let results: Vec<_> = std::thread::scope(|scope| {
         let all: Vec<_> = (0..12).map(|number| scope.spawn(move || attempt(number))).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
@@ -137,28 +143,28 @@ fn wrong_password_of_each_thread_is_counted() {
 fn login_retries_if_password_changes_during_key_derivation() {
     let fixture = TokenFixture::new();
     let (here, there) = (fixture.open_token(), fixture.open_token());
-    let before = record(&here, "alice");
+    let before = load_user_record(&here, "alice");
     let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
-    there.set_pin(access(&alice), b"pw-alice", b"her-own").unwrap();
+    there.set_pin(read_write_access(&alice), b"pw-alice", b"her-own").unwrap();
     let store = here.store().unwrap();
     assert!(here.verify_password(&store, &before, b"her-own", None).is_ok(), "it is right now");
-    assert_eq!(record(&here, "alice").failures, 0);
+    assert_eq!(load_user_record(&here, "alice").failures, 0);
     assert_eq!(here.verify_password(&store, &before, b"pw-alice", None).err(), Some(Error::PinIncorrect));
-    assert_eq!(record(&here, "alice").failures, 1, "it counts once");
+    assert_eq!(load_user_record(&here, "alice").failures, 1, "it counts once");
 }
 
 /// Earlier builds counted each login attempt in field 14 of the user record before checking the password. A process
 /// that was killed in between left that count behind.
 #[test]
 fn legacy_attempt_counter_is_ignored() {
-    const ATTEMPTS: u64 = 14;
+    const LEGACY_ATTEMPT_COUNTER_FIELD: u64 = 14;
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let (store, id) = (token.store().unwrap(), record(&token, "bob").header.id);
+    let (store, id) = (token.store().unwrap(), load_user_record(&token, "bob").header.id);
     let with_attempts = |change: &mut crate::store::WriteTransaction<'_>| {
         let record = change.load(RecordKind::User, id)?.unwrap();
         let mut fields = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
-        fields.set(ATTEMPTS, Value::Ulong(5));
+        fields.set(LEGACY_ATTEMPT_COUNTER_FIELD, Value::Ulong(5));
         let next = crate::store::RecordHeader { version: record.header.version + 1, ..record.header };
         change.put(next, BodyKey::Seal, &fields.encode(), &[])
     };
@@ -166,7 +172,7 @@ fn legacy_attempt_counter_is_ignored() {
     // The record was written without index terms, so the user can be found only by id, not by name.
     let log_in = |password: &[u8]| token.log_in(Role::User, Some(&id.to_string()), password).err();
     for number in 0..4 {
-        assert_eq!(log_in(&guess(number)), Some(Error::PinIncorrect));
+        assert_eq!(log_in(&make_wrong_password(number)), Some(Error::PinIncorrect));
     }
     assert_eq!(log_in(b"pw-bob"), None);
 }
@@ -194,5 +200,5 @@ fn failures_are_counted_later_if_the_file_is_busy() {
     );
     file.execute_batch("ROLLBACK").unwrap();
     assert_eq!(try_login(b"pw-bob"), Some(Error::PinLocked));
-    assert_eq!(record(&token, "bob").failures, 2);
+    assert_eq!(load_user_record(&token, "bob").failures, 2);
 }

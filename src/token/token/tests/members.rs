@@ -14,18 +14,18 @@ fn quorum_config(fixture: &TokenFixture) -> SlotConfig {
 pub fn found_test_cluster(fixture: &TokenFixture) -> Token {
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    token.found_cluster(access(&officer), "one").unwrap();
-    assert_eq!(token.found_cluster(access(&officer), "one"), Err(Error::ActionProhibited));
+    token.create_cluster(read_write_access(&officer), "one").unwrap();
+    assert_eq!(token.create_cluster(read_write_access(&officer), "one"), Err(Error::ActionProhibited));
     token
 }
 
 /// Returns all records in the outbox, and marks them as replicated.
 pub fn drain_outbox(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
-    let sent = store.outgoing(1000, |_| true).unwrap();
+    let sent = store.list_unreplicated_records(1000, |_| true).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
     token
-        .write_from_members(as_member, |change| {
+        .write_replicated_changes(as_member, |change| {
             sent.iter().try_for_each(|whole| change.mark_replicated(whole))
         })
         .unwrap();
@@ -38,17 +38,17 @@ fn deleted_officer_cannot_found_cluster_or_approve_join() {
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let leave = |name: &str| {
-        token.create_user(access(&officer), name, Role::Officer, b"pw-gone").unwrap();
+        token.create_user(read_write_access(&officer), name, Role::Officer, b"pw-gone").unwrap();
         let gone = token.log_in(Role::Officer, Some(name), b"pw-gone").unwrap();
-        fixture.open_token().delete_user(access(&officer), name, false).unwrap();
+        fixture.open_token().delete_user(read_write_access(&officer), name, false).unwrap();
         gone
     };
     let gone = leave("before");
-    assert_eq!(token.found_cluster(access(&gone), "one"), Err(Error::UserNotLoggedIn));
+    assert_eq!(token.create_cluster(read_write_access(&gone), "one"), Err(Error::UserNotLoggedIn));
     let gone = leave("after");
-    token.found_cluster(access(&officer), "one").unwrap();
+    token.create_cluster(read_write_access(&officer), "one").unwrap();
     let request = PendingJoin::new("two").unwrap().request;
-    assert_eq!(token.approve_join(access(&gone), &request).err(), Some(Error::UserNotLoggedIn));
+    assert_eq!(token.approve_join(read_write_access(&gone), &request).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(token.members().unwrap().len(), 1);
 }
 
@@ -60,28 +60,31 @@ fn host_joins_with_officer_approval_and_confirmation_code() {
     let request = JoinRequest::decode(&pending_join.request.encode()).unwrap();
     assert_eq!(request, pending_join.request);
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
-    assert!(token.approve_join(access(&alice), &request).is_err());
-    assert!(token.approve_join(ANONYMOUS, &request).is_err());
+    assert!(token.approve_join(read_write_access(&alice), &request).is_err());
+    assert!(token.approve_join(ANONYMOUS_ACCESS, &request).is_err());
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let welcome = token.approve_join(access(&officer), &request).unwrap();
+    let welcome = token.approve_join(read_write_access(&officer), &request).unwrap();
     let secrets = token.store().unwrap().ring().encode();
     assert!(!welcome.sealed.windows(8).any(|part| secrets.windows(8).any(|secret| part == secret)));
     // The response cannot be decrypted by another host, or after tampering.
-    assert!(PendingJoin::new("two").unwrap().open(&welcome.sealed).is_err());
+    assert!(PendingJoin::new("two").unwrap().decrypt_approval(&welcome.sealed).is_err());
     let mut altered = welcome.sealed.clone();
     altered[40] ^= 1;
-    assert!(pending_join.open(&altered).is_err());
+    assert!(pending_join.decrypt_approval(&altered).is_err());
     // A response from an unrelated token decrypts, but has a different confirmation code.
     let his = foreign.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let his = foreign.approve_join(access(&his), &request).unwrap();
-    assert_ne!(pending_join.open(&his.sealed).unwrap().confirmation_code(), welcome.confirmation_code);
-    let joined = pending_join.open(&welcome.sealed).unwrap();
+    let his = foreign.approve_join(read_write_access(&his), &request).unwrap();
+    assert_ne!(
+        pending_join.decrypt_approval(&his.sealed).unwrap().confirmation_code(),
+        welcome.confirmation_code
+    );
+    let joined = pending_join.decrypt_approval(&welcome.sealed).unwrap();
     assert_eq!(joined.confirmation_code(), welcome.confirmation_code);
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
     joined.create_token(&config).unwrap();
     assert_eq!(
-        pending_join.open(&welcome.sealed).unwrap().create_token(&config),
+        pending_join.decrypt_approval(&welcome.sealed).unwrap().create_token(&config),
         Err(Error::ActionProhibited)
     );
     let two = Token::new(config);
@@ -89,18 +92,18 @@ fn host_joins_with_officer_approval_and_confirmation_code() {
     assert!(names.len() == 2 && names.contains(&"two".to_owned()), "{names:?}");
     assert_eq!(two.member_id().unwrap(), Some(request.member.id));
     assert_eq!(two.host_identity().unwrap().map(|host| host.id), Some(request.member.id));
-    assert_eq!(two.store().unwrap().pending_count().unwrap(), 0);
+    assert_eq!(two.store().unwrap().count_unreplicated().unwrap(), 0);
     // The second member receives the first member's records byte for byte, and can decrypt them.
     let store = two.store().unwrap();
     let pass_on = || {
         let sent = drain_outbox(&token);
         let adopt =
             |change: &mut WriteTransaction<'_>| sent.iter().try_for_each(|whole| change.apply_remote(whole));
-        two.write_from_members((&store, request.member.id), adopt).unwrap();
+        two.write_replicated_changes((&store, request.member.id), adopt).unwrap();
     };
     pass_on();
-    token.rename(access(&officer), "renamed").unwrap();
-    assert_eq!(token.rename(access(&alice), "hers"), Err(Error::UserNotLoggedIn));
+    token.rename(read_write_access(&officer), "renamed").unwrap();
+    assert_eq!(token.rename(read_write_access(&alice), "hers"), Err(Error::UserNotLoggedIn));
     pass_on();
     assert_eq!(two.info().unwrap().label, "renamed");
     assert_eq!(store.digest_summary().unwrap(), token.store().unwrap().digest_summary().unwrap());
@@ -114,25 +117,25 @@ fn outbox_tracks_unreplicated_records() {
     let token = found_test_cluster(&fixture);
     let store = token.store().unwrap();
     assert_eq!(
-        store.pending_count().unwrap(),
+        store.count_unreplicated().unwrap(),
         store.digest_summary().unwrap().1,
         "all that was there before"
     );
     drain_outbox(&token);
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
-    let handle = insert(&token, access(&alice), key("hers", true)).unwrap();
+    let handle = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     let sent = drain_outbox(&token);
     let made = sent.iter().find(|whole| whole.record.header.kind == RecordKind::Object).unwrap();
     assert_eq!(Some(made.record.header.author), store.member_id().unwrap());
     // A record that changed while it was being sent must be sent again.
-    token.modify(access(&alice), handle, label_template("new")).unwrap();
-    let old = store.outgoing(10, |_| true).unwrap();
-    token.modify(access(&alice), handle, label_template("newer")).unwrap();
+    token.modify(read_write_access(&alice), handle, label_template("new")).unwrap();
+    let old = store.list_unreplicated_records(10, |_| true).unwrap();
+    token.modify(read_write_access(&alice), handle, label_template("newer")).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
-    token.write_from_members(as_member, |change| change.mark_replicated(&old[0])).unwrap();
-    assert_eq!(store.pending_count().unwrap(), 1);
+    token.write_replicated_changes(as_member, |change| change.mark_replicated(&old[0])).unwrap();
+    assert_eq!(store.count_unreplicated().unwrap(), 1);
     // A destroyed object leaves a tombstone without keys.
-    token.destroy(access(&alice), handle).unwrap();
+    token.destroy(read_write_access(&alice), handle).unwrap();
     let gone = drain_outbox(&token).pop().unwrap();
     assert_eq!((gone.record.header.kind, gone.record.header.id), (RecordKind::Gone, made.record.header.id));
     assert!(gone.keys.is_empty() && gone.terms.is_empty());
@@ -142,15 +145,15 @@ fn outbox_tracks_unreplicated_records() {
     let reinitialised = fixture.open_token();
     reinitialised.initialize(OFFICER_PIN, "anew").unwrap();
     assert_eq!(
-        (reinitialised.member_id().unwrap(), reinitialised.store().unwrap().pending_count().unwrap()),
+        (reinitialised.member_id().unwrap(), reinitialised.store().unwrap().count_unreplicated().unwrap()),
         (None, 0)
     );
-    let late = token.write_from_members(as_member, |change| change.apply_remote(made));
+    let late = token.write_replicated_changes(as_member, |change| change.apply_remote(made));
     assert_eq!(late, Err(Error::TokenNotRecognized));
 }
 
 #[test]
-fn outbox_mark_excludes_later_writes() {
+fn unreplicated_count_up_to_a_mark_excludes_later_writes() {
     let fixture = TokenFixture::new();
     let token = found_test_cluster(&fixture);
     let store = token.store().unwrap();
@@ -158,14 +161,17 @@ fn outbox_mark_excludes_later_writes() {
     let empty = store.outbox_mark().unwrap();
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
     drain_outbox(&token);
-    insert(&token, access(&alice), key("first", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("first", true)).unwrap();
     let mark = store.outbox_mark().unwrap();
-    assert_eq!((store.pending_count_up_to(empty).unwrap(), store.pending_count_up_to(mark).unwrap()), (0, 1));
-    let first = store.outgoing(10, |_| true).unwrap();
-    insert(&token, access(&alice), key("second", true)).unwrap();
+    assert_eq!(
+        (store.count_unreplicated_up_to(empty).unwrap(), store.count_unreplicated_up_to(mark).unwrap()),
+        (0, 1)
+    );
+    let first = store.list_unreplicated_records(10, |_| true).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
-    token.write_from_members(as_member, |change| change.mark_replicated(&first[0])).unwrap();
-    assert_eq!((store.pending_count_up_to(mark).unwrap(), store.pending_count().unwrap()), (0, 1));
+    token.write_replicated_changes(as_member, |change| change.mark_replicated(&first[0])).unwrap();
+    assert_eq!((store.count_unreplicated_up_to(mark).unwrap(), store.count_unreplicated().unwrap()), (0, 1));
 }
 
 #[test]
@@ -174,9 +180,9 @@ fn quorum_write_reports_its_outcome() {
     found_test_cluster(&fixture);
     let token = Token::new(quorum_config(&fixture));
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
-    let count = || token.find(access(&alice), &Vec::new()).unwrap().len();
+    let count = || token.find(read_write_access(&alice), &Vec::new()).unwrap().len();
     let before = count();
-    let make = |label: &str| insert(&token, access(&alice), key(label, true));
+    let make = |label: &str| insert_object(&token, read_write_access(&alice), make_aes_key(label, true));
     // If no replication agent is running, or the agent cannot reach etcd, the write fails and changes nothing.
     assert_eq!(make("alone").err(), Some(Error::TokenWriteProtected));
     let sync_lock = SyncLock::try_acquire(token.path()).unwrap().unwrap();
@@ -198,17 +204,16 @@ fn quorum_write_reports_its_outcome() {
             let as_member = (&*store, store.member_id().unwrap().unwrap());
             let end = std::time::Instant::now() + std::time::Duration::from_secs(3);
             while std::time::Instant::now() < end {
-                let waiting = store.outgoing(100, |_| true).unwrap();
+                let waiting = store.list_unreplicated_records(100, |_| true).unwrap();
                 if waiting.iter().any(|whole| whole.record.header.kind == RecordKind::Object) {
                     let settled = |change: &mut crate::store::WriteTransaction<'_>| {
                         waiting.iter().try_for_each(|whole| match overrules {
-                            true => {
-                                change.mark_overruled(whole.record.header.id, whole.record.header.version)
-                            }
+                            true => change
+                                .record_lost_conflict(whole.record.header.id, whole.record.header.version),
                             false => change.mark_replicated(whole),
                         })
                     };
-                    return other.write_from_members(as_member, settled).unwrap();
+                    return other.write_replicated_changes(as_member, settled).unwrap();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
@@ -225,27 +230,30 @@ fn quorum_write_reports_its_outcome() {
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
     drain_outbox(&token);
     let sends = agent(false);
-    insert(&token, access(&alice), key("sent", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("sent", true)).unwrap();
     sends.join().unwrap();
     let overrules = agent(true);
-    assert_eq!(insert(&token, access(&alice), key("lost", true)).err(), Some(Error::FunctionFailed));
+    assert_eq!(
+        insert_object(&token, read_write_access(&alice), make_aes_key("lost", true)).err(),
+        Some(Error::FunctionFailed)
+    );
     overrules.join().unwrap();
 }
 
 #[test]
-fn restricting_a_key_or_locking_a_user_raises_strictness() {
+fn restricting_a_key_or_locking_a_user_raises_conflict_precedence() {
     let fixture = TokenFixture::new();
     let token = found_test_cluster(&fixture);
     let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
-    let mut hers = key("hers", true);
+    let mut hers = make_aes_key("hers", true);
     hers.set(CKA_SENSITIVE, Value::Bool(false));
-    let handle = insert(&token, access(&alice), hers).unwrap();
+    let handle = insert_object(&token, read_write_access(&alice), hers).unwrap();
     let flags = |kind| {
         let found = drain_outbox(&token).into_iter().filter(|whole| whole.record.header.kind == kind);
         found.map(|whole| whole.record.header.flags).max().unwrap()
     };
     let loose = flags(RecordKind::Object);
-    token.modify(access(&alice), handle, vec![(CKA_SENSITIVE, Value::Bool(true))]).unwrap();
+    token.modify(read_write_access(&alice), handle, vec![(CKA_SENSITIVE, Value::Bool(true))]).unwrap();
     let sensitive = flags(RecordKind::Object);
     assert!(sensitive > loose && sensitive & 1 == 1, "{loose} {sensitive}");
     for guess in 0..fixture.config.max_failures {
@@ -255,6 +263,6 @@ fn restricting_a_key_or_locking_a_user_raises_strictness() {
     assert_eq!(locked % 2, 1);
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     drain_outbox(&token);
-    token.unlock(access(&officer), "bob").unwrap();
+    token.unlock_user(read_write_access(&officer), "bob").unwrap();
     assert_eq!(flags(RecordKind::User), locked + 1);
 }

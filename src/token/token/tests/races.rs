@@ -16,16 +16,16 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
             let name = if deleted { "bob" } else { "alice" };
             let old = format!("pw-{name}");
             let alice = here.log_in(Role::User, Some(name), old.as_bytes()).unwrap();
-            insert(&here, access(&alice), key(name, true)).unwrap();
+            insert_object(&here, read_write_access(&alice), make_aes_key(name, true)).unwrap();
             let named = [format!("{name}:{old}"), format!("{name}:her-own")];
             // Test this both in a session where the user is logged in, and in a public session.
-            for session in [access(&alice), ANONYMOUS] {
+            for session in [read_write_access(&alice), ANONYMOUS_ACCESS] {
                 let proved = here.verify_old_password(session, named[0].as_bytes(), named[1].as_bytes());
                 let Ok((login, new)) = proved else { continue };
                 assert_eq!(new, b"her-own");
                 match deleted {
-                    true => drop(there.delete_user(access(&so), name, true)),
-                    false => there.reset_password(access(&so), name, b"the officer's").unwrap(),
+                    true => drop(there.delete_user(read_write_access(&so), name, true)),
+                    false => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
                 }
                 assert_eq!(
                     here.change_own_password(&login, new, false).err(),
@@ -39,8 +39,8 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
         }
         // In the reverse order, the user changes the password first, and the officer's later reset wins.
         let user = here.log_in(Role::User, Some("user"), b"pw-user").unwrap();
-        here.set_pin(access(&user), b"pw-user", b"her-own").unwrap();
-        there.reset_password(access(&so), "user", b"the officer's").unwrap();
+        here.set_pin(read_write_access(&user), b"pw-user", b"her-own").unwrap();
+        there.reset_password(read_write_access(&so), "user", b"the officer's").unwrap();
         assert!(here.log_in(Role::User, Some("user"), b"the officer's").is_ok());
         assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
     }
@@ -58,8 +58,8 @@ fn user_deleted_during_login_is_rejected() {
         let keys = here.verify_password(&store, &user, &password, None).unwrap();
         match name {
             // The reset gives the user new keys, and destroys the objects that the old ones protected.
-            "bob" => there.reset_password(access(&so), name, b"the officer's").unwrap(),
-            _ => drop(there.delete_user(access(&so), name, true).unwrap()),
+            "bob" => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
+            _ => drop(there.delete_user(read_write_access(&so), name, true).unwrap()),
         }
         let login = Arc::new(Login::new(store.token_id(), user, keys));
         assert_eq!(here.register_login(&store, login).err(), Some(Error::PinIncorrect), "{name}");
@@ -78,7 +78,7 @@ fn exactly_one_concurrent_password_change_succeeds() {
     let change = |new: &[u8]| {
         let token = fixture.open_token();
         let alice = token.log_in(Role::User, Some("alice"), b"pw-alice")?;
-        token.set_pin(access(&alice), b"pw-alice", new).map(drop)
+        token.set_pin(read_write_access(&alice), b"pw-alice", new).map(drop)
     };
     let results: Vec<_> = std::thread::scope(|scope| {
         let both: Vec<_> = new_passwords.iter().map(|new| scope.spawn(|| change(*new))).collect();

@@ -116,7 +116,7 @@ impl<'a> OfflineAttacker<'a> {
     /// Returns the number of private objects that the attacker can decrypt, and the total.
     pub fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
-            objects(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
+            list_object_headers(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
         let can_decrypt = |header: &&crate::store::RecordHeader| {
             let record = self.store.load(RecordKind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
@@ -139,9 +139,9 @@ pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixt
     let fixture = TokenFixture::with_policy(policy, officers);
     let token = fixture.open_token();
     let alice = login(&token, Role::User, "alice");
-    insert(&token, access(&alice), key("hers", true)).unwrap();
-    let shared = insert(&token, access(&alice), key("shared", true)).unwrap();
-    token.share(access(&alice), shared, &["user"]).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let shared = insert_object(&token, read_write_access(&alice), make_aes_key("shared", true)).unwrap();
+    token.share(read_write_access(&alice), shared, &["user"]).unwrap();
     fixture
 }
 
@@ -202,18 +202,19 @@ fn quorum_reset_preserves_objects() {
         (login(&first_process, Role::Officer, "so"), login(&second_process, Role::Officer, "other"));
     assert_eq!(first_process.reset_policy().unwrap(), QUORUM);
     let prohibited = Some(Error::ActionProhibited);
-    let reset =
-        |token: &Token, officer| token.reset_password(access(officer), "alice", b"new-password").err();
+    let reset = |token: &Token, officer| {
+        token.reset_password(read_write_access(officer), "alice", b"new-password").err()
+    };
     assert_eq!(reset(&first_process, &so), prohibited, "no reset was requested");
     assert_eq!(
-        second_process.approve_reset(access(&other), "alice").err(),
+        second_process.approve_reset(read_write_access(&other), "alice").err(),
         prohibited,
         "no reset was requested"
     );
-    first_process.request_reset(access(&so), "alice").unwrap();
+    first_process.request_reset(read_write_access(&so), "alice").unwrap();
     assert_eq!(reset(&first_process, &so), prohibited, "only one of two approvals");
     assert_eq!(
-        first_process.approve_reset(access(&so), "alice").err(),
+        first_process.approve_reset(read_write_access(&so), "alice").err(),
         prohibited,
         "an officer cannot approve their own request"
     );
@@ -222,9 +223,9 @@ fn quorum_reset_preserves_objects() {
         fixture.open_token().log_in(Role::User, Some("alice"), b"pw-alice").is_ok(),
         "the old password works until the reset is complete"
     );
-    second_process.approve_reset(access(&other), "alice").unwrap();
-    second_process.approve_reset(access(&other), "alice").unwrap();
-    let pending = second_process.pending_resets(access(&other)).unwrap().remove(0);
+    second_process.approve_reset(read_write_access(&other), "alice").unwrap();
+    second_process.approve_reset(read_write_access(&other), "alice").unwrap();
+    let pending = second_process.pending_resets(read_write_access(&other)).unwrap().remove(0);
     assert_eq!((pending.user.as_str(), pending.officer.as_str(), pending.needed), ("alice", "so", 2));
     assert_eq!(pending.approved, ["so", "other"]);
     assert_eq!(
@@ -240,8 +241,8 @@ fn quorum_reset_preserves_objects() {
     assert_eq!(reset(&first_process, &so), None);
     assert_eq!(first_process.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     let alice = first_process.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert_eq!(first_process.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
-    assert!(first_process.pending_resets(access(&so)).unwrap().is_empty());
+    assert_eq!(first_process.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
+    assert!(first_process.pending_resets(read_write_access(&so)).unwrap().is_empty());
     assert_eq!(reset(&first_process, &so), prohibited, "an approval is valid for one reset only");
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 2), "the approvals are erased");
     assert!(first_process.verify(&mut |_, _| {}).unwrap().faults.is_empty());
@@ -253,14 +254,14 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     let token = fixture.open_token();
     let (so, other) = (login(&token, Role::Officer, "so"), login(&token, Role::Officer, "other"));
     let prohibited = Some(Error::ActionProhibited);
-    let finish = || token.reset_password(access(&so), "alice", b"new-password").err();
-    token.request_reset(access(&so), "alice").unwrap();
-    token.approve_reset(access(&other), "alice").unwrap();
-    token.cancel_reset(access(&other), "alice").unwrap();
+    let finish = || token.reset_password(read_write_access(&so), "alice", b"new-password").err();
+    token.request_reset(read_write_access(&so), "alice").unwrap();
+    token.approve_reset(read_write_access(&other), "alice").unwrap();
+    token.cancel_reset(read_write_access(&other), "alice").unwrap();
     assert_eq!(finish(), prohibited, "the request was cancelled");
     // An approval of an older request does not count for a newer one.
-    token.request_reset(access(&so), "alice").unwrap();
-    token.approve_reset(access(&other), "alice").unwrap();
+    token.request_reset(read_write_access(&so), "alice").unwrap();
+    token.approve_reset(read_write_access(&other), "alice").unwrap();
     let id = token.store().unwrap().user_named("alice").unwrap().unwrap().header.id;
     let change = |f: &dyn Fn(&mut User)| {
         let changed = token.store().unwrap().write(|change| {
@@ -276,7 +277,7 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     // A request is rejected if it is more than a day old, or dated in the future.
     change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 + 1);
     assert_eq!(finish(), prohibited);
-    assert!(token.pending_resets(access(&so)).unwrap().is_empty());
+    assert!(token.pending_resets(read_write_access(&so)).unwrap().is_empty());
     change(&|user| user.request.as_mut().unwrap().created_at += 48 * 60 * 60);
     assert_eq!(finish(), prohibited);
     change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 - 1);
@@ -289,26 +290,26 @@ fn new_officer_gets_a_share_at_the_users_next_password_change() {
     let token = fixture.open_token();
     let so = login(&token, Role::Officer, "so");
     let other = login(&token, Role::Officer, "other");
-    token.create_user(access(&so), "late", Role::Officer, b"pw-late").unwrap();
+    token.create_user(read_write_access(&so), "late", Role::Officer, b"pw-late").unwrap();
     let late = login(&token, Role::Officer, "late");
-    token.set_pin(access(&late), b"pw-late", b"pw-late").unwrap();
+    token.set_pin(read_write_access(&late), b"pw-late", b"pw-late").unwrap();
     let late = login(&token, Role::Officer, "late");
-    token.request_reset(access(&so), "late").unwrap();
-    token.approve_reset(access(&other), "late").unwrap();
-    token.request_reset(access(&so), "alice").unwrap();
+    token.request_reset(read_write_access(&so), "late").unwrap();
+    token.approve_reset(read_write_access(&other), "late").unwrap();
+    token.request_reset(read_write_access(&so), "alice").unwrap();
     let prohibited = Some(Error::ActionProhibited);
     assert_eq!(
-        token.approve_reset(access(&late), "alice").err(),
+        token.approve_reset(read_write_access(&late), "alice").err(),
         prohibited,
         "the new officer has no share yet"
     );
     let alice = login(&token, Role::User, "alice");
-    token.set_pin(access(&alice), b"pw-alice", b"her-own-new").unwrap();
-    token.request_reset(access(&so), "alice").unwrap();
-    token.approve_reset(access(&late), "alice").unwrap();
-    token.reset_password(access(&so), "alice", b"pw-alice").unwrap();
+    token.set_pin(read_write_access(&alice), b"pw-alice", b"her-own-new").unwrap();
+    token.request_reset(read_write_access(&so), "alice").unwrap();
+    token.approve_reset(read_write_access(&late), "alice").unwrap();
+    token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
     // After another officer resets an officer's password, that officer's shares can no longer be decrypted.
-    token.reset_password(access(&so), "other", b"pw-other").unwrap();
+    token.reset_password(read_write_access(&so), "other", b"pw-other").unwrap();
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, BOB]), (0, 2));
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, SO]), (0, 2));
     // With too few officers, no user can be created.
@@ -317,7 +318,7 @@ fn new_officer_gets_a_share_at_the_users_next_password_change() {
     let token = Token::new(config);
     token.initialize(OFFICER_PIN, "small").unwrap();
     let so = login(&token, Role::Officer, "so");
-    assert_eq!(token.init_pin(access(&so), b"some-pin").err(), prohibited);
+    assert_eq!(token.init_pin(read_write_access(&so), b"some-pin").err(), prohibited);
     assert!(token.users().unwrap().len() == 1);
 }
 
@@ -328,18 +329,22 @@ fn reset_without_escrow_destroys_the_users_objects() {
     let (so, alice) =
         (login(&first_process, Role::Officer, "so"), login(&second_process, Role::User, "alice"));
     let user = login(&second_process, Role::User, "user");
-    let alice_key = second_process.find(access(&alice), &label_template("hers")).unwrap()[0];
-    let shared = insert(&second_process, access(&user), key("of user", true)).unwrap();
-    second_process.share(access(&user), shared, &["alice"]).unwrap();
+    let alice_key = second_process.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
+    let shared =
+        insert_object(&second_process, read_write_access(&user), make_aes_key("of user", true)).unwrap();
+    second_process.share(read_write_access(&user), shared, &["alice"]).unwrap();
     // An officer can unlock a locked-out user without resetting the password.
     for _ in 0..5 {
         assert!(second_process.log_in(Role::User, Some("alice"), b"guess").is_err());
     }
-    first_process.unlock(access(&so), "alice").unwrap();
+    first_process.unlock_user(read_write_access(&so), "alice").unwrap();
     assert!(second_process.log_in(Role::User, Some("alice"), b"pw-alice").is_ok());
-    first_process.reset_password(access(&so), "alice", b"new-password").unwrap();
-    assert_eq!(second_process.object(access(&alice), alice_key).err(), Some(Error::ObjectHandleInvalid));
-    let late = insert(&second_process, access(&alice), key("late", true));
+    first_process.reset_password(read_write_access(&so), "alice", b"new-password").unwrap();
+    assert_eq!(
+        second_process.object(read_write_access(&alice), alice_key).err(),
+        Some(Error::ObjectHandleInvalid)
+    );
+    let late = insert_object(&second_process, read_write_access(&alice), make_aes_key("late", true));
     assert_eq!(
         late.err(),
         Some(Error::UserNotLoggedIn),
@@ -347,20 +352,21 @@ fn reset_without_escrow_destroys_the_users_objects() {
     );
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO]), (0, 1), "alice's objects are destroyed");
     let alice = second_process.log_in(Role::User, Some("alice"), b"new-password").unwrap();
-    assert!(second_process.find(access(&alice), &label_template("hers")).unwrap().is_empty());
-    assert!(second_process.find(access(&alice), &label_template("of user")).unwrap().is_empty());
-    let new_key = insert(&second_process, access(&alice), key("mine", true)).unwrap();
-    second_process.share(access(&alice), new_key, &["user"]).unwrap();
-    second_process.share(access(&user), shared, &["alice"]).unwrap();
-    assert_eq!(second_process.find(access(&alice), &label_template("of user")).unwrap(), [shared]);
-    assert_eq!(first_process.delete_user(access(&so), "alice", true), Ok(1));
-    assert!(second_process.find(access(&user), &label_template("mine")).unwrap().is_empty());
+    assert!(second_process.find(read_write_access(&alice), &label_template("hers")).unwrap().is_empty());
+    assert!(second_process.find(read_write_access(&alice), &label_template("of user")).unwrap().is_empty());
+    let new_key =
+        insert_object(&second_process, read_write_access(&alice), make_aes_key("mine", true)).unwrap();
+    second_process.share(read_write_access(&alice), new_key, &["user"]).unwrap();
+    second_process.share(read_write_access(&user), shared, &["alice"]).unwrap();
+    assert_eq!(second_process.find(read_write_access(&alice), &label_template("of user")).unwrap(), [shared]);
+    assert_eq!(first_process.delete_user(read_write_access(&so), "alice", true), Ok(1));
+    assert!(second_process.find(read_write_access(&user), &label_template("mine")).unwrap().is_empty());
     assert!(second_process.log_in(Role::User, Some("alice"), b"new-password").is_err());
     // The name "alice" is available again, and a new user with that name gets no access to the deleted user's objects.
-    first_process.create_user(access(&so), "alice", Role::User, b"pw-alice").unwrap();
+    first_process.create_user(read_write_access(&so), "alice", Role::User, b"pw-alice").unwrap();
     let alice = login(&second_process, Role::User, "alice");
-    assert!(second_process.find(access(&alice), &label_template("of user")).unwrap().is_empty());
-    second_process.modify(access(&user), shared, label_template("renamed")).unwrap();
+    assert!(second_process.find(read_write_access(&alice), &label_template("of user")).unwrap().is_empty());
+    second_process.modify(read_write_access(&user), shared, label_template("renamed")).unwrap();
     assert!(first_process.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 

@@ -21,13 +21,13 @@ fn resumed_login_can_access_the_users_objects() {
     let fixture = TokenFixture::new();
     let (before, after) = (fixture.open_token(), fixture.open_token());
     let user = login(&before, Role::User, "user");
-    let key = insert(&before, access(&user), key("mine", true)).unwrap();
-    let id = before.resolve(access(&user), key).unwrap().1.id().to_string();
+    let key = insert_object(&before, read_write_access(&user), make_aes_key("mine", true)).unwrap();
+    let id = before.resolve(read_write_access(&user), key).unwrap().1.id().to_string();
     let (secret, file) = save_login(&before, "user");
     drop(before);
     let again = after.resume_login(&secret, None).unwrap();
-    let found = after.find(access(&again), &label_template("mine")).unwrap();
-    assert_eq!(after.resolve(access(&again), found[0]).unwrap().1.id().to_string(), id);
+    let found = after.find(read_write_access(&again), &label_template("mine")).unwrap();
+    assert_eq!(after.resolve(read_write_access(&again), found[0]).unwrap().1.id().to_string(), id);
     // The file contains neither the client's secret nor the user's keys in plaintext.
     let content = std::fs::read(&file).unwrap();
     let has = |secret: &[u8]| content.windows(secret.len()).any(|bytes| bytes == secret);
@@ -75,9 +75,9 @@ fn lock_or_key_renewal_invalidates_resumable_login() {
     token.set_allowed_users(&["somebody else".into()]);
     assert!(token.resume_login(&secret, None).is_err(), "this client may not log in as the user");
     token.set_allowed_users(&[]);
-    token.lock_user(access(&officer), "user").unwrap();
+    token.lock_user(read_write_access(&officer), "user").unwrap();
     assert!(is_resume_rejected(&token, &secret, None));
-    token.unlock(access(&officer), "user").unwrap();
+    token.unlock_user(read_write_access(&officer), "user").unwrap();
     std::fs::write(&file, content).unwrap();
     assert!(
         is_resume_rejected(&token, &secret, None),
@@ -85,7 +85,7 @@ fn lock_or_key_renewal_invalidates_resumable_login() {
     );
     let (secret, _) = save_login(&token, "user");
     let user = login(&token, Role::User, "user");
-    token.change_password(access(&user), b"pw-user", b"pw-user", true).unwrap();
+    token.change_password(read_write_access(&user), b"pw-user", b"pw-user", true).unwrap();
     assert!(is_resume_rejected(&token, &secret, None), "the user has new keys");
 
     let ended = login(&token, Role::User, "user");
@@ -115,8 +115,8 @@ fn login_saved_by_previous_release_survives_upgrade() {
     std::fs::write(&file, &content).unwrap();
     assert!(!is_resume_rejected(&token, &secret, None));
     let officer = login(&token, Role::Officer, "so");
-    token.lock_user(access(&officer), "user").unwrap();
-    token.unlock(access(&officer), "user").unwrap();
+    token.lock_user(read_write_access(&officer), "user").unwrap();
+    token.unlock_user(read_write_access(&officer), "user").unwrap();
     std::fs::write(&file, &content).unwrap();
     assert!(is_resume_rejected(&token, &secret, None));
 }

@@ -3,22 +3,22 @@
 use super::*;
 use crate::token::transaction::WriteDurability;
 
-fn second_seal(fixture: &TokenFixture) -> SealConfig {
+fn second_seal_config(fixture: &TokenFixture) -> SealConfig {
     SealConfig::KeyFile(fixture.config.path.with_extension("other"))
 }
 
-fn events(token: &Token, officer: &Arc<Login>) -> Vec<String> {
-    let mut events = Vec::new();
+fn seal_audit_events(token: &Token, officer: &Arc<Login>) -> Vec<String> {
+    let mut seal_audit_events = Vec::new();
     let take = |entry: crate::audit::AuditEntry, _: &[u8]| {
         if entry.event.starts_with("seal-") {
             let details: Vec<_> =
                 entry.details.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            events.push(format!("{} {}", entry.event, details.join(" ")));
+            seal_audit_events.push(format!("{} {}", entry.event, details.join(" ")));
         }
         true
     };
-    token.audit_lines(access(officer), 1, take).unwrap();
-    events
+    token.read_audit_log(read_write_access(officer), 1, take).unwrap();
+    seal_audit_events
 }
 
 #[test]
@@ -26,8 +26,8 @@ fn seal_management_requires_an_officer() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let user = token.log_in(Role::User, None, b"pw-user").unwrap();
-    for caller in [ANONYMOUS, access(&user)] {
-        assert_eq!(token.add_seal(caller, &second_seal(&fixture)), Err(Error::UserNotLoggedIn));
+    for caller in [ANONYMOUS_ACCESS, read_write_access(&user)] {
+        assert_eq!(token.add_seal(caller, &second_seal_config(&fixture)), Err(Error::UserNotLoggedIn));
         assert_eq!(token.remove_seal(caller, 1, true), Err(Error::UserNotLoggedIn));
         assert_eq!(token.rotate_seal(caller, None), Err(Error::UserNotLoggedIn));
     }
@@ -42,16 +42,20 @@ fn seal_changes_are_audited() {
     let (token, running) = (fixture.open_token(), fixture.open_token());
     let user = running.log_in(Role::User, None, b"pw-user").unwrap();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let reader = Access { write: false, ..access(&officer) };
-    assert_eq!(token.add_seal(reader, &second_seal(&fixture)), Err(Error::SessionReadOnly));
-    assert_eq!(token.add_seal(access(&officer), &second_seal(&fixture)), Ok(2));
-    assert_eq!(token.add_seal(access(&officer), &second_seal(&fixture)), Err(Error::ArgumentsBad), "twice");
-    assert_eq!(token.remove_seal(access(&officer), 1, false), Err(Error::ActionProhibited));
-    token.remove_seal(access(&officer), 2, false).unwrap();
-    let rotated = token.rotate_seal(access(&officer), None).unwrap();
+    let reader = Access { write: false, ..read_write_access(&officer) };
+    assert_eq!(token.add_seal(reader, &second_seal_config(&fixture)), Err(Error::SessionReadOnly));
+    assert_eq!(token.add_seal(read_write_access(&officer), &second_seal_config(&fixture)), Ok(2));
+    assert_eq!(
+        token.add_seal(read_write_access(&officer), &second_seal_config(&fixture)),
+        Err(Error::ArgumentsBad),
+        "twice"
+    );
+    assert_eq!(token.remove_seal(read_write_access(&officer), 1, false), Err(Error::ActionProhibited));
+    token.remove_seal(read_write_access(&officer), 2, false).unwrap();
+    let rotated = token.rotate_seal(read_write_access(&officer), None).unwrap();
     assert_eq!((rotated.number, rotated.removed, rotated.new_key), (2, vec![1], true));
     assert_eq!(
-        events(&token, &officer),
+        seal_audit_events(&token, &officer),
         [
             "seal-added provider=key seal=2",
             "seal-removed provider=key seal=2",
@@ -59,7 +63,7 @@ fn seal_changes_are_audited() {
             "seal-rotated provider=key removed=1 seal=2",
         ]
     );
-    insert(&running, access(&user), key("made after it", true)).unwrap();
+    insert_object(&running, read_write_access(&user), make_aes_key("made after it", true)).unwrap();
     assert!(fixture.open_token().verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
@@ -77,15 +81,19 @@ fn failed_seal_rotation_is_rolled_back() {
         .unwrap();
     let service = Token::new(SlotConfig { seal: credential, ..fixture.config.clone() });
     let there = service.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    assert_eq!(service.rotate_seal(access(&there), None), Err(Error::ActionProhibited), "not ours to write");
+    assert_eq!(
+        service.rotate_seal(read_write_access(&there), None),
+        Err(Error::ActionProhibited),
+        "not ours to write"
+    );
     // The rotation fails after its first step, so the new seal is removed.
     let store = token.store().unwrap();
-    let opened = store.opened_by(&fixture.config.seal).unwrap().unwrap();
+    let opened = store.unlock_key_slot(&fixture.config.seal).unwrap().unwrap();
     let rotation = crate::store::SealRotation::begin(opened, &fixture.config.seal, None).unwrap();
-    let number = token.add_successor(&officer, &store, &rotation).unwrap().unwrap();
-    token.roll_back_successor(&officer, &store, &rotation, number);
+    let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap().unwrap();
+    token.roll_back_replacement_seal(&officer, &store, &rotation, number);
     assert_eq!(token.seals().unwrap().len(), 1);
-    assert_eq!(events(&token, &officer).last().unwrap(), "seal-removed provider=key seal=2");
+    assert_eq!(seal_audit_events(&token, &officer).last().unwrap(), "seal-removed provider=key seal=2");
 }
 
 /// The rotation installs the new key and then fails, and the key cannot even be read back. The rollback must keep the
@@ -96,9 +104,9 @@ fn installed_but_unreadable_key_keeps_its_seal() {
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let (store, seal) = (token.store().unwrap(), &fixture.config.seal);
-    let opened = store.opened_by(seal).unwrap().unwrap();
+    let opened = store.unlock_key_slot(seal).unwrap().unwrap();
     let rotation = crate::store::SealRotation::begin(opened, seal, None).unwrap();
-    let number = token.add_successor(&officer, &store, &rotation).unwrap();
+    let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap();
     let broken: Result<()> = token.write(&store, WriteDurability::AsConfigured, |change| {
         rotation.finish(change, seal, number)?;
         Err(Error::FunctionFailed)
@@ -110,13 +118,13 @@ fn installed_but_unreadable_key_keeps_its_seal() {
         std::fs::set_permissions(&file, mode).unwrap();
     };
     mode(0o644);
-    assert_eq!(store.opened_by(seal).err(), Some(Error::TokenNotRecognized), "nobody can read it");
-    token.roll_back_successor(&officer, &store, &rotation, number.unwrap());
+    assert_eq!(store.unlock_key_slot(seal).err(), Some(Error::TokenNotRecognized), "nobody can read it");
+    token.roll_back_replacement_seal(&officer, &store, &rotation, number.unwrap());
     mode(0o600);
     let states: Vec<_> =
         fixture.open_token().seals().unwrap().iter().map(|seal| (seal.number, seal.state)).collect();
     assert_eq!(states, [(1, SealState::LeftOver), (2, SealState::InUse)]);
-    assert_eq!(token.rotate_seal(access(&officer), None).unwrap().removed, [1, 2]);
+    assert_eq!(token.rotate_seal(read_write_access(&officer), None).unwrap().removed, [1, 2]);
 }
 
 /// A complete rotation removes the seals left by interrupted rotations, whether or not those installed their new key.
@@ -126,12 +134,12 @@ fn next_rotation_cleans_up_interrupted_rotations() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let added = token.add_seal(access(&officer), &second_seal(&fixture)).unwrap();
+    let added = token.add_seal(read_write_access(&officer), &second_seal_config(&fixture)).unwrap();
     let (store, seal) = (token.store().unwrap(), &fixture.config.seal);
     for is_in_place in [false, true, true, false] {
-        let opened = store.opened_by(seal).unwrap().unwrap();
+        let opened = store.unlock_key_slot(seal).unwrap().unwrap();
         let rotation = crate::store::SealRotation::begin(opened, seal, None).unwrap();
-        let number = token.add_successor(&officer, &store, &rotation).unwrap();
+        let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap();
         if is_in_place {
             let _: Result<()> = token.write(&store, WriteDurability::AsConfigured, |change| {
                 rotation.finish(change, seal, number)?;
@@ -142,7 +150,7 @@ fn next_rotation_cleans_up_interrupted_rotations() {
     let seals = || token.seals().unwrap().into_iter().map(|seal| (seal.number, seal.state));
     let intact: Vec<_> = seals().filter(|(_, state)| *state == SealState::Intact).collect();
     assert_eq!(intact, [(added, SealState::Intact)]);
-    let rotated = token.rotate_seal(access(&officer), None).unwrap();
+    let rotated = token.rotate_seal(read_write_access(&officer), None).unwrap();
     let left: Vec<_> = seals().collect();
     assert_eq!(left, [(added, SealState::Intact), (rotated.number, SealState::InUse)]);
 }

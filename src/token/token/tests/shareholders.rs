@@ -11,9 +11,9 @@ use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use strongroom_model::config::ResetPolicy;
 
-const REFUSED: Option<Error> = Some(Error::ActionProhibited);
+const ACTION_PROHIBITED_ERROR: Option<Error> = Some(Error::ActionProhibited);
 
-pub fn officer(token: &Token, name: &str) -> Arc<Login> {
+pub fn log_in_named_officer(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::Officer, name)
 }
 
@@ -21,15 +21,15 @@ pub fn officer(token: &Token, name: &str) -> Arc<Login> {
 /// text, so `by` still knows the password.
 fn create_officer(token: &Token, by: &Arc<Login>, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
-    token.create_user(access(by), name, Role::Officer, password.as_bytes()).unwrap();
-    choose_password(token, name)
+    token.create_user(read_write_access(by), name, Role::Officer, password.as_bytes()).unwrap();
+    replace_temporary_officer_password(token, name)
 }
 
-pub fn choose_password(token: &Token, name: &str) -> Arc<Login> {
+pub fn replace_temporary_officer_password(token: &Token, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
-    let first_login = officer(token, name);
-    token.set_pin(access(&first_login), password.as_bytes(), password.as_bytes()).unwrap();
-    officer(token, name)
+    let first_login = log_in_named_officer(token, name);
+    token.set_pin(read_write_access(&first_login), password.as_bytes(), password.as_bytes()).unwrap();
+    log_in_named_officer(token, name)
 }
 
 pub fn shareholder_status(token: &Token, name: &str) -> Option<ShareholderStatus> {
@@ -39,48 +39,66 @@ pub fn shareholder_status(token: &Token, name: &str) -> Option<ShareholderStatus
 /// Changes alice's password. This splits her reset key into shares for the officers who are currently in the quorum.
 fn change_alices_password(token: &Token) {
     let alice = login(token, Role::User, "alice");
-    token.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap();
+    token.set_pin(read_write_access(&alice), b"pw-alice", b"pw-alice").unwrap();
 }
 
 #[test]
 fn single_officer_cannot_form_a_quorum() {
     let fixture = fixture_with_objects(QUORUM, &["other", "third"]);
     let token = fixture.open_token();
-    let so = officer(&token, "so");
+    let so = log_in_named_officer(&token, "so");
     // The officer `so` creates two more officers, who choose their own passwords. They can manage users, but need
     // approval before they can take part in quorum password resets.
     let new_officers: Vec<_> = ["eve", "mallory"].map(|name| create_officer(&token, &so, name)).into();
     for name in ["eve", "mallory"] {
         assert_eq!(shareholder_status(&token, name), Some(ShareholderStatus::AwaitingApproval));
-        token.request_reset(access(&so), name).unwrap();
+        token.request_reset(read_write_access(&so), name).unwrap();
         for by in new_officers.iter().chain([&so]) {
-            assert_eq!(token.approve_reset(access(by), name).err(), REFUSED, "{name} by {}", by.name);
+            assert_eq!(
+                token.approve_reset(read_write_access(by), name).err(),
+                ACTION_PROHIBITED_ERROR,
+                "{name} by {}",
+                by.name
+            );
         }
     }
     // The three officers request and approve for each other. Only the approval of `so` counts, because the other two
     // are not yet part of the quorum.
-    token.request_reset(access(&new_officers[0]), "eve").unwrap();
-    token.approve_reset(access(&so), "eve").unwrap();
-    assert_eq!(token.approve_reset(access(&so), "eve").err(), REFUSED);
-    assert_eq!(token.approve_reset(access(&new_officers[1]), "eve").err(), REFUSED);
+    token.request_reset(read_write_access(&new_officers[0]), "eve").unwrap();
+    token.approve_reset(read_write_access(&so), "eve").unwrap();
+    assert_eq!(token.approve_reset(read_write_access(&so), "eve").err(), ACTION_PROHIBITED_ERROR);
+    assert_eq!(
+        token.approve_reset(read_write_access(&new_officers[1]), "eve").err(),
+        ACTION_PROHIBITED_ERROR
+    );
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
     change_alices_password(&token);
     let his = [SO, (Role::Officer, "eve"), (Role::Officer, "mallory"), BOB];
     assert_eq!(decryptable_with_passwords_of(&fixture, &his), (0, 2));
     // `so` resets the password of a quorum officer, which removes that officer's Shamir shares. The last two quorum
     // officers can be neither reset nor deleted.
-    token.reset_password(access(&so), "third", b"pw-third").unwrap();
-    choose_password(&token, "third");
+    token.reset_password(read_write_access(&so), "third", b"pw-third").unwrap();
+    replace_temporary_officer_password(&token, "third");
     assert_eq!(shareholder_status(&token, "third"), Some(ShareholderStatus::AwaitingApproval));
-    assert_eq!(token.reset_password(access(&so), "other", b"pw-other").err(), REFUSED);
-    assert_eq!(token.delete_user(access(&so), "other", true).err(), REFUSED);
-    token.delete_user(access(&so), "eve", true).unwrap();
+    assert_eq!(
+        token.reset_password(read_write_access(&so), "other", b"pw-other").err(),
+        ACTION_PROHIBITED_ERROR
+    );
+    assert_eq!(token.delete_user(read_write_access(&so), "other", true).err(), ACTION_PROHIBITED_ERROR);
+    token.delete_user(read_write_access(&so), "eve", true).unwrap();
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, THIRD, (Role::Officer, "mallory")]), (0, 2));
     // The regular password reset also fails, because no other quorum officer approves it.
-    token.request_reset(access(&so), "alice").unwrap();
-    assert_eq!(token.approve_reset(access(&new_officers[1]), "alice").err(), REFUSED, "no share");
-    assert_eq!(token.reset_password(access(&so), "alice", b"pw-alice").err(), REFUSED);
+    token.request_reset(read_write_access(&so), "alice").unwrap();
+    assert_eq!(
+        token.approve_reset(read_write_access(&new_officers[1]), "alice").err(),
+        ACTION_PROHIBITED_ERROR,
+        "no share"
+    );
+    assert_eq!(
+        token.reset_password(read_write_access(&so), "alice", b"pw-alice").err(),
+        ACTION_PROHIBITED_ERROR
+    );
     assert_eq!(
         decryptable_with_passwords_of(&fixture, &[SO, OTHER]),
         (2, 2),
@@ -92,23 +110,27 @@ fn single_officer_cannot_form_a_quorum() {
 fn key_recovery_needs_the_full_threshold() {
     let fixture = fixture_with_objects(ResetPolicy::Quorum { threshold: 3 }, &["other", "third"]);
     let token = fixture.open_token();
-    let (so, other, third) = (officer(&token, "so"), officer(&token, "other"), officer(&token, "third"));
+    let (so, other, third) = (
+        log_in_named_officer(&token, "so"),
+        log_in_named_officer(&token, "other"),
+        log_in_named_officer(&token, "third"),
+    );
     let eve = create_officer(&token, &other, "eve");
-    token.request_reset(access(&so), "eve").unwrap();
-    token.approve_reset(access(&other), "eve").unwrap();
+    token.request_reset(read_write_access(&so), "eve").unwrap();
+    token.approve_reset(read_write_access(&other), "eve").unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval), "two of three");
-    let pending = token.pending_resets(access(&third)).unwrap().remove(0);
+    let pending = token.pending_resets(read_write_access(&third)).unwrap().remove(0);
     assert!(pending.shareholder && pending.user == "eve" && pending.approved == ["so", "other"]);
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, OTHER, (Role::Officer, "eve")]), (0, 2));
     // The third approval adds eve to the quorum. Her keys do not change, and she receives a Shamir share whenever a
     // user's password is set from now on.
-    token.approve_reset(access(&third), "eve").unwrap();
+    token.approve_reset(read_write_access(&third), "eve").unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::Shareholder));
-    assert!(eve.keys.public == officer(&token, "eve").keys.public);
+    assert!(eve.keys.public == log_in_named_officer(&token, "eve").keys.public);
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, OTHER, (Role::Officer, "eve")]), (2, 2));
-    let log = token.audit_verify(None).unwrap().chain_report;
+    let log = token.verify_audit_log(None).unwrap().chain_report;
     assert!(log.faults.is_empty());
 }
 
@@ -116,79 +138,88 @@ fn key_recovery_needs_the_full_threshold() {
 fn deleting_or_resetting_an_officer_cancels_their_approvals() {
     let fixture = fixture_with_objects(ResetPolicy::Quorum { threshold: 2 }, &["other", "third", "fourth"]);
     let token = fixture.open_token();
-    let so = officer(&token, "so");
-    let approve = |by: &str, whom: &str| token.approve_reset(access(&officer(&token, by)), whom);
+    let so = log_in_named_officer(&token, "so");
+    let approve = |by: &str, whom: &str| {
+        token.approve_reset(read_write_access(&log_in_named_officer(&token, by)), whom)
+    };
     create_officer(&token, &so, "eve");
     for leaving in ["third", "fourth"] {
-        token.request_reset(access(&officer(&token, leaving)), "eve").unwrap();
-        token.request_reset(access(&so), "alice").unwrap();
+        token.request_reset(read_write_access(&log_in_named_officer(&token, leaving)), "eve").unwrap();
+        token.request_reset(read_write_access(&so), "alice").unwrap();
         approve(leaving, "alice").unwrap();
         // `so` either deletes the officer or resets the officer's password.
         if leaving == "third" {
-            token.delete_user(access(&so), leaving, false).unwrap();
+            token.delete_user(read_write_access(&so), leaving, false).unwrap();
         } else {
-            token.reset_password(access(&so), leaving, b"pw-fourth").unwrap();
+            token.reset_password(read_write_access(&so), leaving, b"pw-fourth").unwrap();
         }
-        assert_eq!(approve("other", "eve").err(), REFUSED, "who asked is gone");
-        assert_eq!(token.reset_password(access(&so), "alice", b"pw-new").err(), REFUSED);
-        assert_eq!(token.pending_resets(access(&so)).unwrap()[0].approved, ["so"]);
+        assert_eq!(approve("other", "eve").err(), ACTION_PROHIBITED_ERROR, "who asked is gone");
+        assert_eq!(
+            token.reset_password(read_write_access(&so), "alice", b"pw-new").err(),
+            ACTION_PROHIBITED_ERROR
+        );
+        assert_eq!(token.pending_resets(read_write_access(&so)).unwrap()[0].approved, ["so"]);
     }
     // Resetting an officer's password also cancels a pending request to add that officer to the quorum.
-    token.request_reset(access(&so), "eve").unwrap();
-    token.reset_password(access(&so), "eve", b"pw-eve").unwrap();
-    choose_password(&token, "eve");
-    assert_eq!(approve("other", "eve").err(), REFUSED);
+    token.request_reset(read_write_access(&so), "eve").unwrap();
+    token.reset_password(read_write_access(&so), "eve", b"pw-eve").unwrap();
+    replace_temporary_officer_password(&token, "eve");
+    assert_eq!(approve("other", "eve").err(), ACTION_PROHIBITED_ERROR);
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
 }
 
 #[test]
-fn first_shareholders_need_no_approval() {
+fn initial_quorum_officers_need_no_approval() {
     let fixture = TokenFixture::with_policy(QUORUM, &["other"]);
     let config = SlotConfig { path: fixture.config.path.with_file_name("new.db"), ..fixture.config.clone() };
     let token = Token::new(config);
     token.initialize(OFFICER_PIN, "new").unwrap();
-    let so = officer(&token, "so");
-    token.create_user(access(&so), "other", Role::Officer, b"pw-other").unwrap();
+    let so = log_in_named_officer(&token, "so");
+    token.create_user(read_write_access(&so), "other", Role::Officer, b"pw-other").unwrap();
     assert_eq!(shareholder_status(&token, "other"), Some(ShareholderStatus::TemporaryPassword));
-    let user = |name| token.create_user(access(&so), name, Role::User, b"pw-user").err();
-    assert_eq!(user("user"), REFUSED, "so knows other's password");
-    assert_eq!(token.request_reset(access(&so), "other").err(), REFUSED);
-    let first_login = officer(&token, "other");
-    let other = choose_password(&token, "other");
+    let user = |name| token.create_user(read_write_access(&so), name, Role::User, b"pw-user").err();
+    assert_eq!(user("user"), ACTION_PROHIBITED_ERROR, "so knows other's password");
+    assert_eq!(token.request_reset(read_write_access(&so), "other").err(), ACTION_PROHIBITED_ERROR);
+    let first_login = log_in_named_officer(&token, "other");
+    let other = replace_temporary_officer_password(&token, "other");
     assert_ne!(first_login.keys.public, other.keys.public, "what so may have kept opens nothing");
     assert_eq!(shareholder_status(&token, "other"), Some(ShareholderStatus::Shareholder));
     assert_eq!(user("user"), None);
     create_officer(&token, &so, "third");
     assert_eq!(shareholder_status(&token, "third"), Some(ShareholderStatus::AwaitingApproval));
-    assert_eq!(token.request_reset(access(&so), "other").err(), REFUSED, "takes part already");
+    assert_eq!(
+        token.request_reset(read_write_access(&so), "other").err(),
+        ACTION_PROHIBITED_ERROR,
+        "takes part already"
+    );
 }
 
 #[test]
 fn deleting_an_officer_rotates_the_reset_key() {
     let fixture = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
     let token = fixture.open_token();
-    let (so, third) = (officer(&token, "so"), officer(&token, "third"));
+    let (so, third) = (log_in_named_officer(&token, "so"), log_in_named_officer(&token, "third"));
     let store = token.store().unwrap();
     let kept = store.user_named("third").unwrap().unwrap();
     let reset = third.keys.decrypt_reset_key(&kept.reset_key).unwrap();
     let user = |name: &str| store.user_named(name).unwrap().unwrap();
     let opens = |user: &User| UserKeys::unwrap_for_reset(&reset, &user.escrowed_keys, user.public).is_ok();
     assert!(opens(&user("alice")), "the thief knows how");
-    token.delete_user(access(&so), "third", false).unwrap();
+    token.delete_user(read_write_access(&so), "third", false).unwrap();
     for name in ["alice", "bob", "user", "so", "other"] {
         assert!(!opens(&user(name)), "{name}");
         assert!(third.keys.decrypt_reset_key(&user(name).reset_key).is_err());
     }
     // The remaining officers can still reset passwords, and existing logins stay valid.
-    let other = officer(&fixture.open_token(), "other");
-    token.create_user(access(&so), "late", Role::User, b"pw-late").unwrap();
-    token.create_user(access(&other), "new", Role::Officer, b"pw-new").unwrap();
-    let new = officer(&token, "new");
+    let other = log_in_named_officer(&fixture.open_token(), "other");
+    token.create_user(read_write_access(&so), "late", Role::User, b"pw-late").unwrap();
+    token.create_user(read_write_access(&other), "new", Role::Officer, b"pw-new").unwrap();
+    let new = log_in_named_officer(&token, "new");
     for name in ["alice", "late", "so"] {
-        token.reset_password(access(&new), name, b"another-one").unwrap();
+        token.reset_password(read_write_access(&new), name, b"another-one").unwrap();
     }
     let alice = token.log_in(Role::User, Some("alice"), b"another-one").unwrap();
-    assert_eq!(token.find(access(&alice), &label_template("hers")).unwrap().len(), 1);
+    assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
@@ -197,27 +228,29 @@ fn deleting_an_officer_rotates_the_reset_key() {
 fn deleted_officer_cannot_decrypt_later_objects() {
     let fixture = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
     let token = fixture.open_token();
-    let so = officer(&token, "so");
+    let so = log_in_named_officer(&token, "so");
     let store = token.store().unwrap();
-    let mut attacker = OfflineAttacker::new(&store, &[&officer(&token, "third")]);
+    let mut attacker = OfflineAttacker::new(&store, &[&log_in_named_officer(&token, "third")]);
     attacker.save_secrets();
     assert_eq!(attacker.decryptable_objects(), (2, 2), "he knows how");
-    token.delete_user(access(&so), "third", false).unwrap();
-    token.create_user(access(&so), "late", Role::User, b"pw-late").unwrap();
+    token.delete_user(read_write_access(&so), "third", false).unwrap();
+    token.create_user(read_write_access(&so), "late", Role::User, b"pw-late").unwrap();
     let late = login(&token, Role::User, "late");
-    insert(&token, access(&late), key("late's", true)).unwrap();
+    insert_object(&token, read_write_access(&late), make_aes_key("late's", true)).unwrap();
     attacker.reload();
     assert_eq!(attacker.decryptable_objects(), (2, 3), "what he could open before");
     // The users whose keys the former officer copied get new keys. A later password reset must not expose the new keys
     // to that officer either.
     for name in ["alice", "user"] {
         let password = format!("pw-{name}");
-        token.set_pin(access(&login(&token, Role::User, name)), password.as_bytes(), b"her-own").unwrap();
-        token.reset_password(access(&so), name, password.as_bytes()).unwrap();
+        token
+            .set_pin(read_write_access(&login(&token, Role::User, name)), password.as_bytes(), b"her-own")
+            .unwrap();
+        token.reset_password(read_write_access(&so), name, password.as_bytes()).unwrap();
     }
     let alice = login(&token, Role::User, "alice");
-    let shared = token.find(access(&alice), &label_template("shared")).unwrap()[0];
-    token.modify(access(&alice), shared, label_template("renamed")).unwrap();
+    let shared = token.find(read_write_access(&alice), &label_template("shared")).unwrap()[0];
+    token.modify(read_write_access(&alice), shared, label_template("renamed")).unwrap();
     attacker.reload();
     assert_eq!(attacker.decryptable_objects(), (0, 3));
 }
@@ -228,7 +261,7 @@ fn officer_deletion_is_linear_in_user_count() {
     let fixture = TokenFixture::with_policy(ResetPolicy::Keeps, &["other", "third"]);
     let token = fixture.open_token();
     let store = token.store().unwrap();
-    let so = officer(&token, "so");
+    let so = log_in_named_officer(&token, "so");
     let create_users = |numbers: std::ops::Range<u32>| {
         let bob = store.user_named("bob").unwrap().unwrap();
         let written = store.write(|change| {
@@ -242,8 +275,9 @@ fn officer_deletion_is_linear_in_user_count() {
         });
         written.unwrap();
     };
-    let delete =
-        |name: &str| counter.measure(|| assert_eq!(token.delete_user(access(&so), name, false), Ok(0)));
+    let delete = |name: &str| {
+        counter.measure(|| assert_eq!(token.delete_user(read_write_access(&so), name, false), Ok(0)))
+    };
     create_users(0..500);
     let few = delete("third");
     create_users(500..2000);

@@ -11,7 +11,7 @@ use strongroom_model::config::ResetPolicy;
 
 /// What the attacker changes in a user's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Attack {
+enum UserRecordTampering {
     /// The attacker replaces only the public key. The user's password remains valid.
     PublicKey,
     /// The attacker replaces the user's keys and password, as a compromised cluster member could.
@@ -24,17 +24,17 @@ struct Attacker {
 }
 
 impl Attacker {
-    fn tamper_with_user(token: &Token, name: &str, attack: Attack) -> Attacker {
+    fn tamper_with_user(token: &Token, name: &str, attack: UserRecordTampering) -> Attacker {
         let keys = UserKeys::random().unwrap();
         let store = token.store().unwrap();
         let id = store.user_named(name).unwrap().unwrap().header.id;
         let kdf_params = KdfParams::with_random_salt(token.config.kdf).unwrap();
-        let kek = kdf_params.kek(b"the attacker's", &store.pepper()).unwrap();
+        let kek = kdf_params.derive_kek(b"the attacker's", &store.pepper()).unwrap();
         token
             .write(&store, crate::token::transaction::WriteDurability::OnDisk, |change| {
                 let mut user: User = change.user(id)?.unwrap();
                 user.earlier_keys.unlinked.extend(user.keys_to_preserve());
-                if attack == Attack::Everything {
+                if attack == UserRecordTampering::Everything {
                     user.set_password(kdf_params, &kek, &keys)?;
                     crate::token::resets::reset_key::escrow_to_public_key(change, &mut user, &keys)?;
                 }
@@ -52,20 +52,23 @@ impl Attacker {
         let objects = store.list(RecordKind::Object).unwrap().into_iter();
         let mut wrapped =
             objects.filter_map(|header| Some((header.id, store.load_key(header.id, self.user).unwrap()?)));
-        !user.earlier_keys.open(self.user, &self.keys).is_empty()
+        !user.earlier_keys.decrypt_history(self.user, &self.keys).is_empty()
             || wrapped.any(|(id, wrapped)| self.keys.open_data_key(id, self.user, &wrapped).is_ok())
     }
 }
 
 /// Changes the user's temporary password, which generates new keys for the user.
-fn choose_password(token: &Token, name: &str) -> Arc<Login> {
+fn replace_temporary_password(token: &Token, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}").into_bytes();
-    token.set_pin(access(&login(token, Role::User, name)), &password, &password).unwrap().expect("new keys")
+    token
+        .set_pin(read_write_access(&login(token, Role::User, name)), &password, &password)
+        .unwrap()
+        .expect("new keys")
 }
 
 fn can_use_key(token: &Token, login: &Arc<Login>, label: &str) -> bool {
-    let found = token.find(access(login), &label_template(label)).unwrap();
-    found.first().is_some_and(|found| token.key(access(login), *found).is_ok())
+    let found = token.find(read_write_access(login), &label_template(label)).unwrap();
+    found.first().is_some_and(|found| token.key(read_write_access(login), *found).is_ok())
 }
 
 /// Threat model, "Tampering with the token file": the seal key
@@ -74,14 +77,14 @@ fn login_encrypts_nothing_for_a_forged_public_key() {
     for policy in [ResetPolicy::Keeps, ResetPolicy::Destroys] {
         let fixture = TokenFixture::with_policy(policy, &[]);
         let token = fixture.open_token();
-        let alice = choose_password(&token, "alice");
-        insert(&token, access(&alice), key("hers", true)).unwrap();
-        let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+        let alice = replace_temporary_password(&token, "alice");
+        insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+        let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::PublicKey);
         let (there, officer_process) = (fixture.open_token(), fixture.open_token());
         officer_process.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
         assert!(!attacker.can_decrypt_anything(&token), "{policy:?}: an officer's login");
         let alice = login(&there, Role::User, "alice");
-        insert(&there, access(&alice), key("late", true)).unwrap();
+        insert_object(&there, read_write_access(&alice), make_aes_key("late", true)).unwrap();
         assert!(can_use_key(&there, &alice, "hers") && can_use_key(&there, &alice, "late"));
         assert!(!attacker.can_decrypt_anything(&token), "{policy:?}: alice's login");
         let now = token.store().unwrap().user_named("alice").unwrap().unwrap();
@@ -92,7 +95,7 @@ fn login_encrypts_nothing_for_a_forged_public_key() {
             audit_entries += u32::from(entry.event == Event::KeysAltered.name());
             true
         };
-        token.audit_lines(access(&officer), 1, count).unwrap();
+        token.read_audit_log(read_write_access(&officer), 1, count).unwrap();
         assert_eq!(audit_entries, 1);
     }
 }
@@ -102,19 +105,20 @@ fn login_encrypts_nothing_for_a_forged_public_key() {
 fn forged_public_key_exposes_only_newly_shared_objects() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let (alice, bob) = (choose_password(&token, "alice"), choose_password(&token, "bob"));
-    insert(&token, access(&alice), key("hers", true)).unwrap();
-    let [early, late] =
-        ["early", "late"].map(|label| insert(&token, access(&bob), key(label, true)).unwrap());
-    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+    let (alice, bob) =
+        (replace_temporary_password(&token, "alice"), replace_temporary_password(&token, "bob"));
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let [early, late] = ["early", "late"]
+        .map(|label| insert_object(&token, read_write_access(&bob), make_aes_key(label, true)).unwrap());
+    let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::PublicKey);
     // Alice shares a key and changes her password. Her login repairs the record before bob shares with her.
     let there = fixture.open_token();
     let alice = login(&there, Role::User, "alice");
-    let hers = there.find(access(&alice), &label_template("hers")).unwrap()[0];
-    there.share(access(&alice), hers, &["bob"]).unwrap();
-    token.share(access(&bob), early, &["alice"]).unwrap();
+    let hers = there.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
+    there.share(read_write_access(&alice), hers, &["bob"]).unwrap();
+    token.share(read_write_access(&bob), early, &["alice"]).unwrap();
     assert!(!attacker.can_decrypt_anything(&token));
-    there.set_pin(access(&alice), b"pw-alice", b"pw-next").unwrap();
+    there.set_pin(read_write_access(&alice), b"pw-alice", b"pw-next").unwrap();
     assert!(!attacker.can_decrypt_anything(&token));
     let again = fixture.open_token();
     let alice = again.log_in(Role::User, Some("alice"), b"pw-next").unwrap();
@@ -124,9 +128,9 @@ fn forged_public_key_exposes_only_newly_shared_objects() {
     );
     // This is a known gap in the threat model: when bob shares a key, he cannot detect that alice's public key is
     // forged.
-    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::PublicKey);
+    let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::PublicKey);
     assert!(!attacker.can_decrypt_anything(&token));
-    token.share(access(&bob), late, &["alice"]).unwrap();
+    token.share(read_write_access(&bob), late, &["alice"]).unwrap();
     assert!(attacker.can_decrypt_anything(&token), "if this is closed, the threat model can say so");
 }
 
@@ -135,9 +139,9 @@ fn forged_public_key_exposes_only_newly_shared_objects() {
 fn compromised_member_cannot_obtain_user_keys() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let alice = choose_password(&token, "alice");
-    insert(&token, access(&alice), key("hers", true)).unwrap();
-    let attacker = Attacker::tamper_with_user(&token, "alice", Attack::Everything);
+    let alice = replace_temporary_password(&token, "alice");
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::Everything);
     // After the tampering, alice's real password is treated as a former password. No keys may leak when she tries it,
     // or when an officer logs in.
     let there = fixture.open_token();
@@ -147,18 +151,18 @@ fn compromised_member_cannot_obtain_user_keys() {
     assert!(!attacker.can_decrypt_anything(&token));
     // To recover, alice chooses a new password, which generates keys that only she has. Her former password then
     // unlocks her earlier keys.
-    there.reset_password(access(&officer), "alice", b"pw-reset").unwrap();
+    there.reset_password(read_write_access(&officer), "alice", b"pw-reset").unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
     assert_eq!(
-        there.link_keys_by_former_password(access(&alice), b"pw-alice").err(),
+        there.link_keys_by_former_password(read_write_access(&alice), b"pw-alice").err(),
         Some(Error::ActionProhibited)
     );
-    let alice = there.set_pin(access(&alice), b"pw-reset", b"pw-own").unwrap().expect("new keys");
+    let alice = there.set_pin(read_write_access(&alice), b"pw-reset", b"pw-own").unwrap().expect("new keys");
     assert_eq!(
-        there.link_keys_by_former_password(access(&alice), b"wrong-one").err(),
+        there.link_keys_by_former_password(read_write_access(&alice), b"wrong-one").err(),
         Some(Error::PinIncorrect)
     );
-    there.link_keys_by_former_password(access(&alice), b"pw-alice").unwrap();
+    there.link_keys_by_former_password(read_write_access(&alice), b"pw-alice").unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-own").unwrap();
     assert!(can_use_key(&there, &alice, "hers"));
     assert!(!attacker.can_decrypt_anything(&token));
@@ -179,7 +183,7 @@ fn pin_with_unknown_user_name_locks_no_account() {
     // A password may itself look like `name:password`. Such a password is accepted on its own until too many PINs of
     // that form have failed. It is always accepted when prefixed with the user's name.
     let user = login(&token, Role::User, "user");
-    token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
+    token.set_pin(read_write_access(&user), b"pw-user", b"user:horse:correct").unwrap();
     let guess =
         |number| assert!(token.log_in(Role::User, None, format!("horse:{number}").as_bytes()).is_err());
     for _ in 0..2 {
@@ -192,7 +196,7 @@ fn pin_with_unknown_user_name_locks_no_account() {
     let fresh = TokenFixture::new();
     let token = fresh.open_token();
     let user = login(&token, Role::User, "user");
-    token.set_pin(access(&user), b"pw-user", b"user:horse:correct").unwrap();
+    token.set_pin(read_write_access(&user), b"pw-user", b"user:horse:correct").unwrap();
     token.log_in(Role::User, None, b"horse:correct").unwrap();
 }
 
@@ -201,7 +205,7 @@ fn client_cannot_enumerate_users_outside_its_allowlist() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let alice = login(&token, Role::User, "alice");
-    token.set_pin(access(&alice), b"pw-alice", b"alice:bob:horse").unwrap();
+    token.set_pin(read_write_access(&alice), b"pw-alice", b"alice:bob:horse").unwrap();
     let bob = token.store().unwrap().user_named("bob").unwrap().unwrap().header.id;
     let client = fixture.open_token();
     client.set_allowed_users(&["alice".into()]);
@@ -231,26 +235,30 @@ fn search_returns_callers_own_objects_first() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let (alice, bob) = (login(&token, Role::User, "alice"), login(&token, Role::User, "bob"));
-    insert(&token, access(&bob), key("backup", false)).unwrap();
+    insert_object(&token, read_write_access(&bob), make_aes_key("backup", false)).unwrap();
     for _ in 0..3 {
-        let his = insert(&token, access(&bob), key("backup", true)).unwrap();
-        token.transfer(access(&bob), his, "alice").unwrap();
+        let his = insert_object(&token, read_write_access(&bob), make_aes_key("backup", true)).unwrap();
+        token.transfer(read_write_access(&bob), his, "alice").unwrap();
     }
-    let shared = insert(&token, access(&bob), key("backup", true)).unwrap();
-    token.share(access(&bob), shared, &["alice"]).unwrap();
+    let shared = insert_object(&token, read_write_access(&bob), make_aes_key("backup", true)).unwrap();
+    token.share(read_write_access(&bob), shared, &["alice"]).unwrap();
     let there = fixture.open_token();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-alice").map(|_| alice).unwrap();
-    assert_eq!(there.find(access(&alice), &label_template("backup")).unwrap().len(), 5);
-    let hers = insert(&there, access(&alice), key("backup", true)).unwrap();
-    let first =
-        |token: &Token, login: &Arc<Login>| token.find(access(login), &label_template("backup")).unwrap()[0];
+    assert_eq!(there.find(read_write_access(&alice), &label_template("backup")).unwrap().len(), 5);
+    let hers = insert_object(&there, read_write_access(&alice), make_aes_key("backup", true)).unwrap();
+    let first = |token: &Token, login: &Arc<Login>| {
+        token.find(read_write_access(login), &label_template("backup")).unwrap()[0]
+    };
     assert_eq!(first(&there, &alice), hers);
-    assert!(there.is_created_by_caller(access(&alice), hers).unwrap());
+    assert!(there.is_created_by_caller(read_write_access(&alice), hers).unwrap());
     // Renewing alice's keys re-encrypts all her objects. Objects that were transferred to her must still not count as
     // created by her.
-    let alice = there.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
-    let found = there.find(access(&alice), &label_template("backup")).unwrap();
-    let own =
-        found.iter().map(|one| there.is_created_by_caller(access(&alice), *one).unwrap()).collect::<Vec<_>>();
+    let alice =
+        there.set_pin(read_write_access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
+    let found = there.find(read_write_access(&alice), &label_template("backup")).unwrap();
+    let own = found
+        .iter()
+        .map(|one| there.is_created_by_caller(read_write_access(&alice), *one).unwrap())
+        .collect::<Vec<_>>();
     assert_eq!((found[0], own), (hers, vec![true, false, false, false, false, false]));
 }

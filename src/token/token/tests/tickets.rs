@@ -8,8 +8,10 @@ use std::time::Duration;
 fn enroll_client(token: &Token, name: &str) -> Client {
     let mut code = [0; 16];
     strongroom_crypto::random::fill(&mut code).unwrap();
-    token.invite(access(&login(token, Role::Officer, "so")), name, &[], None, &code).unwrap();
-    let certificate = token.enroll(&code, |_| Ok(name.into())).unwrap();
+    token
+        .invite_client(read_write_access(&login(token, Role::Officer, "so")), name, &[], None, &code)
+        .unwrap();
+    let certificate = token.enroll_client(&code, |_| Ok(name.into())).unwrap();
     token.client_by_certificate(&certificate).unwrap().unwrap()
 }
 
@@ -24,10 +26,10 @@ fn ticket_is_valid_only_for_its_client_until_logout() {
     let (token, other_host) = (fixture.open_token(), fixture.open_token());
     let (web1, web2) = (enroll_client(&token, "web1"), enroll_client(&token, "web2"));
     let user = login(&token, Role::User, "user");
-    insert(&token, access(&user), key("mine", true)).unwrap();
+    insert_object(&token, read_write_access(&user), make_aes_key("mine", true)).unwrap();
     let ticket = token.issue_ticket(&user, &web1).unwrap();
     let again = other_host.log_in_by_ticket(&ticket, &web1, None).unwrap();
-    assert_eq!(other_host.find(access(&again), &label_template("mine")).unwrap().len(), 1);
+    assert_eq!(other_host.find(read_write_access(&again), &label_template("mine")).unwrap().len(), 1);
     assert!(is_ticket_rejected(&token, &ticket, &web2));
     assert!(token.log_in_by_ticket(&ticket, &web1, Some(Duration::ZERO)).is_err(), "it is too old");
     for index in 0..ticket.len() {
@@ -47,12 +49,12 @@ fn ticket_is_valid_only_for_its_client_until_logout() {
     assert!(is_ticket_rejected(&token, &ticket, &web1) && !is_ticket_rejected(&token, &next, &web1));
 
     let officer = login(&token, Role::Officer, "so");
-    token.lock_user(access(&officer), "user").unwrap();
-    token.unlock(access(&officer), "user").unwrap();
+    token.lock_user(read_write_access(&officer), "user").unwrap();
+    token.unlock_user(read_write_access(&officer), "user").unwrap();
     assert!(is_ticket_rejected(&token, &next, &web1), "a lock ends it for good");
 
     let next = token.issue_ticket(&login(&token, Role::User, "user"), &web1).unwrap();
-    token.revoke(access(&officer), "web1").unwrap();
+    token.revoke_client(read_write_access(&officer), "web1").unwrap();
     assert!(token.client_by_certificate(b"web1").unwrap().is_none());
     assert!(
         is_ticket_rejected(&token, &next, &enroll_client(&token, "web1")),
@@ -66,9 +68,16 @@ fn only_officers_can_invite_and_revoke_clients() {
     let token = fixture.open_token();
     enroll_client(&token, "web1");
     let user = login(&token, Role::User, "user");
-    assert_eq!(token.invite(access(&user), "web2", &[], None, &[0; 16]), Err(Error::UserNotLoggedIn));
-    assert_eq!(token.revoke(access(&user), "web1"), Err(Error::UserNotLoggedIn));
+    assert_eq!(
+        token.invite_client(read_write_access(&user), "web2", &[], None, &[0; 16]),
+        Err(Error::UserNotLoggedIn)
+    );
+    assert_eq!(token.revoke_client(read_write_access(&user), "web1"), Err(Error::UserNotLoggedIn));
     let record = token.client_ids().unwrap()[0];
     let by_id = vec![(CKA_UNIQUE_ID, strongroom_model::object::Value::Bytes(record.text().to_vec()))];
-    assert_eq!(token.find(access(&user), &by_id), Ok(Vec::new()), "a client's record is no object");
+    assert_eq!(
+        token.find(read_write_access(&user), &by_id),
+        Ok(Vec::new()),
+        "a client's record is no object"
+    );
 }

@@ -5,12 +5,12 @@ mod observe;
 mod perform;
 
 use super::action::{Action, KMS_USER, TestKey};
-use super::checks::{Checked, History, Invariant, Violation};
+use super::checks::{CheckResult, History, Invariant, Violation};
 use super::program::Program;
 use super::state::KeyState;
 use crate::cli::{self, RunCommand};
 use crate::kms::{Certificates, ExternalKeyStore};
-use crate::model_based::environment::{SECRETS, TemplateTokens};
+use crate::model_based::environment::{PASSWORD_VARIABLES, TemplateTokens};
 use crate::service::Service;
 use observe::Ciphertext;
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ pub struct Template {
 
 impl Default for Template {
     fn default() -> Template {
-        let tokens = TemplateTokens::prepared(2, &Template::commands());
+        let tokens = TemplateTokens::with_setup_commands(2, &Template::commands());
         Template { store: ExternalKeyStore::read(&tokens.directory().join("pay.json"), REGION), tokens }
     }
 }
@@ -69,7 +69,7 @@ impl std::fmt::Display for Failure {
 /// The processes and files that all sequences of one thread use.
 pub struct Runner<'a> {
     template: &'a Template,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     certificates: Certificates,
     inspector: Program,
     /// Two idle applications: one opens the token in-process, the other uses the service's socket.
@@ -82,18 +82,18 @@ impl<'a> Runner<'a> {
         let directory = tempfile::tempdir().expect("temporary directory");
         let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
         let certificates = Certificates::new(directory.path());
-        Runner { template, folder: directory, certificates, inspector: start(), idle: [start(), start()] }
+        Runner { template, temp_dir: directory, certificates, inspector: start(), idle: [start(), start()] }
     }
 
     /// Runs the first `limit` applicable actions, and then [`Action::RECOVERY`].
-    pub fn play(
+    pub fn run_actions(
         &mut self,
         key: TestKey,
         actions: impl Iterator<Item = Action>,
         limit: usize,
     ) -> Result<Vec<Action>, Box<Failure>> {
         let mut sequence = Sequence::new(self, key);
-        let result = sequence.play(actions, limit);
+        let result = sequence.run_actions(actions, limit);
         let Sequence { runner, played: actions, script, .. } = sequence;
         runner.idle.iter_mut().for_each(Program::finalize);
         let Err(violation) = result else { return Ok(actions) };
@@ -104,7 +104,7 @@ impl<'a> Runner<'a> {
 
 /// The state of the owner's account, as seen by logging in.
 #[derive(Clone)]
-enum Owner {
+enum OwnerState {
     Present(KeyState),
     Locked,
     Deleted,
@@ -121,7 +121,7 @@ struct BackupFile {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Programs {
+enum ProgramState {
     Stopped,
     Idle,
     /// The applications are idle, and their user has been locked since they logged in.
@@ -132,40 +132,40 @@ enum Programs {
 struct Sequence<'r, 'a> {
     runner: &'r mut Runner<'a>,
     key: TestKey,
-    owner: Owner,
+    owner: OwnerState,
     /// An officer locked the owner, and has not lifted the lock.
     must_be_locked: bool,
     history: History,
     backups: Vec<BackupFile>,
     ciphertexts: Vec<Ciphertext>,
-    programs: Programs,
+    programs: ProgramState,
     played: Vec<Action>,
     script: Vec<String>,
     service: Option<Service>,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl<'r, 'a> Sequence<'r, 'a> {
     fn new(runner: &'r mut Runner<'a>, key: TestKey) -> Self {
-        let directory = tempfile::tempdir_in(runner.folder.path()).expect("temporary directory");
+        let directory = tempfile::tempdir_in(runner.temp_dir.path()).expect("temporary directory");
         runner.template.tokens.copy_to(directory.path());
         Sequence {
             runner,
             key,
-            owner: Owner::Deleted,
+            owner: OwnerState::Deleted,
             must_be_locked: false,
             history: History::default(),
             backups: Vec::new(),
             ciphertexts: Vec::new(),
-            programs: Programs::Stopped,
+            programs: ProgramState::Stopped,
             played: Vec::new(),
             script: Vec::new(),
             service: None,
-            folder: directory,
+            temp_dir: directory,
         }
     }
 
-    fn play(&mut self, mut actions: impl Iterator<Item = Action>, limit: usize) -> Checked {
+    fn run_actions(&mut self, mut actions: impl Iterator<Item = Action>, limit: usize) -> CheckResult {
         self.observe()?;
         self.record_backup(FIRST_BACKUP.to_owned());
         while self.played.len() < limit
@@ -176,20 +176,20 @@ impl<'r, 'a> Sequence<'r, 'a> {
         Action::RECOVERY.into_iter().try_for_each(|action| self.step(action))
     }
 
-    fn step(&mut self, action: Action) -> Checked {
+    fn step(&mut self, action: Action) -> CheckResult {
         let Some(result) = self.perform(action) else { return Ok(()) };
         self.played.push(action);
         result.and_then(|()| self.observe())
     }
 
     fn config(&self) -> PathBuf {
-        self.folder.path().join("config.toml")
+        self.temp_dir.path().join("config.toml")
     }
 
     /// The command `strongroom` with these arguments, which are separated by spaces.
     fn command(&self, arguments: &str) -> Command {
         let mut command = cli::program();
-        command.current_dir(self.folder.path()).args(arguments.split(' ')).envs(SECRETS);
+        command.current_dir(self.temp_dir.path()).args(arguments.split(' ')).envs(PASSWORD_VARIABLES);
         command.env("STRONGROOM_CONFIG", self.config());
         command
     }
@@ -204,12 +204,12 @@ impl<'r, 'a> Sequence<'r, 'a> {
         done.status.success()
     }
 
-    fn run(&mut self, arguments: &str) -> Checked {
+    fn run(&mut self, arguments: &str) -> CheckResult {
         let succeeded = self.try_run(arguments);
         Invariant::CommandSucceeds.require(succeeded, || format!("`strongroom {arguments}` fails"))
     }
 
-    fn run_as_owner(&mut self, arguments: &str) -> Checked {
+    fn run_as_owner(&mut self, arguments: &str) -> CheckResult {
         self.run(&format!("--user {} {arguments}", self.key.owner()))
     }
 }

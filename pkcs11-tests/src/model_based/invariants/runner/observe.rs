@@ -1,9 +1,9 @@
 //! The checks after each step: read and check the key's state, decrypt all earlier ciphertexts, and encrypt new data.
 
-use super::{Owner, Sequence};
+use super::{OwnerState, Sequence};
 use crate::cli::RunCommand;
 use crate::model_based::invariants::action::{KMS_USER, TestKey};
-use crate::model_based::invariants::checks::{Checked, Invariant};
+use crate::model_based::invariants::checks::{CheckResult, Invariant};
 use crate::model_based::invariants::kms::Kms;
 use crate::model_based::invariants::state::KeyState;
 use crate::model_based::model::Slot;
@@ -15,10 +15,10 @@ pub struct Ciphertext {
     /// once that other version is deleted.
     version: String,
     plaintext: String,
-    source: Source,
+    source: CiphertextSource,
 }
 
-enum Source {
+enum CiphertextSource {
     /// A file written by `crypto encrypt`, named after its plaintext. `pending` is the id of the version that was
     /// pending at the time.
     File { pending: Option<String> },
@@ -33,7 +33,7 @@ impl Ciphertext {
         state.version(&self.version).filter(|version| !version.suspended).map(|version| state.name(version))
     }
 
-    fn check(&self, decrypted: Result<String, String>, state: &KeyState) -> Checked {
+    fn check(&self, decrypted: Result<String, String>, state: &KeyState) -> CheckResult {
         Invariant::DataDecrypts.require(decrypted.as_ref() == Ok(&self.plaintext), || {
             format!("{} decrypts to {decrypted:?}: {state}", self.plaintext)
         })
@@ -50,18 +50,18 @@ impl Sequence<'_, '_> {
         state
     }
 
-    pub(super) fn observe(&mut self) -> Checked {
+    pub(super) fn observe(&mut self) -> CheckResult {
         self.owner = match self.key_state(0) {
-            Ok(state) => Owner::Present(state),
-            Err(CKR_PIN_LOCKED) => Owner::Locked,
+            Ok(state) => OwnerState::Present(state),
+            Err(CKR_PIN_LOCKED) => OwnerState::Locked,
             Err(CKR_PIN_INCORRECT | CKR_USER_PIN_NOT_INITIALIZED) if self.history.live.is_empty() => {
-                Owner::Deleted
+                OwnerState::Deleted
             }
             Err(code) => {
-                return Err(Invariant::CommandSucceeds.violated(format!("C_Login returns {code:#x}")));
+                return Err(Invariant::CommandSucceeds.build_violation(format!("C_Login returns {code:#x}")));
             }
         };
-        let Owner::Present(state) = self.owner.clone() else { return Ok(()) };
+        let OwnerState::Present(state) = self.owner.clone() else { return Ok(()) };
         Invariant::LockHolds.require(!self.must_be_locked, || format!("{} can log in", self.key.owner()))?;
         self.history.check(&state)?;
         if self.key == TestKey::Pair || state.versions.is_empty() {
@@ -69,11 +69,11 @@ impl Sequence<'_, '_> {
         }
         self.encrypt_file(&state)?;
         self.decrypt_files(0, &state)?;
-        self.use_kms(&state)
+        self.check_kms_round_trip(&state)
     }
 
     /// Runs a command as the owner, outside the script. Returns its standard output, or else its standard error.
-    fn crypto(&self, slot: Slot, arguments: &str) -> Result<String, String> {
+    fn run_crypto_command(&self, slot: Slot, arguments: &str) -> Result<String, String> {
         let arguments = format!("--slot {slot} --user {} crypto {arguments}", self.key.owner());
         let done = self.command(&arguments).run();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -81,50 +81,57 @@ impl Sequence<'_, '_> {
     }
 
     /// Encrypts one file for each combination of an active and a pending version.
-    fn encrypt_file(&mut self, state: &KeyState) -> Checked {
+    fn encrypt_file(&mut self, state: &KeyState) -> CheckResult {
         let Some(active) = state.active().filter(|active| active.works) else { return Ok(()) };
         let pending = state.pending().map(|version| version.id.clone());
         let is_same = |earlier: &Ciphertext| {
             earlier.version == active.id
-                && matches!(&earlier.source, Source::File { pending: then } if *then == pending)
+                && matches!(&earlier.source, CiphertextSource::File { pending: then } if *then == pending)
         };
         if self.ciphertexts.iter().any(is_same) {
             return Ok(());
         }
         let plaintext = format!("file-after-step-{}", self.played.len());
-        self.crypto(0, &format!("encrypt {} --data {plaintext} --out {plaintext}", state.label)).map_err(
-            |error| Invariant::OneActiveVersion.violated(format!("`crypto encrypt` fails: {error}")),
-        )?;
-        let source = Source::File { pending };
+        self.run_crypto_command(0, &format!("encrypt {} --data {plaintext} --out {plaintext}", state.label))
+            .map_err(|error| {
+                Invariant::OneActiveVersion.build_violation(format!("`crypto encrypt` fails: {error}"))
+            })?;
+        let source = CiphertextSource::File { pending };
         self.ciphertexts.push(Ciphertext { version: active.id.clone(), plaintext, source });
         Ok(())
     }
 
-    pub(super) fn decrypt_files(&self, slot: Slot, state: &KeyState) -> Checked {
-        for file in self.ciphertexts.iter().filter(|one| matches!(one.source, Source::File { .. })) {
+    pub(super) fn decrypt_files(&self, slot: Slot, state: &KeyState) -> CheckResult {
+        for file in self.ciphertexts.iter().filter(|one| matches!(one.source, CiphertextSource::File { .. }))
+        {
             let Some(version) = file.version_name(state) else { continue };
             // Given only the key's label, the command must select the right version.
             let name =
                 if state.active().is_some_and(|active| !active.suspended) { state.label } else { version };
-            file.check(self.crypto(slot, &format!("decrypt {name} --data-path {}", file.plaintext)), state)?;
+            file.check(
+                self.run_crypto_command(slot, &format!("decrypt {name} --data-path {}", file.plaintext)),
+                state,
+            )?;
         }
         Ok(())
     }
 
-    fn use_kms(&mut self, state: &KeyState) -> Checked {
+    fn check_kms_round_trip(&mut self, state: &KeyState) -> CheckResult {
         let serve = self.command(&format!("--user {KMS_USER} kms serve"));
         let mut kms = Kms::start(serve, &self.runner.certificates, &self.runner.template.store, state.label)
-            .map_err(|error| Invariant::CommandSucceeds.violated(format!("`kms serve` fails: {error}")))?;
+            .map_err(|error| {
+                Invariant::CommandSucceeds.build_violation(format!("`kms serve` fails: {error}"))
+            })?;
         if let Some(active) = state.active().filter(|active| active.works) {
             let plaintext = format!("kms-data-after-step-{}", self.played.len());
             let response = kms.encrypt(&plaintext).map_err(|error| {
-                Invariant::OneActiveVersion.violated(format!("KMS cannot encrypt: {error}: {state}"))
+                Invariant::OneActiveVersion.build_violation(format!("KMS cannot encrypt: {error}: {state}"))
             })?;
-            let source = Source::Kms(response);
+            let source = CiphertextSource::Kms(response);
             self.ciphertexts.push(Ciphertext { version: active.id.clone(), plaintext, source });
         }
         for ciphertext in self.ciphertexts.iter().filter(|one| one.version_name(state).is_some()) {
-            if let Source::Kms(response) = &ciphertext.source {
+            if let CiphertextSource::Kms(response) = &ciphertext.source {
                 ciphertext.check(kms.decrypt(response), state)?;
             }
         }

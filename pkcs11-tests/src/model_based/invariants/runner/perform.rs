@@ -1,45 +1,45 @@
 //! Performs actions, and records what they mean for the invariants. A result of `None` means that the action does not
 //! apply to the token's state, and that nothing was done.
 
-use super::{BackupFile, Owner, Programs, Sequence};
+use super::{BackupFile, OwnerState, ProgramState, Sequence};
 use crate::model_based::driver::PROPAGATION_DELAY;
 use crate::model_based::invariants::action::{Action, Backup, Restore, TestKey};
-use crate::model_based::invariants::checks::{Checked, Invariant, check_clone};
+use crate::model_based::invariants::checks::{CheckResult, Invariant, check_clone};
 use crate::model_based::invariants::state::{KeyState, Version};
 use crate::service::Service;
 
 impl Sequence<'_, '_> {
-    pub(super) fn perform(&mut self, action: Action) -> Option<Checked> {
+    pub(super) fn perform(&mut self, action: Action) -> Option<CheckResult> {
         let owner = self.key.owner();
         match (action, self.owner.clone()) {
             (Action::Restore(kind, backup), _) => self.restore(kind, backup),
-            (Action::Unlock | Action::SetPassword, Owner::Locked) => {
+            (Action::Unlock | Action::SetPassword, OwnerState::Locked) => {
                 self.must_be_locked = false;
                 let verb = if action == Action::Unlock { "unlock" } else { "set-password" };
                 Some(self.run(&format!("user {verb} {owner}")))
             }
-            (Action::BackUp, Owner::Present(_) | Owner::Locked) => {
+            (Action::BackUp, OwnerState::Present(_) | OwnerState::Locked) => {
                 let name = format!("backup-{}", self.backups.len());
                 self.record_backup(name.clone());
                 Some(self.run(&format!("backup create --out {name}")))
             }
-            (Action::DeleteOwner, Owner::Present(_)) => {
+            (Action::DeleteOwner, OwnerState::Present(_)) => {
                 self.history.live.clear();
                 Some(self.run(&format!("user delete {owner} --destroy-objects")))
             }
-            (Action::StartPrograms, Owner::Present(_)) => self.start_programs().map(Ok),
-            (Action::Lock, Owner::Present(_)) => {
+            (Action::StartPrograms, OwnerState::Present(_)) => self.start_programs().map(Ok),
+            (Action::Lock, OwnerState::Present(_)) => {
                 self.start_programs();
-                (self.programs, self.must_be_locked) = (Programs::IdleSinceLock, true);
+                (self.programs, self.must_be_locked) = (ProgramState::IdleSinceLock, true);
                 Some(self.run(&format!("user lock {owner}")))
             }
-            (Action::WakePrograms, Owner::Present(_)) => self.wake_programs(),
-            (_, Owner::Present(state)) => self.perform_on_key(action, &state),
-            (_, Owner::Locked | Owner::Deleted) => None,
+            (Action::WakePrograms, OwnerState::Present(_)) => self.wake_programs(),
+            (_, OwnerState::Present(state)) => self.perform_on_key(action, &state),
+            (_, OwnerState::Locked | OwnerState::Deleted) => None,
         }
     }
 
-    fn perform_on_key(&mut self, action: Action, state: &KeyState) -> Option<Checked> {
+    fn perform_on_key(&mut self, action: Action, state: &KeyState) -> Option<CheckResult> {
         let label = self.key.label();
         Some(match (action, state.active(), state.pending()) {
             (Action::BeginRotation, Some(_), None) => self.run_as_owner(&format!("key rotate {label}")),
@@ -71,24 +71,24 @@ impl Sequence<'_, '_> {
         })
     }
 
-    fn require_active(&mut self, version: &Version) -> Checked {
+    fn require_active(&mut self, version: &Version) -> CheckResult {
         let state = self.key_state(0).expect("the owner's login");
         let is_active = state.active().is_some_and(|active| active.id == version.id);
         Invariant::RotationFinishes.require(is_active, || format!("{} is not active: {state}", version.label))
     }
 
-    fn delete_version(&mut self, state: &KeyState, version: &Version) -> Checked {
+    fn delete_version(&mut self, state: &KeyState, version: &Version) -> CheckResult {
         self.history.live.remove(&version.id);
         self.run_as_owner(&format!("key delete {} --only --with-public --yes", state.name(version)))
     }
 
-    fn retire_now(&mut self, state: &KeyState, version: &Version) -> Checked {
+    fn retire_now(&mut self, state: &KeyState, version: &Version) -> CheckResult {
         self.history.compromised.extend(state.versions.iter().map(|version| version.id.clone()));
         self.history.may_lack_active = false;
         self.run_as_owner(&format!("key rotate {} --retire-now", state.name(version)))
     }
 
-    fn import_certificate(&mut self, state: &KeyState, version: &Version) -> Option<Checked> {
+    fn import_certificate(&mut self, state: &KeyState, version: &Version) -> Option<CheckResult> {
         if !version.works {
             return None;
         }
@@ -100,7 +100,7 @@ impl Sequence<'_, '_> {
         Some(imported.and_then(|()| self.require_active(version)))
     }
 
-    fn resume(&mut self, state: &KeyState) -> Option<Checked> {
+    fn resume(&mut self, state: &KeyState) -> Option<CheckResult> {
         let suspended: Vec<_> = state.versions.iter().filter(|version| version.suspended).collect();
         suspended.first()?;
         Some(suspended.into_iter().try_for_each(|version| {
@@ -110,7 +110,7 @@ impl Sequence<'_, '_> {
     }
 
     /// Replicates the key to the clone, which may reject it, for example if its own copy is newer.
-    fn replicate(&mut self, source: &KeyState) -> Checked {
+    fn replicate(&mut self, source: &KeyState) -> CheckResult {
         let (owner, label) = (self.key.owner(), self.key.label());
         if !self.try_run(&format!("--user {owner} key replicate {label} --to-slot 1")) {
             return Ok(());
@@ -137,9 +137,9 @@ impl Sequence<'_, '_> {
         });
     }
 
-    fn restore(&mut self, kind: Restore, backup: Backup) -> Option<Checked> {
+    fn restore(&mut self, kind: Restore, backup: Backup) -> Option<CheckResult> {
         let backup = if backup == Backup::First { self.backups.first() } else { self.backups.last() }?;
-        let has_owner = !matches!(self.owner, Owner::Deleted);
+        let has_owner = !matches!(self.owner, OwnerState::Deleted);
         let is_complete = backup.versions.is_subset(&self.history.live);
         let options = match kind {
             Restore::Token => "--force".to_owned(),
@@ -162,7 +162,7 @@ impl Sequence<'_, '_> {
     }
 
     fn start_programs(&mut self) -> Option<()> {
-        if self.programs != Programs::Stopped {
+        if self.programs != ProgramState::Stopped {
             return None;
         }
         let config = self.config();
@@ -171,22 +171,22 @@ impl Sequence<'_, '_> {
             program.log_in(&config, 0, self.key.owner(), self.key.label()).expect("an idle program's login");
             assert!(program.is_logged_in(), "the probe does not see a login");
         }
-        self.programs = Programs::Idle;
+        self.programs = ProgramState::Idle;
         self.script.push(format!("# Programs log in as {}, and make no further call.", self.key.owner()));
         Some(())
     }
 
-    fn wake_programs(&mut self) -> Option<Checked> {
-        if self.programs != Programs::IdleSinceLock {
+    fn wake_programs(&mut self) -> Option<CheckResult> {
+        if self.programs != ProgramState::IdleSinceLock {
             return None;
         }
-        self.programs = Programs::Stopped;
+        self.programs = ProgramState::Stopped;
         self.script.push("# The programs make their next call.".to_owned());
         std::thread::sleep(PROPAGATION_DELAY);
         let mut programs = self.runner.idle.iter_mut().zip(["with its own token", "at the service's socket"]);
-        Some(programs.try_for_each(|(program, place)| {
+        Some(programs.try_for_each(|(program, access_path)| {
             Invariant::LockEndsLogins
-                .require(!program.is_logged_in(), || format!("the program {place} is still logged in"))
+                .require(!program.is_logged_in(), || format!("the program {access_path} is still logged in"))
         }))
     }
 }

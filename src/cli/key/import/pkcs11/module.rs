@@ -19,7 +19,7 @@ pub struct ModuleError {
 
 impl From<ModuleError> for Failure {
     fn from(module_error: ModuleError) -> Failure {
-        let name = match explain::find(&module_error.code.to_string()) {
+        let name = match explain::find_error_code(&module_error.code.to_string()) {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", module_error.code),
         };
@@ -53,7 +53,7 @@ fn attribute<T: ?Sized>(kind: CK_ATTRIBUTE_TYPE, value: &T) -> CK_ATTRIBUTE {
 }
 
 /// Converts a fixed-length, space-padded string.
-fn text(padded: &[u8]) -> String {
+fn decode_padded_string(padded: &[u8]) -> String {
     String::from_utf8_lossy(padded).trim_end_matches([' ', '\0']).into()
 }
 
@@ -89,7 +89,7 @@ impl Module {
     pub fn manufacturer(&self) -> ModuleResult<String> {
         let mut info = CK_INFO::default();
         call!(self, C_GetInfo(&mut info))?;
-        Ok(text(&info.manufacturerID))
+        Ok(decode_padded_string(&info.manufacturerID))
     }
 
     /// Returns the slot ID and label of each initialised token.
@@ -103,7 +103,7 @@ impl Module {
             let mut info = CK_TOKEN_INFO::default();
             // A token that cannot be read does not stop the import from others.
             call!(self, C_GetTokenInfo(slot, &mut info)).ok()?;
-            (info.flags & CKF_TOKEN_INITIALIZED != 0).then(|| (slot, text(&info.label)))
+            (info.flags & CKF_TOKEN_INITIALIZED != 0).then(|| (slot, decode_padded_string(&info.label)))
         };
         Ok(slots.into_iter().filter_map(token).collect())
     }

@@ -13,10 +13,10 @@ use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::certificate::Certificate;
-use strongroom_keyfile::x509::can_replace;
-use strongroom_keyfile::x509_names::{MAX_COMMON_NAME_LENGTH, label_in};
+use strongroom_keyfile::x509::can_replace_certificate;
+use strongroom_keyfile::x509_names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
-use strongroom_model::object::certificate::{CertificateStatus, is_ca, without_period_suffix};
+use strongroom_model::object::certificate::{CertificateStatus, is_ca, strip_validity_suffix};
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 
@@ -99,11 +99,13 @@ impl Renewal {
             // Default subjects contain the key's label. Two of them with the same label count as the same subject, even
             // if their host names differ.
             let has_same_label = |old: &Certificate| {
-                plan.key_label.is_some() && !is_ca(&value) && label_in(&old.subject) == plan.key_label
+                plan.key_label.is_some()
+                    && !is_ca(&value)
+                    && extract_label_from_subject(&old.subject) == plan.key_label
             };
             let old = old.filter(|old| !keep_existing && (old.has_same_subject(new) || has_same_label(old)));
             plan.keeps_ca_certificate |= old.is_some() && is_ca(&value) && !is_ca(der);
-            let old = old.filter(|_| can_replace(&value, der));
+            let old = old.filter(|_| can_replace_certificate(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.not_after < new.not_after;
                 match (plan.status, certificate_status(&value)) {
@@ -117,7 +119,7 @@ impl Renewal {
             labels.extend(old.map(|_| label_of(session, found)));
             if is_replaced { &mut plan.replaced } else { &mut plan.kept }.push(found);
         }
-        plan.inherited_label = labels.first().map(|label| without_period_suffix(label).to_owned());
+        plan.inherited_label = labels.first().map(|label| strip_validity_suffix(label).to_owned());
         if plan.stored_copy.is_some() && !plan.has_become_valid(session) {
             plan.replaced.clear();
         }
@@ -208,7 +210,7 @@ impl Renewal {
                     label = self
                         .inherited_label
                         .as_deref()
-                        .unwrap_or(without_period_suffix(&stored_label))
+                        .unwrap_or(strip_validity_suffix(&stored_label))
                         .to_owned();
                     session.modify(stored_copy, [text(CKA_LABEL, &label)])?;
                     notes.push(format!(
@@ -241,7 +243,7 @@ impl Renewal {
             notes.push(format!(
                 "Its key has another certificate, too, so Java may show the key under another alias. `strongroom \
                  certificate delete {}` deletes that one.",
-                state::text(session, *other, CKA_UNIQUE_ID)?
+                state::read_text_attribute(session, *other, CKA_UNIQUE_ID)?
             ));
         }
         self.report_finished_rotation(session, notes)
@@ -291,9 +293,9 @@ impl Renewal {
         }
         let name = |key| crate::key::list::describe_key(session, key).map(|row| row.label);
         let (key, old) = (name(pending)?, name(active)?);
-        let old_until = match state::read(session, active, CKA_END_DATE)? {
+        let old_until = match state::read_attribute(session, active, CKA_END_DATE)? {
             Value::Date(Some(day)) => state::format_date(&day),
-            _ => state::format_date(&state::date_in_days(0)),
+            _ => state::format_date(&state::date_days_from_now(0)),
         };
         notes.push(format!(
             "This finished the rotation: {key} is the new version now. The last day of the old key, {old}, is \
@@ -312,8 +314,8 @@ fn certificate_status(der: &[u8]) -> CertificateStatus {
 /// Returns the key label contained in the certificate's default subject, but only if the certificate's key is in the
 /// token and has that label.
 fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<Option<String>, Failure> {
-    let Some(label) = label_in(&certificate.subject) else { return Ok(None) };
-    let Ok(validated_key) = super::public_key(&certificate.public_key_info) else { return Ok(None) };
+    let Some(label) = extract_label_from_subject(&certificate.subject) else { return Ok(None) };
+    let Ok(validated_key) = super::validate_public_key(&certificate.public_key_info) else { return Ok(None) };
     for key in find_stored(session, CKO_PRIVATE_KEY, &[validated_key.search_attribute])? {
         let key_label = names::display_name_when_active(session, key)?;
         if key_label.chars().take(MAX_COMMON_NAME_LENGTH).eq(label.chars()) {
@@ -330,17 +332,17 @@ fn is_valid_alternative_to(der: &[u8], new: &Certificate) -> bool {
     other.public_key_info == new.public_key_info
         && certificate_status(der) == CertificateStatus::Valid
         && other.has_same_subject(new)
-        && can_replace(der, &new.der)
+        && can_replace_certificate(der, &new.der)
 }
 
 /// Whether a certificate has its regular label, without a suffix for being expired or not yet valid.
 fn has_regular_label(session: &Session, certificate: Handle) -> bool {
     let label = label_of(session, certificate);
-    without_period_suffix(&label) == label
+    strip_validity_suffix(&label) == label
 }
 
 fn is_retired(session: &Session, key: Handle) -> Result<bool, Failure> {
-    Ok(state::read(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true))
+    Ok(state::read_attribute(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true))
 }
 
 /// Finds the user's pending rotation that this certificate would finish.
@@ -350,8 +352,8 @@ fn find_pending_rotation(
 ) -> Result<Option<PendingRotation>, Failure> {
     let info = &certificate.public_key_info;
     let unindexed = || (CKA_PUBLIC_KEY_INFO, Value::Bytes(info.to_vec()));
-    let term =
-        super::public_key(info).map_or_else(|_| unindexed(), |validated_key| validated_key.search_attribute);
+    let term = super::validate_public_key(info)
+        .map_or_else(|_| unindexed(), |validated_key| validated_key.search_attribute);
     for pending in find_stored(session, CKO_PRIVATE_KEY, &[term])? {
         if let Some(active) = session.predecessor(pending)? {
             return Ok(Some(PendingRotation { active, pending }));

@@ -13,16 +13,21 @@ use strongroom_model::mechanism::import;
 use strongroom_model::object::{Object, Value, check_value, text};
 
 impl ImportPlanner<'_> {
-    pub(super) fn secret(&mut self, kind: u64, value: &Secret, name: Option<&String>) -> Result<(), Failure> {
-        let material = import::from_bytes(CKO_SECRET_KEY, kind, value).map_err(|_| {
+    pub(super) fn plan_secret_key(
+        &mut self,
+        kind: u64,
+        value: &Secret,
+        name: Option<&String>,
+    ) -> Result<(), Failure> {
+        let material = import::parse_key_material(CKO_SECRET_KEY, kind, value).map_err(|_| {
             Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
                 .next("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.choose_label(name);
         let id = self.options.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
         let attributes = [Self::base_template(CKO_SECRET_KEY, kind, &label, &id), material].concat();
-        let check_value = check_value::default_for(&Object::new(attributes.clone()));
-        match self.existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
+        let check_value = check_value::default_check_value(&Object::new(attributes.clone()));
+        match self.find_existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
             Some(existing) => self.existing_key_labels.push(existing),
             None => {
                 self.new_objects.push(template(
@@ -40,7 +45,7 @@ impl ImportPlanner<'_> {
 
     /// Returns the label of this key if the token already has it. Fails if a different key of the same length has the
     /// label, unless the new key has a CKA_ID that distinguishes them.
-    fn existing_secret(
+    fn find_existing_secret(
         &mut self,
         label: &str,
         id: &[u8],

@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
-use strongroom_keyfile::validation::public_key;
+use strongroom_keyfile::validation::validate_public_key;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
@@ -55,7 +55,7 @@ pub fn plan_unwrap(
             }
         }
         false => {
-            let validated_key = public_key(&info)?;
+            let validated_key = validate_public_key(&info)?;
             let (id, term) = (
                 planner.choose_key_id(&validated_key)?,
                 std::slice::from_ref(&validated_key.search_attribute),

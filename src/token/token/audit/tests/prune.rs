@@ -8,26 +8,27 @@ use strongroom_model::token::Role;
 fn exported_entries_can_be_pruned() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let officer = fixture.officer(&token);
+    let officer = fixture.log_in_as_officer(&token);
     let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
     let export = |from: u64| {
-        token.audit_checkpoint(access(&officer)).unwrap();
+        token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
         let mut lines = Vec::new();
         let visit = |_: AuditEntry, line: &[u8]| {
             lines.extend_from_slice(line);
             lines.push(b'\n');
             true
         };
-        token.audit_lines(access(&officer), from, visit).unwrap();
+        token.read_audit_log(read_write_access(&officer), from, visit).unwrap();
         lines
     };
-    let prune =
-        |login: &Arc<Login>, before: &str, export: &[u8]| token.audit_prune(access(login), before, export);
+    let prune = |login: &Arc<Login>, before: &str, export: &[u8]| {
+        token.prune_audit_log(read_write_access(login), before, export)
+    };
     let (late, early) = ("2999-01-01T00:00:00Z", "2000-01-01T00:00:00Z");
     let refused = Some(Error::ActionProhibited);
     record_wrap_events(&token, &officer, 20);
     let first = export(1);
-    let tip = token.audit_verify(None).unwrap().chain_report.tip.sequence;
+    let tip = token.verify_audit_log(None).unwrap().chain_report.tip.sequence;
     record_wrap_events(&token, &officer, 10);
     // Pruning is rejected if the user is not an officer, if the entries are too recent, or if the export is incomplete
     // or comes from another log.
@@ -37,14 +38,14 @@ fn exported_entries_can_be_pruned() {
     let other = TokenFixture::new();
     let foreign = {
         let token = other.open_token();
-        let officer = other.officer(&token);
-        token.audit_checkpoint(access(&officer)).unwrap();
+        let officer = other.log_in_as_officer(&token);
+        token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
         let mut all = Vec::new();
         let visit = |_: AuditEntry, line: &[u8]| {
             all.extend_from_slice(&[line, b"\n"].concat());
             true
         };
-        token.audit_lines(access(&officer), 1, visit).unwrap();
+        token.read_audit_log(read_write_access(&officer), 1, visit).unwrap();
         all
     };
     let mut altered = first.clone();
@@ -53,7 +54,7 @@ fn exported_entries_can_be_pruned() {
     for wrong in [&b""[..], &lines[1..].concat(), &altered, &foreign, &holed] {
         assert_eq!(prune(&officer, late, wrong).err(), refused);
     }
-    assert!(fixture.faults().is_empty());
+    assert!(fixture.find_integrity_faults().is_empty());
     assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
     // All entries before the checkpoint are removed. The checkpoint stays, and the log records the removal.
     let pruned = prune(&officer, late, &first).unwrap();
@@ -61,14 +62,14 @@ fn exported_entries_can_be_pruned() {
     let entries = fixture.audit_entries();
     assert_eq!((entries[0].sequence, entries[0].event.as_str()), (tip, "checkpoint"));
     assert!(entries.iter().any(|entry| entry.event == "audit-pruned"));
-    let found = fixture.open_token().audit_verify(None).unwrap().chain_report;
+    let found = fixture.open_token().verify_audit_log(None).unwrap().chain_report;
     assert_eq!((found.first, found.faults.len()), (tip, 0));
-    assert!(fixture.faults().is_empty());
+    assert!(fixture.find_integrity_faults().is_empty());
     // The log still verifies against the export, including one that ends just before the first remaining entry.
     let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
         let end = crate::audit::chain::check_export(export, key).unwrap().tip;
-        token.audit_verify(Some(end)).unwrap().contains_remembered
+        token.verify_audit_log(Some(end)).unwrap().contains_remembered
     };
     assert_eq!((holds(&first), holds(&foreign)), (Some(true), Some(false)));
     assert_eq!(holds(&lines[..lines.len() - 1].concat()), Some(true));
@@ -77,12 +78,12 @@ fn exported_entries_can_be_pruned() {
     assert_eq!(prune(&officer, late, &first).err(), refused, "nothing more is in it");
     let second = export(tip);
     let again = prune(&officer, late, &second).unwrap();
-    assert!(again.first > pruned.first && fixture.faults().is_empty());
+    assert!(again.first > pruned.first && fixture.find_integrity_faults().is_empty());
     // Deleting further entries is detected, even if the log then starts with a checkpoint.
-    token.audit_checkpoint(access(&officer)).unwrap();
-    let end = token.audit_verify(None).unwrap().chain_report.tip.sequence;
-    fixture.sql(&format!("DELETE FROM audit WHERE sequence < {end}"));
-    let faults = fixture.faults();
+    token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
+    let end = token.verify_audit_log(None).unwrap().chain_report.tip.sequence;
+    fixture.execute_sql(&format!("DELETE FROM audit WHERE sequence < {end}"));
+    let faults = fixture.find_integrity_faults();
     assert!(faults.iter().any(|fault| fault.contains("are missing")), "{faults:?}");
 }
 
@@ -91,26 +92,32 @@ fn exported_entries_can_be_pruned() {
 fn prune_fails_if_log_was_replaced_concurrently() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
-    let (store, officer) = (token.store().unwrap(), fixture.officer(&token));
+    let (store, officer) = (token.store().unwrap(), fixture.log_in_as_officer(&token));
     let end = || fixture.open_token().store().unwrap().audit_log_end().unwrap().tip;
-    fixture.sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
+    fixture.execute_sql("CREATE TABLE kept AS SELECT value FROM meta WHERE name = 'state'");
     record_wrap_events(&token, &officer, 2);
-    token.audit_checkpoint(access(&officer)).unwrap();
+    token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
     let checkpoint = end();
     record_wrap_events(&token, &officer, 1);
     let exported = end();
     let remove = |first, exported| {
-        token.remove_exported(access(&officer), &store, "2999-01-01T00:00:00Z", first, exported)
+        token.remove_exported_entries(
+            read_write_access(&officer),
+            &store,
+            "2999-01-01T00:00:00Z",
+            first,
+            exported,
+        )
     };
     let elsewhere = AuditTip { hash: [7; 32], ..exported };
     assert_eq!(remove(checkpoint, elsewhere), Err(Error::FunctionFailed), "the export is of another log");
     // Fork the history before the export, with the same number of entries.
-    fixture.sql(
+    fixture.execute_sql(
         "UPDATE meta SET value = (SELECT value FROM kept) WHERE name = 'state';
          DELETE FROM audit WHERE sequence > (SELECT max(sequence) - 4 FROM audit); DROP TABLE kept",
     );
     record_wrap_events(&token, &officer, 2);
-    token.audit_checkpoint(access(&officer)).unwrap();
+    token.create_audit_checkpoint(read_write_access(&officer)).unwrap();
     let other = end();
     record_wrap_events(&token, &officer, 1);
     assert_eq!((other.sequence, end().sequence), (checkpoint.sequence, exported.sequence));
@@ -119,5 +126,5 @@ fn prune_fails_if_log_was_replaced_concurrently() {
     }
     assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
     assert_eq!(remove(other, end()).unwrap().removed, other.sequence - 1);
-    assert!(fixture.faults().is_empty());
+    assert!(fixture.find_integrity_faults().is_empty());
 }

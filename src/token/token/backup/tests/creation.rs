@@ -7,19 +7,24 @@ use std::time::Duration;
 fn deleted_officer_cannot_create_or_prune_backups() {
     let fixture = BackupFixture::new();
     let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
-    let admin = officer(&token);
-    token.create_user(access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
+    let admin = log_in_officer(&token);
+    token.create_user(read_write_access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
     let carol = other.log_in(Role::Officer, Some("carol"), b"pw-carol").unwrap();
     let file = fixture.back_up(&token);
-    token.delete_user(access(&admin), "carol", true).unwrap();
+    token.delete_user(read_write_access(&admin), "carol", true).unwrap();
     let destination = BackupDestination::File(fixture.directory.path().join("taken along"));
     let recipients = [Recipient::Passphrase(Secret::from(&b"many long words"[..]))];
-    let made =
-        other.back_up(access(&carol), &destination, &recipients, SystemTime::now(), &mut no_progress());
+    let made = other.back_up(
+        read_write_access(&carol),
+        &destination,
+        &recipients,
+        SystemTime::now(),
+        &mut ignore_progress(),
+    );
     assert_eq!(made.err(), Some(Error::UserNotLoggedIn));
     let later = SystemTime::now() + Duration::from_secs(400 * 24 * 60 * 60);
     let newer = fixture.back_up(&token);
-    let gone = other.prune(access(&carol), fixture.directory.path(), 7, later);
+    let gone = other.prune_backups(read_write_access(&carol), fixture.directory.path(), 7, later);
     assert_eq!(gone.err(), Some(Error::UserNotLoggedIn));
     let mut left: Vec<_> =
         std::fs::read_dir(fixture.directory.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -31,14 +36,20 @@ fn deleted_officer_cannot_create_or_prune_backups() {
 fn leftover_temp_file_blocks_backup_until_stale() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let admin = officer(&token);
+    let admin = log_in_officer(&token);
     let file = fixture.directory.path().join("b.bin");
     let temp_file = fixture.directory.path().join("b.bin.draft");
     std::fs::write(&temp_file, b"half").unwrap();
     let destination = BackupDestination::File(file.clone());
     let make = || {
         let recipients = [Recipient::Recovery(fixture.public)];
-        token.back_up(access(&admin), &destination, &recipients, SystemTime::now(), &mut no_progress())
+        token.back_up(
+            read_write_access(&admin),
+            &destination,
+            &recipients,
+            SystemTime::now(),
+            &mut ignore_progress(),
+        )
     };
     assert_eq!(make().err(), Some(Error::ArgumentsBad));
     let long_ago = SystemTime::now() - Duration::from_secs(3600);
@@ -51,11 +62,17 @@ fn leftover_temp_file_blocks_backup_until_stale() {
 fn recipient_limit_is_enforced_on_create_and_open() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let admin = officer(&token);
+    let admin = log_in_officer(&token);
     let make = |count: usize| {
         let destination = BackupDestination::File(fixture.directory.path().join(count.to_string()));
         let recipients = vec![Recipient::Recovery(fixture.public); count];
-        token.back_up(access(&admin), &destination, &recipients, SystemTime::now(), &mut no_progress())
+        token.back_up(
+            read_write_access(&admin),
+            &destination,
+            &recipients,
+            SystemTime::now(),
+            &mut ignore_progress(),
+        )
     };
     let made = make(32).unwrap();
     fixture.read(&made.path).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn assert_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) -> Error {
+fn assert_backup_is_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) -> Error {
     let file = fixture.directory.path().join("damaged");
     std::fs::write(&file, bytes).unwrap();
     let read = fixture.read(&file).err();
@@ -21,7 +21,8 @@ fn bit_flips_and_truncation_are_detected() {
     let alice = log_in_user(&token, "alice");
     // Make the backup span several chunks.
     for number in 0..300 {
-        insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
+        insert_object(&token, read_write_access(&alice), make_aes_key(&format!("key {number}"), true))
+            .unwrap();
     }
     let file = fixture.back_up(&token);
     let bytes = std::fs::read(&file).unwrap();
@@ -31,12 +32,12 @@ fn bit_flips_and_truncation_are_detected() {
     for at in edges {
         let mut wrong = bytes.clone();
         wrong[at] ^= 1 << (at % 8);
-        assert_rejected(&fixture, &wrong, &format!("byte {at} of {}", bytes.len()));
+        assert_backup_is_rejected(&fixture, &wrong, &format!("byte {at} of {}", bytes.len()));
         if at % 13 == 0 || at > header {
-            assert_rejected(&fixture, &bytes[..at], &format!("cut at {at}"));
+            assert_backup_is_rejected(&fixture, &bytes[..at], &format!("cut at {at}"));
         }
     }
-    assert_rejected(&fixture, &[&bytes[..], b"x"].concat(), "a byte more");
+    assert_backup_is_rejected(&fixture, &[&bytes[..], b"x"].concat(), "a byte more");
     assert!(fixture.read(&file).is_ok());
 }
 
@@ -49,7 +50,8 @@ fn reordered_or_spliced_chunks_are_rejected() {
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
     for number in 0..300 {
-        insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
+        insert_object(&token, read_write_access(&alice), make_aes_key(&format!("key {number}"), true))
+            .unwrap();
     }
     let one = std::fs::read(fixture.back_up(&token)).unwrap();
     let other = std::fs::read(fixture.back_up(&token)).unwrap();
@@ -98,7 +100,12 @@ fn non_backup_files_are_distinguished_from_corrupt_backups() {
         (b"strongroom backup 1\n\xff\xff\xff\xff{}", Error::EncryptedDataInvalid),
         (b"strongroom backup 1\n\x02\0\0\0{}0123456789012345678901234567890123", Error::EncryptedDataInvalid),
     ] {
-        assert_eq!(assert_rejected(&fixture, text, "foreign"), error, "{}", String::from_utf8_lossy(text));
+        assert_eq!(
+            assert_backup_is_rejected(&fixture, text, "foreign"),
+            error,
+            "{}",
+            String::from_utf8_lossy(text)
+        );
     }
     let nowhere = fixture.read(&fixture.directory.path().join("nowhere")).err();
     assert_eq!(nowhere, Some(Error::DeviceError));
@@ -110,10 +117,11 @@ fn restoring_corrupt_backup_changes_nothing() {
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
     for number in 0..150 {
-        insert(&token, access(&alice), key(&format!("key {number}"), true)).unwrap();
+        insert_object(&token, read_write_access(&alice), make_aes_key(&format!("key {number}"), true))
+            .unwrap();
     }
     let file = fixture.back_up(&token);
-    insert(&token, access(&alice), key("later", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("later", true)).unwrap();
     let bytes = std::fs::read(&file).unwrap();
     for at in [100, 900, bytes.len() / 2, bytes.len() - 40, bytes.len() - 1] {
         let mut wrong = bytes.clone();
@@ -124,7 +132,7 @@ fn restoring_corrupt_backup_changes_nothing() {
             assert!(fixture.restore(&token, &damaged, what, true).is_err(), "byte {at}");
             assert_eq!(count_by_label(&token, &alice, "later"), 1);
         }
-        let (directory, config) = new_host();
+        let (directory, config) = create_empty_host();
         let new_token = Token::new(config);
         assert!(fixture.restore(&new_token, &damaged, RestoreScope::Whole, true).is_err(), "byte {at}");
         let left = std::fs::read_dir(directory.path()).unwrap();
@@ -140,7 +148,7 @@ fn restore_repairs_corrupt_token() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     let file = fixture.back_up(&token);
     let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     let mut repaired = 0;
@@ -154,7 +162,7 @@ fn restore_repairs_corrupt_token() {
         assert_ne!(fresh.verify(&mut |_, _| {}).map(|report| report.faults), Ok(Vec::new()), "{damage}");
         if fresh.log_in(Role::Officer, None, OFFICER_PIN).is_err() {
             // Without a login, the only option is to move the token's files away and restore from scratch.
-            let (_directory, config) = new_host();
+            let (_directory, config) = create_empty_host();
             fixture.restore(&Token::new(config), &file, RestoreScope::Whole, false).unwrap();
             continue;
         }
@@ -172,14 +180,19 @@ fn backup_of_corrupt_token_fails() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("hers", true)).unwrap();
-    let officer = officer(&token);
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let officer = log_in_officer(&token);
     let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     raw.execute("DELETE FROM terms WHERE object = (SELECT id FROM records WHERE kind = 3)", []).unwrap();
     let destination = BackupDestination::File(fixture.directory.path().join("x"));
     let recipients = [Recipient::Recovery(fixture.public)];
-    let made =
-        token.back_up(access(&officer), &destination, &recipients, SystemTime::now(), &mut no_progress());
+    let made = token.back_up(
+        read_write_access(&officer),
+        &destination,
+        &recipients,
+        SystemTime::now(),
+        &mut ignore_progress(),
+    );
     assert_eq!(made.err(), Some(Error::DeviceError));
     assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
 }

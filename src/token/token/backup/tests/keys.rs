@@ -9,11 +9,11 @@ use strongroom_model::config::ResetPolicy;
 /// Replaces the user's temporary password with `password`, which gives the user new keys.
 fn change_password(token: &Token, name: &str, password: &[u8]) -> Arc<Login> {
     let former = format!("pw-{name}").into_bytes();
-    token.set_pin(access(&log_in_user(token, name)), &former, password).unwrap().expect("new keys")
+    token.set_pin(read_write_access(&log_in_user(token, name)), &former, password).unwrap().expect("new keys")
 }
 
-fn ids(token: &Token, login: &Arc<Login>, handles: &[u64]) -> Vec<Id> {
-    let id = |handle: &u64| token.resolve(access(login), *handle).unwrap().0.unwrap().header.id;
+fn object_ids_of_handles(token: &Token, login: &Arc<Login>, handles: &[u64]) -> Vec<Id> {
+    let id = |handle: &u64| token.resolve(read_write_access(login), *handle).unwrap().0.unwrap().header.id;
     handles.iter().map(id).collect()
 }
 
@@ -22,8 +22,8 @@ fn record_exists(token: &Token, id: Id) -> bool {
 }
 
 fn can_decrypt(token: &Token, login: &Arc<Login>, label: &str) -> bool {
-    let found = token.find(access(login), &label_template(label)).unwrap();
-    found.first().is_some_and(|found| token.object(access(login), *found).is_ok())
+    let found = token.find(read_write_access(login), &label_template(label)).unwrap();
+    found.first().is_some_and(|found| token.object(read_write_access(login), *found).is_ok())
 }
 
 #[test]
@@ -31,14 +31,14 @@ fn key_from_before_first_password_change_is_restored_without_loss() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    token.share(access(&alice), alice_key, &["bob", "user"]).unwrap();
-    let id = id_of_object(&token, &alice, "hers");
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    token.share(read_write_access(&alice), alice_key, &["bob", "user"]).unwrap();
+    let id = find_object_id(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     let alice = change_password(&token, "alice", b"pw-alice");
     change_password(&token, "bob", b"pw-bob");
-    insert(&token, access(&alice), key("since", true)).unwrap();
-    token.destroy(access(&alice), alice_key).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("since", true)).unwrap();
+    token.destroy(read_write_access(&alice), alice_key).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert_eq!((restored.objects, restored.details.needs_former_password), (1, false));
     let details = &restored.details.objects[0];
@@ -60,15 +60,15 @@ fn key_from_before_first_password_change_is_restored_without_loss() {
 
 #[test]
 fn without_key_escrow_restored_key_needs_former_password() {
-    let fixture = BackupFixture::of(TokenFixture::with_policy(ResetPolicy::Destroys, &[]));
+    let fixture = BackupFixture::from_token_fixture(TokenFixture::with_policy(ResetPolicy::Destroys, &[]));
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    let id = id_of_object(&token, &alice, "hers");
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let id = find_object_id(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     let alice = change_password(&token, "alice", b"her-own-one");
-    insert(&token, access(&alice), key("since", true)).unwrap();
-    token.destroy(access(&alice), alice_key).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("since", true)).unwrap();
+    token.destroy(read_write_access(&alice), alice_key).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert!(restored.details.needs_former_password);
     let log_in = |password: &[u8]| token.log_in(Role::User, Some("alice"), password);
@@ -76,7 +76,7 @@ fn without_key_escrow_restored_key_needs_former_password() {
     assert_eq!((can_decrypt(&token, &alice, "hers"), can_decrypt(&token, &alice, "since")), (false, true));
     assert_eq!(log_in(b"pw-alice").err(), Some(Error::PinIncorrect));
     assert_eq!(token.user("alice").unwrap().unwrap().failures, 0);
-    token.link_keys_by_former_password(access(&alice), b"pw-alice").unwrap();
+    token.link_keys_by_former_password(read_write_access(&alice), b"pw-alice").unwrap();
     let alice = log_in(b"her-own-one").unwrap();
     assert_eq!((can_decrypt(&token, &alice, "hers"), can_decrypt(&token, &alice, "since")), (true, true));
     assert_intact(&token);
@@ -87,19 +87,19 @@ fn restoring_any_version_restores_all_missing_versions() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let first = insert(&token, access(&alice), key("orders", true)).unwrap();
-    insert(&token, access(&alice), key("another", true)).unwrap();
+    let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("another", true)).unwrap();
     let before = fixture.back_up(&token);
-    let second = token.rotate(access(&alice), first).unwrap().key;
-    let third = token.rotate(access(&alice), second).unwrap().key;
-    let ids = ids(&token, &alice, &[first, second, third]);
+    let second = token.rotate(read_write_access(&alice), first).unwrap().key;
+    let third = token.rotate(read_write_access(&alice), second).unwrap().key;
+    let ids = object_ids_of_handles(&token, &alice, &[first, second, third]);
     let versions_exist = || ids.iter().map(|id| record_exists(&token, *id)).collect::<Vec<_>>();
     let file = fixture.back_up(&token);
     let restore =
         |file: &Path, scope| fixture.restore(&token, file, scope, false).map(|restored| restored.objects);
     let destroy = |label: &str| {
-        let found = token.find(access(&alice), &label_template(label)).unwrap()[0];
-        token.destroy(access(&alice), found).unwrap();
+        let found = token.find(read_write_access(&alice), &label_template(label)).unwrap()[0];
+        token.destroy(read_write_access(&alice), found).unwrap();
     };
     for id in &ids {
         ["orders.v1", "orders.v2"].iter().for_each(|label| destroy(label));
@@ -118,7 +118,7 @@ fn restoring_any_version_restores_all_missing_versions() {
     destroy("orders.v2");
     assert_eq!(restore(&later, RestoreScope::Key(ids[2])), Ok(1));
     assert_eq!(versions_exist(), [false, true, true]);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let new = Token::new(config);
     assert_eq!(fixture.restore(&new, &file, RestoreScope::Key(ids[1]), false).unwrap().objects, 3);
     assert_intact(&token);
@@ -131,13 +131,13 @@ fn restored_retired_version_is_found_by_current_label() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let first = insert(&token, access(&alice), key("orders", true)).unwrap();
-    let id = id_of_object(&token, &alice, "orders");
+    let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
+    let id = find_object_id(&token, &alice, "orders");
     let file = fixture.back_up(&token);
-    token.rotate(access(&alice), first).unwrap();
-    token.destroy(access(&alice), first).unwrap();
+    token.rotate(read_write_access(&alice), first).unwrap();
+    token.destroy(read_write_access(&alice), first).unwrap();
     fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
-    let found = |login, label| token.find(access(login), &label_template(label)).unwrap().len();
+    let found = |login, label| token.find(read_write_access(login), &label_template(label)).unwrap().len();
     assert_eq!((found(&alice, "orders.v1"), found(&alice, "orders")), (1, 1));
     // New user keys cause all objects to be re-encrypted.
     let alice = change_password(&token, "alice", b"pw-alice");
@@ -149,14 +149,14 @@ fn version_of_transferred_key_is_not_restored_to_former_owner() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let first = insert(&token, access(&alice), key("orders", true)).unwrap();
-    let id = id_of_object(&token, &alice, "orders");
+    let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
+    let id = find_object_id(&token, &alice, "orders");
     let file = fixture.back_up(&token);
-    let second = token.rotate(access(&alice), first).unwrap().key;
+    let second = token.rotate(read_write_access(&alice), first).unwrap().key;
     for handle in [first, second] {
-        let _ = token.transfer(access(&alice), handle, "bob");
+        let _ = token.transfer(read_write_access(&alice), handle, "bob");
     }
-    token.destroy(access(&bob), first).unwrap();
+    token.destroy(read_write_access(&bob), first).unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Key(id), false).err(),
         Some(Error::ActionProhibited)
@@ -168,17 +168,17 @@ fn version_of_transferred_key_is_not_restored_to_former_owner() {
 fn restore_does_not_reinstate_withdrawn_trust() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let (alice, admin) = (log_in_user(&token, "alice"), officer(&token));
-    let handle = insert(&token, access(&alice), wrapping_key("wrapping")).unwrap();
-    let id = id_of_object(&token, &alice, "wrapping");
-    let trusted = || token.object(access(&alice), handle).unwrap().object().flag(CKA_TRUSTED);
-    token.trust(access(&admin), id, true).unwrap();
+    let (alice, admin) = (log_in_user(&token, "alice"), log_in_officer(&token));
+    let handle = insert_object(&token, read_write_access(&alice), make_wrapping_key("wrapping")).unwrap();
+    let id = find_object_id(&token, &alice, "wrapping");
+    let trusted = || token.object(read_write_access(&alice), handle).unwrap().object().flag(CKA_TRUSTED);
+    token.set_key_trust(read_write_access(&admin), id, true).unwrap();
     assert!(trusted());
     let file = fixture.back_up(&token);
-    token.destroy(access(&alice), handle).unwrap();
+    token.destroy(read_write_access(&alice), handle).unwrap();
     let restored = fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     assert!(is_trusted(&token, &alice) && restored.details.objects[0].trusted, "nobody ended it");
-    token.trust(access(&admin), id, false).unwrap();
+    token.set_key_trust(read_write_access(&admin), id, false).unwrap();
     for scope in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
         let restored = fixture.restore_with_details(&token, &file, scope, true).unwrap();
         assert_eq!(restored.notices.untrusted, [id.to_string()], "{scope:?}");
@@ -189,8 +189,8 @@ fn restore_does_not_reinstate_withdrawn_trust() {
 }
 
 fn is_trusted(token: &Token, login: &Arc<Login>) -> bool {
-    let found = token.find(access(login), &label_template("wrapping")).unwrap()[0];
-    token.object(access(login), found).unwrap().object().flag(CKA_TRUSTED)
+    let found = token.find(read_write_access(login), &label_template("wrapping")).unwrap()[0];
+    token.object(read_write_access(login), found).unwrap().object().flag(CKA_TRUSTED)
 }
 
 #[test]
@@ -198,26 +198,26 @@ fn restore_never_lowers_logout_counters() {
     let fixture = BackupFixture::new();
     let token = &fixture.token_fixture.open_token();
     let alice = log_in_user(token, "alice");
-    insert(token, access(&alice), key("k", true)).unwrap();
-    let (user, id) = (alice.user, id_of_object(token, &alice, "k"));
+    insert_object(token, read_write_access(&alice), make_aes_key("k", true)).unwrap();
+    let (user, id) = (alice.user, find_object_id(token, &alice, "k"));
     let count = |token: &Token| logout_count(&*token.store().unwrap(), user).unwrap();
     let early = fixture.back_up(token);
     token.store().unwrap().write(|change| increment_logout_counter(change, user)).unwrap();
     let late = fixture.back_up(token);
     for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
         // Set up a second host from the earlier backup, in which alice's logout counter is still 0.
-        let (_directory, config) = new_host();
+        let (_directory, config) = create_empty_host();
         let behind = Token::new(config);
         fixture.restore(&behind, &early, RestoreScope::Whole, false).unwrap();
         assert_eq!(count(&behind), 0);
         fixture.restore_with_details(&behind, &late, scope, true).unwrap();
         assert_eq!(count(&behind), 1, "{scope:?}");
-        let (_directory, config) = new_host();
+        let (_directory, config) = create_empty_host();
         let new = Token::new(config);
         fixture.restore(&new, &late, scope, false).unwrap();
         assert_eq!(count(&new), 1, "{scope:?}");
     }
-    token.delete_user(access(&officer(token)), "alice", true).unwrap();
+    token.delete_user(read_write_access(&log_in_officer(token)), "alice", true).unwrap();
     let after_deletion = count(token);
     assert!(after_deletion > 1);
     for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
@@ -231,9 +231,9 @@ fn a_damaged_first_version_does_not_prevent_a_restore() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let first = insert(&token, access(&alice), key("orders", true)).unwrap();
-    let id = id_of_object(&token, &alice, "orders");
-    token.rotate(access(&alice), first).unwrap();
+    let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
+    let id = find_object_id(&token, &alice, "orders");
+    token.rotate(read_write_access(&alice), first).unwrap();
     let file = fixture.back_up(&token);
     let database = rusqlite::Connection::open(token.path()).unwrap();
     database.execute("UPDATE records SET body = zeroblob(length(body)) WHERE id = ?", [id.0]).unwrap();

@@ -1,20 +1,21 @@
 //! Tests of backups with clusters: what a merge restores or skips, and new clusters created from a backup.
 
 use super::*;
-use crate::store::merge::{MergeOutcome, resolve};
+use crate::store::merge::{MergeOutcome, resolve_conflict};
 use crate::store::{ReadRecords, RecordKind, RecordRow};
 use crate::token::PendingJoin;
 
-fn found_cluster(token: &Token) {
-    token.found_cluster(access(&officer(token)), "one").unwrap();
+fn create_cluster(token: &Token) {
+    token.create_cluster(read_write_access(&log_in_officer(token)), "one").unwrap();
 }
 
 /// Adds a second member that is in sync with the first.
 fn add_member(token: &Token, directory: &tempfile::TempDir) -> Token {
     let pending_join = PendingJoin::new("two").unwrap();
-    let approval = token.approve_join(access(&officer(token)), &pending_join.request).unwrap();
+    let approval =
+        token.approve_join(read_write_access(&log_in_officer(token)), &pending_join.request).unwrap();
     let config = SlotConfig::for_test(directory.path());
-    pending_join.open(&approval.sealed).unwrap().create_token(&config).unwrap();
+    pending_join.decrypt_approval(&approval.sealed).unwrap().create_token(&config).unwrap();
     let second = Token::new(config);
     replicate_outbox(token, &second);
     second
@@ -23,48 +24,50 @@ fn add_member(token: &Token, directory: &tempfile::TempDir) -> Token {
 /// Replicates the records in one token's outbox to the other, using the cluster's conflict resolution.
 fn replicate_outbox(from: &Token, to: &Token) {
     let (source, target) = (from.store().unwrap(), to.store().unwrap());
-    let rows = source.outgoing(10_000, |_| true).unwrap();
+    let rows = source.list_unreplicated_records(10_000, |_| true).unwrap();
     let (source, target) = [(&source, &source), (&target, &target)]
         .map(|(store, same)| (&**store, same.member_id().unwrap().unwrap()))
         .into();
-    to.write_from_members(target, |change| {
+    to.write_replicated_changes(target, |change| {
         rows.iter().try_for_each(|row| {
-            match resolve(change.full_record(row.record.header.id)?.as_ref(), row) {
+            match resolve_conflict(change.full_record(row.record.header.id)?.as_ref(), row) {
                 MergeOutcome::TakeRemote => change.apply_remote(row),
                 _ => Ok(()),
             }
         })
     })
     .unwrap();
-    from.write_from_members(source, |change| rows.iter().try_for_each(|row| change.mark_replicated(row)))
-        .unwrap();
+    from.write_replicated_changes(source, |change| {
+        rows.iter().try_for_each(|row| change.mark_replicated(row))
+    })
+    .unwrap();
 }
 
-fn options_for(cluster: ClusterRestoreMode) -> RestoreOptions {
+fn restore_options_for(cluster: ClusterRestoreMode) -> RestoreOptions {
     RestoreOptions { cluster, ..RestoreOptions::default() }
 }
 
 impl BackupFixture {
-    fn restore_as(
+    fn restore_with_options(
         &self,
         token: &Token,
         file: &Path,
         scope: RestoreScope<'_>,
         options_for: RestoreOptions,
     ) -> Result<RestoreOutcome> {
-        let officer = token.path().exists().then(|| officer(token));
-        let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, access);
-        token.restore_backup(access, file, &self.secrets, scope, options_for, &mut no_progress())
+        let officer = token.path().exists().then(|| log_in_officer(token));
+        let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, read_write_access);
+        token.restore_backup(access, file, &self.secrets, scope, options_for, &mut ignore_progress())
     }
 }
 
-fn row(token: &Token, id: Id) -> RecordRow {
+fn load_record_row(token: &Token, id: Id) -> RecordRow {
     token.store().unwrap().full_record(id).unwrap().unwrap()
 }
 
-fn key_value(token: &Token, login: &Arc<Login>, label: &str) -> Vec<u8> {
-    let found = token.find(access(login), &label_template(label)).unwrap()[0];
-    token.object(access(login), found).unwrap().object().bytes(cryptoki_sys::CKA_VALUE).to_vec()
+fn read_key_value(token: &Token, login: &Arc<Login>, label: &str) -> Vec<u8> {
+    let found = token.find(read_write_access(login), &label_template(label)).unwrap()[0];
+    token.object(read_write_access(login), found).unwrap().object().bytes(cryptoki_sys::CKA_VALUE).to_vec()
 }
 
 #[test]
@@ -72,27 +75,27 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("early", true)).unwrap();
-    let early = id_of_object(&token, &alice, "early");
+    insert_object(&token, read_write_access(&alice), make_aes_key("early", true)).unwrap();
+    let early = find_object_id(&token, &alice, "early");
     let before = fixture.back_up(&token);
     let destroy = |label: &str| {
-        let found = token.find(access(&alice), &label_template(label)).unwrap()[0];
-        token.destroy(access(&alice), found).unwrap();
+        let found = token.find(read_write_access(&alice), &label_template(label)).unwrap()[0];
+        token.destroy(read_write_access(&alice), found).unwrap();
     };
     // This key is destroyed before the cluster is founded, so it leaves no tombstone.
     destroy("early");
-    found_cluster(&token);
+    create_cluster(&token);
     for label in ["doomed", "kept"] {
-        insert(&token, access(&alice), key(label, true)).unwrap();
+        insert_object(&token, read_write_access(&alice), make_aes_key(label, true)).unwrap();
     }
-    let doomed = id_of_object(&token, &alice, "doomed");
+    let doomed = find_object_id(&token, &alice, "doomed");
     let file = fixture.back_up(&token);
     destroy("doomed");
-    let admin = officer(&token);
-    token.reset_password(access(&admin), "alice", b"changed-later").unwrap();
-    token.delete_user(access(&admin), "bob", true).unwrap();
+    let admin = log_in_officer(&token);
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
+    token.delete_user(read_write_access(&admin), "bob", true).unwrap();
     let rows = |token: &Token| {
-        let all = token.store().unwrap().all_ids().unwrap().into_iter().map(|id| row(token, id));
+        let all = token.store().unwrap().all_ids().unwrap().into_iter().map(|id| load_record_row(token, id));
         let not_hers = all.filter(|row| row.record.header.id != admin.user);
         not_hers.map(|row| row.encode()).collect::<std::collections::BTreeSet<_>>()
     };
@@ -100,7 +103,7 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
 
     // The cluster mode must be specified, and the caller must be an officer.
     for scope in [RestoreScope::Whole, RestoreScope::User("bob"), RestoreScope::Key(doomed)] {
-        let unspecified = fixture.restore_as(
+        let unspecified = fixture.restore_with_options(
             &token,
             &file,
             scope,
@@ -109,20 +112,30 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
         assert_eq!(unspecified.err(), Some(Error::ActionProhibited), "{scope:?}");
         for login in [Some(&alice), None] {
             let access = Access { login, ..ANONYMOUS_ACCESS };
-            let merge = options_for(ClusterRestoreMode::Merge);
+            let merge = restore_options_for(ClusterRestoreMode::Merge);
             let denied =
-                token.restore_backup(access, &file, &fixture.secrets, scope, merge, &mut no_progress());
+                token.restore_backup(access, &file, &fixture.secrets, scope, merge, &mut ignore_progress());
             assert_eq!(denied.err(), Some(Error::UserNotLoggedIn), "{scope:?}");
         }
     }
     let restored = fixture
-        .restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((restored.users, restored.objects, restored.skipped), (0, 0, 0));
     assert_eq!((restored.merged.destroyed, restored.merged.unknown), (2, 0), "doomed and bob");
     assert!(restored.merged.newer >= 1 && restored.merged.same >= 3, "{restored:?}");
     let restored = fixture
-        .restore_as(&token, &before, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &before,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((restored.objects, restored.merged.unknown), (0, 1), "early: {restored:?}");
     assert!(rows(&token) == state, "nothing was put in");
@@ -133,35 +146,47 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
 
     // A merge normally skips destroyed records, and records that no cluster member wrote. Both are restored if the
     // officer explicitly asks for them.
-    let all = RestoreOptions { include_unknown: true, ..options_for(ClusterRestoreMode::Merge) };
-    assert_eq!(fixture.restore_as(&token, &before, RestoreScope::Whole, all).unwrap().objects, 1);
-    assert_eq!(key_value(&token, &alice, "early"), KEY_VALUE);
-    assert_eq!(row(&token, early).record.header.restore_count(), 0);
-    let gone = row(&token, doomed);
+    let all = RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+    assert_eq!(fixture.restore_with_options(&token, &before, RestoreScope::Whole, all).unwrap().objects, 1);
+    assert_eq!(read_key_value(&token, &alice, "early"), TEST_KEY_VALUE);
+    assert_eq!(load_record_row(&token, early).record.header.restore_count(), 0);
+    let gone = load_record_row(&token, doomed);
     fixture
-        .restore_as(&token, &file, RestoreScope::Key(doomed), options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Key(doomed),
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
-    assert_eq!(key_value(&token, &alice, "doomed"), KEY_VALUE);
-    assert_eq!(resolve(Some(&gone), &row(&token, doomed)), MergeOutcome::TakeRemote);
+    assert_eq!(read_key_value(&token, &alice, "doomed"), TEST_KEY_VALUE);
+    assert_eq!(resolve_conflict(Some(&gone), &load_record_row(&token, doomed)), MergeOutcome::TakeRemote);
     // With force, the object overwrites the existing one.
-    let present =
-        fixture.restore_as(&token, &file, RestoreScope::Key(doomed), options_for(ClusterRestoreMode::Merge));
+    let present = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::Key(doomed),
+        restore_options_for(ClusterRestoreMode::Merge),
+    );
     assert_eq!(present.err(), Some(Error::ActionProhibited));
-    let forced = RestoreOptions { force: true, ..options_for(ClusterRestoreMode::Merge) };
-    let present = row(&token, doomed);
-    fixture.restore_as(&token, &file, RestoreScope::Key(doomed), forced).unwrap();
-    assert_eq!(resolve(Some(&present), &row(&token, doomed)), MergeOutcome::TakeRemote);
+    let forced = RestoreOptions { force: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+    let present = load_record_row(&token, doomed);
+    fixture.restore_with_options(&token, &file, RestoreScope::Key(doomed), forced).unwrap();
+    assert_eq!(resolve_conflict(Some(&present), &load_record_row(&token, doomed)), MergeOutcome::TakeRemote);
     assert_intact(&token);
     // The restored object can be modified and destroyed like any other.
-    let handle = token.find(access(&alice), &label_template("doomed")).unwrap()[0];
-    token.modify(access(&alice), handle, label_template("renamed")).unwrap();
+    let handle = token.find(read_write_access(&alice), &label_template("doomed")).unwrap()[0];
+    token.modify(read_write_access(&alice), handle, label_template("renamed")).unwrap();
     assert_eq!(
-        (count_by_label(&token, &alice, "doomed"), key_value(&token, &alice, "renamed").len()),
+        (count_by_label(&token, &alice, "doomed"), read_key_value(&token, &alice, "renamed").len()),
         (0, 32)
     );
-    let restored_row = row(&token, doomed);
-    token.destroy(access(&alice), handle).unwrap();
-    assert_eq!(resolve(Some(&restored_row), &row(&token, doomed)), MergeOutcome::TakeRemote);
+    let restored_row = load_record_row(&token, doomed);
+    token.destroy(read_write_access(&alice), handle).unwrap();
+    assert_eq!(
+        resolve_conflict(Some(&restored_row), &load_record_row(&token, doomed)),
+        MergeOutcome::TakeRemote
+    );
     assert_intact(&token);
 }
 
@@ -169,44 +194,54 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
 fn merge_recovers_unreplicated_records_of_lost_host() {
     let (fixture, directory) = (BackupFixture::new(), tempfile::tempdir().unwrap());
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
+    create_cluster(&token);
     let lost = add_member(&token, &directory);
     let alice = log_in_user(&lost, "alice");
-    let made = insert(&lost, access(&alice), key("only there", true)).unwrap();
-    lost.share(access(&alice), made, &["bob"]).unwrap();
-    lost.create_user(access(&officer(&lost)), "carol", Role::User, b"pw-carol").unwrap();
+    let made = insert_object(&lost, read_write_access(&alice), make_aes_key("only there", true)).unwrap();
+    lost.share(read_write_access(&alice), made, &["bob"]).unwrap();
+    lost.create_user(read_write_access(&log_in_officer(&lost)), "carol", Role::User, b"pw-carol").unwrap();
     let carol = log_in_user(&lost, "carol");
-    insert(&lost, access(&carol), key("carol's", true)).unwrap();
+    insert_object(&lost, read_write_access(&carol), make_aes_key("carol's", true)).unwrap();
     let file = fixture.back_up(&lost);
     drop(lost);
     let restored = fixture
-        .restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((restored.users, restored.objects, restored.skipped), (1, 2, 0), "{restored:?}");
     let (alice, bob, carol) =
         (log_in_user(&token, "alice"), log_in_user(&token, "bob"), log_in_user(&token, "carol"));
-    assert_eq!(key_value(&token, &alice, "only there"), KEY_VALUE);
-    assert_eq!(key_value(&token, &bob, "only there"), KEY_VALUE);
-    assert_eq!(key_value(&token, &carol, "carol's"), KEY_VALUE);
+    assert_eq!(read_key_value(&token, &alice, "only there"), TEST_KEY_VALUE);
+    assert_eq!(read_key_value(&token, &bob, "only there"), TEST_KEY_VALUE);
+    assert_eq!(read_key_value(&token, &carol, "carol's"), TEST_KEY_VALUE);
     assert_intact(&token);
     // The restored records are queued for replication. A second merge changes nothing.
     let ids: Vec<Id> = token
         .store()
         .unwrap()
-        .outgoing(1000, |_| true)
+        .list_unreplicated_records(1000, |_| true)
         .unwrap()
         .iter()
         .map(|row| row.record.header.id)
         .collect();
-    assert!(ids.contains(&id_of_object(&token, &alice, "only there")));
+    assert!(ids.contains(&find_object_id(&token, &alice, "only there")));
     let again = fixture
-        .restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((again.users, again.objects), (0, 0));
-    let admin = officer(&token);
+    let admin = log_in_officer(&token);
     let mut details = Vec::new();
     token
-        .audit_lines(access(&admin), 1, |entry, _| {
+        .read_audit_log(read_write_access(&admin), 1, |entry, _| {
             if entry.event == "restore" {
                 details.push((entry.details["what"].clone(), entry.objects.len()));
             }
@@ -224,24 +259,31 @@ fn merge_does_not_lift_restrictions() {
     use strongroom_model::object::Value;
     let (fixture, directory) = (BackupFixture::new(), tempfile::tempdir().unwrap());
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
-    let (alice, admin) = (log_in_user(&token, "alice"), officer(&token));
-    let handle = insert(&token, access(&alice), wrapping_key("wrapping")).unwrap();
-    let id = id_of_object(&token, &alice, "wrapping");
-    token.share(access(&alice), handle, &["bob"]).unwrap();
-    token.trust(access(&admin), id, true).unwrap();
+    create_cluster(&token);
+    let (alice, admin) = (log_in_user(&token, "alice"), log_in_officer(&token));
+    let handle = insert_object(&token, read_write_access(&alice), make_wrapping_key("wrapping")).unwrap();
+    let id = find_object_id(&token, &alice, "wrapping");
+    token.share(read_write_access(&alice), handle, &["bob"]).unwrap();
+    token.set_key_trust(read_write_access(&admin), id, true).unwrap();
     let lost = add_member(&token, &directory);
     let hers = log_in_user(&lost, "alice");
-    let there = lost.find(access(&hers), &label_template("wrapping")).unwrap()[0];
+    let there = lost.find(read_write_access(&hers), &label_template("wrapping")).unwrap()[0];
     for value in [b"a", b"b", b"c", b"d", b"e"] {
-        lost.modify(access(&hers), there, vec![(CKA_ID, Value::Bytes(value.to_vec()))]).unwrap();
+        lost.modify(read_write_access(&hers), there, vec![(CKA_ID, Value::Bytes(value.to_vec()))]).unwrap();
     }
     let file = fixture.back_up(&lost);
-    token.trust(access(&admin), id, false).unwrap();
-    token.unshare(access(&alice), handle, &["bob"]).unwrap();
-    fixture.restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge)).unwrap();
-    let found = token.find(access(&alice), &label_template("wrapping")).unwrap()[0];
-    let key = token.object(access(&alice), found).unwrap();
+    token.set_key_trust(read_write_access(&admin), id, false).unwrap();
+    token.unshare(read_write_access(&alice), handle, &["bob"]).unwrap();
+    fixture
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
+        .unwrap();
+    let found = token.find(read_write_access(&alice), &label_template("wrapping")).unwrap()[0];
+    let key = token.object(read_write_access(&alice), found).unwrap();
     assert_eq!((key.object().bytes(CKA_ID), key.object().flag(CKA_TRUSTED)), (&b"e"[..], false));
     let holders = token.store().unwrap().grantees(id).unwrap();
     assert_eq!(
@@ -254,17 +296,17 @@ fn merge_does_not_lift_restrictions() {
 fn restored_user_replicates_to_every_host() {
     let (fixture, directory) = (BackupFixture::new(), tempfile::tempdir().unwrap());
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
+    create_cluster(&token);
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
-    token.share(access(&alice), hers, &["bob"]).unwrap();
-    insert(&token, access(&bob), key("his", true)).unwrap();
+    let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    token.share(read_write_access(&alice), hers, &["bob"]).unwrap();
+    insert_object(&token, read_write_access(&bob), make_aes_key("his", true)).unwrap();
     let file = fixture.back_up(&token);
-    let admin = officer(&token);
-    token.delete_user(access(&admin), "bob", true).unwrap();
+    let admin = log_in_officer(&token);
+    token.delete_user(read_write_access(&admin), "bob", true).unwrap();
     let member = add_member(&token, &directory);
-    let mode = options_for(ClusterRestoreMode::Merge);
-    let restored = fixture.restore_as(&token, &file, RestoreScope::User("bob"), mode).unwrap();
+    let mode = restore_options_for(ClusterRestoreMode::Merge);
+    let restored = fixture.restore_with_options(&token, &file, RestoreScope::User("bob"), mode).unwrap();
     assert_eq!((restored.users, restored.objects, restored.skipped), (1, 2, 0));
     replicate_outbox(&token, &member);
     assert_eq!(
@@ -273,14 +315,14 @@ fn restored_user_replicates_to_every_host() {
     );
     for host in [&token, &member] {
         let bob = log_in_user(host, "bob");
-        assert_eq!(key_value(host, &bob, "his"), KEY_VALUE);
-        assert_eq!(key_value(host, &bob, "hers"), KEY_VALUE, "what alice shares with him");
+        assert_eq!(read_key_value(host, &bob, "his"), TEST_KEY_VALUE);
+        assert_eq!(read_key_value(host, &bob, "hers"), TEST_KEY_VALUE, "what alice shares with him");
         assert_intact(host);
     }
     // The officer can reset the user's password, and that later change wins against the restored record.
-    member.reset_password(access(&officer(&member)), "bob", b"pw-later").unwrap();
+    member.reset_password(read_write_access(&log_in_officer(&member)), "bob", b"pw-later").unwrap();
     let bob = member.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
-    assert_eq!(key_value(&member, &bob, "his"), KEY_VALUE);
+    assert_eq!(read_key_value(&member, &bob, "his"), TEST_KEY_VALUE);
     replicate_outbox(&member, &token);
     token.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
     assert!(token.log_in(Role::User, Some("bob"), b"pw-bob").is_err());
@@ -305,58 +347,75 @@ fn rotate_epoch(token: &Token) {
 fn records_restored_from_earlier_epoch_survive_next_epoch() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
+    create_cluster(&token);
     let alice = log_in_user(&token, "alice");
     for (label, private) in [("hers", true), ("open", false)] {
-        insert(&token, access(&alice), key(label, private)).unwrap();
+        insert_object(&token, read_write_access(&alice), make_aes_key(label, private)).unwrap();
     }
-    let ids = ["hers", "open"].map(|label| id_of_object(&token, &alice, label));
+    let ids = ["hers", "open"].map(|label| find_object_id(&token, &alice, label));
     let file = fixture.back_up(&token);
     rotate_epoch(&token);
     let merge = fixture
-        .restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((merge.users, merge.objects, merge.merged.updated), (0, 0, 0), "{merge:?}");
     assert!(merge.merged.same >= 5, "sealed anew it is the same: {merge:?}");
-    token.delete_user(access(&officer(&token)), "bob", true).unwrap();
+    token.delete_user(read_write_access(&log_in_officer(&token)), "bob", true).unwrap();
     for (label, id) in ["hers", "open"].iter().zip(ids) {
-        let found = token.find(access(&alice), &label_template(label)).unwrap()[0];
-        token.destroy(access(&alice), found).unwrap();
+        let found = token.find(read_write_access(&alice), &label_template(label)).unwrap()[0];
+        token.destroy(read_write_access(&alice), found).unwrap();
         fixture
-            .restore_as(&token, &file, RestoreScope::Key(id), options_for(ClusterRestoreMode::Merge))
+            .restore_with_options(
+                &token,
+                &file,
+                RestoreScope::Key(id),
+                restore_options_for(ClusterRestoreMode::Merge),
+            )
             .unwrap();
     }
     fixture
-        .restore_as(&token, &file, RestoreScope::User("bob"), options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::User("bob"),
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     rotate_epoch(&token);
     let all = |token: &Token| {
         let alice = log_in_user(token, "alice");
         assert_eq!(
-            [key_value(token, &alice, "hers"), key_value(token, &alice, "open")],
-            [KEY_VALUE, KEY_VALUE]
+            [read_key_value(token, &alice, "hers"), read_key_value(token, &alice, "open")],
+            [TEST_KEY_VALUE, TEST_KEY_VALUE]
         );
         log_in_user(token, "bob");
         assert_intact(token);
     };
     all(&token);
     // A clone has independent epochs. Objects created later in the original can still be replicated to it.
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();
     rotate_epoch(&clone);
     rotate_epoch(&token);
     all(&clone);
     let alice = log_in_user(&token, "alice");
-    let made = insert(&token, access(&alice), key("later", false)).unwrap();
+    let made = insert_object(&token, read_write_access(&alice), make_aes_key("later", false)).unwrap();
     let there = log_in_user(&clone, "alice");
-    token.replicate(access(&alice), &[made], &clone, access(&there)).unwrap();
-    assert_eq!(key_value(&clone, &there, "later"), KEY_VALUE);
-    let again = token.replicate(access(&alice), &[made], &clone, access(&there));
+    token.replicate(read_write_access(&alice), &[made], &clone, read_write_access(&there)).unwrap();
+    assert_eq!(read_key_value(&clone, &there, "later"), TEST_KEY_VALUE);
+    let again = token.replicate(read_write_access(&alice), &[made], &clone, read_write_access(&there));
     assert_eq!(again, Ok(vec![crate::token::ImportOutcome::Unchanged]));
-    let (admin, clone_admin) = (officer(&token), officer(&clone));
-    token.create_user(access(&admin), "carol", Role::User, b"pw-carol").unwrap();
-    token.replicate_user(access(&admin), "carol", &clone, access(&clone_admin)).unwrap();
+    let (admin, clone_admin) = (log_in_officer(&token), log_in_officer(&clone));
+    token.create_user(read_write_access(&admin), "carol", Role::User, b"pw-carol").unwrap();
+    token
+        .replicate_user(read_write_access(&admin), "carol", &clone, read_write_access(&clone_admin))
+        .unwrap();
     log_in_user(&clone, "carol");
     assert_intact(&clone);
 }
@@ -365,8 +424,8 @@ fn records_restored_from_earlier_epoch_survive_next_epoch() {
 fn clone_backup_restores_over_token_with_same_epoch_number() {
     let fixture = BackupFixture::new();
     let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
-    found_cluster(&token);
-    let (_directory, config) = new_host();
+    create_cluster(&token);
+    let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();
     // The token and its clone each start an epoch 2, with different secrets.
@@ -375,16 +434,16 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
     let there = log_in_user(&clone, "alice");
     for private in [true, false] {
         let label = if private { "hers" } else { "open" };
-        insert(&clone, access(&there), key(label, private)).unwrap();
+        insert_object(&clone, read_write_access(&there), make_aes_key(label, private)).unwrap();
     }
     let file = fixture.back_up(&clone);
     log_in_user(&other, "alice");
     fixture
-        .restore_as(
+        .restore_with_options(
             &token,
             &file,
             RestoreScope::Whole,
-            RestoreOptions { force: true, ..options_for(ClusterRestoreMode::New) },
+            RestoreOptions { force: true, ..restore_options_for(ClusterRestoreMode::New) },
         )
         .unwrap();
     // The restored data can be decrypted by the process that restored it, by a process that already had the file open,
@@ -392,8 +451,8 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
     for token in [&token, &other, &fixture.token_fixture.open_token()] {
         let alice = log_in_user(token, "alice");
         assert_eq!(
-            [key_value(token, &alice, "hers"), key_value(token, &alice, "open")],
-            [KEY_VALUE, KEY_VALUE]
+            [read_key_value(token, &alice, "hers"), read_key_value(token, &alice, "open")],
+            [TEST_KEY_VALUE, TEST_KEY_VALUE]
         );
         assert_intact(token);
     }
@@ -403,55 +462,77 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
 fn restoring_member_backup_requires_merge_or_new_cluster() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
+    create_cluster(&token);
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     let file = fixture.back_up(&token);
     assert_eq!(fixture.read(&file).unwrap().counts.members, 1);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let there = Token::new(config);
     for mode in [ClusterRestoreMode::Unspecified, ClusterRestoreMode::Merge] {
         for scope in [RestoreScope::Whole, RestoreScope::User("alice")] {
-            let refused = fixture.restore_as(&there, &file, scope, options_for(mode));
+            let refused = fixture.restore_with_options(&there, &file, scope, restore_options_for(mode));
             assert_eq!(refused.err(), Some(Error::ActionProhibited), "{mode:?} {scope:?}");
         }
     }
     assert!(!there.path().exists());
-    fixture.restore_as(&there, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::New)).unwrap();
+    fixture
+        .restore_with_options(
+            &there,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::New),
+        )
+        .unwrap();
     let alone = |token: &Token| {
         assert_eq!((token.members().unwrap().len(), token.member_id().unwrap()), (0, None));
         assert_eq!(token.store().unwrap().position().unwrap(), Default::default());
-        assert_eq!(key_value(token, &log_in_user(token, "alice"), "hers"), KEY_VALUE);
+        assert_eq!(read_key_value(token, &log_in_user(token, "alice"), "hers"), TEST_KEY_VALUE);
         assert_intact(token);
     };
     alone(&there);
     assert_ne!(there.host_identity().unwrap().unwrap().id, token.host_identity().unwrap().unwrap().id);
-    found_cluster(&there);
+    create_cluster(&there);
     assert_eq!(there.members().unwrap().len(), 1);
     // Restoring over a member removes the host from its cluster, and gives it a new identity.
     let was = token.host_identity().unwrap().unwrap().id;
-    let partly =
-        fixture.restore_as(&token, &file, RestoreScope::User("alice"), options_for(ClusterRestoreMode::New));
+    let partly = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::User("alice"),
+        restore_options_for(ClusterRestoreMode::New),
+    );
     assert_eq!(partly.err(), Some(Error::ArgumentsBad));
-    fixture.restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::New)).unwrap();
+    fixture
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::New),
+        )
+        .unwrap();
     alone(&token);
-    assert_eq!(token.store().unwrap().pending_count().unwrap(), 0);
+    assert_eq!(token.store().unwrap().count_unreplicated().unwrap(), 0);
     let store = token.store().unwrap();
-    assert_eq!(token.write_from_members((&*store, was), |_| Ok(())), Err(Error::TokenNotRecognized));
+    assert_eq!(token.write_replicated_changes((&*store, was), |_| Ok(())), Err(Error::TokenNotRecognized));
     assert_ne!(token.host_identity().unwrap().unwrap().id, was);
     // A token that is in no cluster cannot merge.
-    let merge =
-        fixture.restore_as(&token, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge));
+    let merge = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::Whole,
+        restore_options_for(ClusterRestoreMode::Merge),
+    );
     assert_eq!(merge.err(), Some(Error::ActionProhibited));
     // A token that is in no cluster also rejects a cluster member's backup, unless the cluster mode is specified.
-    let unspecified = fixture.restore_as(
+    let unspecified = fixture.restore_with_options(
         &token,
         &file,
         RestoreScope::Whole,
         RestoreOptions { force: true, ..RestoreOptions::default() },
     );
     assert_eq!(unspecified.err(), Some(Error::ActionProhibited));
-    let left = row(&token, token.id().unwrap());
+    let left = load_record_row(&token, token.id().unwrap());
     assert_eq!(left.record.header.kind, RecordKind::Token);
 }
 
@@ -459,72 +540,82 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
 fn clone_has_all_records_and_separate_membership() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    found_cluster(&token);
+    create_cluster(&token);
     let alice = log_in_user(&token, "alice");
-    let hers = insert(&token, access(&alice), key("hers", true)).unwrap();
-    insert(&token, access(&alice), key("doomed", true)).unwrap();
-    let doomed = id_of_object(&token, &alice, "doomed");
+    let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("doomed", true)).unwrap();
+    let doomed = find_object_id(&token, &alice, "doomed");
     let file = fixture.back_up(&token);
-    let handle = token.find(access(&alice), &label_template("doomed")).unwrap()[0];
-    token.destroy(access(&alice), handle).unwrap();
-    let (_one, config) = new_host();
+    let handle = token.find(read_write_access(&alice), &label_template("doomed")).unwrap()[0];
+    token.destroy(read_write_access(&alice), handle).unwrap();
+    let (_one, config) = create_empty_host();
     let direct = Token::new(config);
     direct.create_as_clone_of(&token, "far").unwrap();
-    let (_two, config) = new_host();
+    let (_two, config) = create_empty_host();
     let of_backup = Token::new(config);
-    of_backup.clone_from_backup((&file, &fixture.secrets), "farther", None, &mut no_progress()).unwrap();
+    of_backup.clone_from_backup((&file, &fixture.secrets), "farther", None, &mut ignore_progress()).unwrap();
     for (clone, name) in [(&direct, "far"), (&of_backup, "farther")] {
         let members = clone.members().unwrap();
         assert_eq!(members.iter().map(|member| &*member.name).collect::<Vec<_>>(), [name]);
         assert_eq!(clone.member_id().unwrap(), Some(members[0].id));
         assert!(token.members().unwrap().iter().all(|other| other.id != members[0].id));
-        assert_eq!(key_value(clone, &log_in_user(clone, "alice"), "hers"), KEY_VALUE);
+        assert_eq!(read_key_value(clone, &log_in_user(clone, "alice"), "hers"), TEST_KEY_VALUE);
         assert!(clone.store().unwrap().is_clone_of(&token.store().unwrap()));
         assert_intact(clone);
         let again = clone.create_as_clone_of(&token, "far");
         assert_eq!(again, Err(Error::ActionProhibited));
         // All records are in the clone's outbox, ready to replicate to its future members.
         let store = clone.store().unwrap();
-        assert_eq!(store.pending_count().unwrap(), store.digest_summary().unwrap().1);
+        assert_eq!(store.count_unreplicated().unwrap(), store.digest_summary().unwrap().1);
     }
-    assert_eq!(row(&direct, doomed).record.header.kind, RecordKind::Gone);
+    assert_eq!(load_record_row(&direct, doomed).record.header.kind, RecordKind::Gone);
     let merge = fixture
-        .restore_as(&direct, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &direct,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((merge.objects, merge.merged.destroyed), (0, 1));
     // Later writes in the original cluster are not merged into the clone.
-    token.modify(access(&alice), hers, label_template("renamed")).unwrap();
+    token.modify(read_write_access(&alice), hers, label_template("renamed")).unwrap();
     let file = fixture.back_up(&token);
     let merge = fixture
-        .restore_as(&direct, &file, RestoreScope::Whole, options_for(ClusterRestoreMode::Merge))
+        .restore_with_options(
+            &direct,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
         .unwrap();
     assert_eq!((merge.objects, merge.merged.unknown > 0), (0, true), "{merge:?}");
     assert_eq!(count_by_label(&direct, &log_in_user(&direct, "alice"), "renamed"), 0);
 }
 
 #[test]
-fn backups_count_as_own_only_among_current_members() {
+fn backup_origin_is_own_only_for_current_cluster_members() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let before = fixture.back_up(&token);
-    found_cluster(&token);
+    create_cluster(&token);
     let directory = tempfile::tempdir().unwrap();
     let second = add_member(&token, &directory);
     replicate_outbox(&second, &token);
     let second_backup = fixture.back_up(&second);
     let origins = |token: &Token| {
-        let listed = token.list_backups(fixture.directory.path(), &mut no_progress()).unwrap();
+        let listed = token.list_backups(fixture.directory.path(), &mut ignore_progress()).unwrap();
         [&before, &second_backup]
             .map(|file| listed.iter().find(|one| one.path == **file).unwrap().origin.unwrap())
     };
     assert_eq!((origins(&token), origins(&second)), ([BackupOrigin::Own; 2], [BackupOrigin::Own; 2]));
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();
     assert!(origins(&clone).iter().all(|origin| *origin != BackupOrigin::Own));
     // An officer removes the second host, which continues standalone.
     let id = second.member_id().unwrap().unwrap();
-    token.remove_member(access(&officer(&token)), id).unwrap();
+    token.remove_member(read_write_access(&log_in_officer(&token)), id).unwrap();
     replicate_outbox(&token, &second);
     assert_eq!(origins(&token), [BackupOrigin::Own, BackupOrigin::Clone]);
     assert_eq!(origins(&second)[1], BackupOrigin::Own);
@@ -536,14 +627,15 @@ fn merge_restores_keys_from_before_password_change() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let early = insert(&token, access(&alice), key("early", true)).unwrap();
+    let early = insert_object(&token, read_write_access(&alice), make_aes_key("early", true)).unwrap();
     let file = fixture.back_up(&token);
-    let alice = token.set_pin(access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
-    token.destroy(access(&alice), early).unwrap();
-    found_cluster(&token);
-    let all = RestoreOptions { include_unknown: true, ..options_for(ClusterRestoreMode::Merge) };
-    let restored = fixture.restore_as(&token, &file, RestoreScope::Whole, all).unwrap();
+    let alice =
+        token.set_pin(read_write_access(&alice), b"pw-alice", b"pw-alice").unwrap().expect("new keys");
+    token.destroy(read_write_access(&alice), early).unwrap();
+    create_cluster(&token);
+    let all = RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
+    let restored = fixture.restore_with_options(&token, &file, RestoreScope::Whole, all).unwrap();
     assert_eq!((restored.objects, restored.skipped), (1, 0), "{restored:?}");
-    assert_eq!(key_value(&token, &log_in_user(&token, "alice"), "early"), KEY_VALUE);
+    assert_eq!(read_key_value(&token, &log_in_user(&token, "alice"), "early"), TEST_KEY_VALUE);
     assert_intact(&token);
 }

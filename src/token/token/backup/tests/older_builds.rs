@@ -10,7 +10,7 @@ use strongroom_model::object::{AttributeType, Object, Value, search};
 use strongroom_model::token::Handle;
 
 /// Returns each restriction attribute, with a strict value and a permissive value for it.
-fn restrictions() -> [(AttributeType, Value, Value); 4] {
+fn restriction_test_values() -> [(AttributeType, Value, Value); 4] {
     [
         (CKA_STRONGROOM_SUSPENDED, Value::Bool(true), Value::Bool(false)),
         (CKA_STRONGROOM_AUDIT_USE, Value::Bool(true), Value::Bool(false)),
@@ -30,21 +30,21 @@ impl KeyOwner {
         KeyOwner { login: log_in_user(&token, "alice"), token }
     }
 
-    fn create(&self, label: &str) -> Handle {
-        insert(&self.token, access(&self.login), key(label, true)).unwrap()
+    fn create_key(&self, label: &str) -> Handle {
+        insert_object(&self.token, read_write_access(&self.login), make_aes_key(label, true)).unwrap()
     }
 
-    fn set(&self, key: Handle, kind: AttributeType, value: &Value) {
-        self.token.modify(access(&self.login), key, vec![(kind, value.clone())]).unwrap();
+    fn set_attribute(&self, key: Handle, kind: AttributeType, value: &Value) {
+        self.token.modify(read_write_access(&self.login), key, vec![(kind, value.clone())]).unwrap();
     }
 
-    fn get(&self, key: Handle, kind: AttributeType) -> Value {
-        self.token.attributes(access(&self.login), key, &[kind]).unwrap().remove(0).unwrap()
+    fn get_attribute(&self, key: Handle, kind: AttributeType) -> Value {
+        self.token.attributes(read_write_access(&self.login), key, &[kind]).unwrap().remove(0).unwrap()
     }
 
     /// Returns the key's header, data key and attributes as stored in its record.
-    fn stored(&self, key: Handle) -> (RecordHeader, Secret, Object) {
-        let id = self.token.resolve(access(&self.login), key).unwrap().0.unwrap().header.id;
+    fn load_stored_key(&self, key: Handle) -> (RecordHeader, Secret, Object) {
+        let id = self.token.resolve(read_write_access(&self.login), key).unwrap().0.unwrap().header.id;
         let store = self.token.store().unwrap();
         let record = store.load(RecordKind::Object, id).unwrap().unwrap();
         let wrapped = store.load_key(id, self.login.user).unwrap().unwrap();
@@ -53,11 +53,11 @@ impl KeyOwner {
         (record.header, data_key, object)
     }
 
-    fn set_as_older_build(&self, key: Handle, kind: AttributeType, value: &Value) {
-        let (header, data_key, mut object) = self.stored(key);
+    fn set_attribute_like_older_build(&self, key: Handle, kind: AttributeType, value: &Value) {
+        let (header, data_key, mut object) = self.load_stored_key(key);
         object.set(kind, value.clone());
         let (header, terms) =
-            (RecordHeader { version: header.version + 1, ..header }, search::terms(&object));
+            (RecordHeader { version: header.version + 1, ..header }, search::index_terms_for_object(&object));
         let store = self.token.store().unwrap();
         store.write(|change| change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)).unwrap();
     }
@@ -67,23 +67,23 @@ impl KeyOwner {
 fn stricter_attribute_from_older_build_applies_until_lifted() {
     let fixture = BackupFixture::new();
     let owner = KeyOwner::of(&fixture);
-    for (kind, strict, lax) in restrictions() {
-        let retired = owner.create("k");
-        let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
-        owner.set(active, kind, &strict);
-        owner.set_as_older_build(active, kind, &lax);
-        assert_eq!(owner.get(active, kind), strict, "an older build lifts nothing");
-        owner.set(active, kind, &lax);
+    for (kind, strict, lax) in restriction_test_values() {
+        let retired = owner.create_key("k");
+        let active = owner.token.rotate(read_write_access(&owner.login), retired).unwrap().key;
+        owner.set_attribute(active, kind, &strict);
+        owner.set_attribute_like_older_build(active, kind, &lax);
+        assert_eq!(owner.get_attribute(active, kind), strict, "an older build lifts nothing");
+        owner.set_attribute(active, kind, &lax);
         for key in [active, retired] {
-            assert_eq!(owner.get(key, kind), lax);
-            owner.set_as_older_build(key, kind, &strict);
-            assert_eq!(owner.get(key, kind), strict);
-            owner.set(key, CKA_LABEL, &Value::Bytes(b"renamed".to_vec()));
-            assert_eq!(owner.get(key, kind), strict, "an unrelated change lifts nothing");
+            assert_eq!(owner.get_attribute(key, kind), lax);
+            owner.set_attribute_like_older_build(key, kind, &strict);
+            assert_eq!(owner.get_attribute(key, kind), strict);
+            owner.set_attribute(key, CKA_LABEL, &Value::Bytes(b"renamed".to_vec()));
+            assert_eq!(owner.get_attribute(key, kind), strict, "an unrelated change lifts nothing");
         }
-        owner.set(active, kind, &lax);
-        assert_eq!(owner.get(active, kind), lax);
-        assert_eq!(owner.get(retired, kind), if kind == CKA_END_DATE { strict } else { lax });
+        owner.set_attribute(active, kind, &lax);
+        assert_eq!(owner.get_attribute(active, kind), lax);
+        assert_eq!(owner.get_attribute(retired, kind), if kind == CKA_END_DATE { strict } else { lax });
     }
 }
 
@@ -91,16 +91,16 @@ fn stricter_attribute_from_older_build_applies_until_lifted() {
 fn restrictions_are_written_to_the_attributes_of_all_versions() {
     let fixture = BackupFixture::new();
     let owner = KeyOwner::of(&fixture);
-    for (kind, strict, lax) in restrictions() {
-        let retired = owner.create("k");
-        let active = owner.token.rotate(access(&owner.login), retired).unwrap().key;
-        let pending = owner.token.prepare_rotation(access(&owner.login), active).unwrap().key;
+    for (kind, strict, lax) in restriction_test_values() {
+        let retired = owner.create_key("k");
+        let active = owner.token.rotate(read_write_access(&owner.login), retired).unwrap().key;
+        let pending = owner.token.prepare_rotation(read_write_access(&owner.login), active).unwrap().key;
         for value in [&strict, &lax] {
-            owner.set(active, kind, value);
+            owner.set_attribute(active, kind, value);
             for key in [retired, active, pending] {
-                assert_eq!(&owner.get(key, kind), value);
+                assert_eq!(&owner.get_attribute(key, kind), value);
                 let is_written = key != retired || kind != CKA_END_DATE;
-                assert_eq!(owner.stored(key).2.get(kind) == Some(value), is_written);
+                assert_eq!(owner.load_stored_key(key).2.get(kind) == Some(value), is_written);
             }
         }
     }
@@ -110,14 +110,14 @@ fn restrictions_are_written_to_the_attributes_of_all_versions() {
 fn a_restored_attribute_does_not_override_a_later_change() {
     let fixture = BackupFixture::new();
     let owner = KeyOwner::of(&fixture);
-    let key = owner.create("k");
-    owner.set_as_older_build(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(true));
-    let (id, file) = (owner.stored(key).0.id, fixture.back_up(&owner.token));
-    owner.set(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(false));
+    let key = owner.create_key("k");
+    owner.set_attribute_like_older_build(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(true));
+    let (id, file) = (owner.load_stored_key(key).0.id, fixture.back_up(&owner.token));
+    owner.set_attribute(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(false));
     for what in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
         fixture.restore_with_details(&owner.token, &file, what, true).unwrap();
         let owner = KeyOwner::of(&fixture);
-        let key = owner.token.find(access(&owner.login), &label_template("k")).unwrap()[0];
-        assert_eq!(owner.get(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
+        let key = owner.token.find(read_write_access(&owner.login), &label_template("k")).unwrap()[0];
+        assert_eq!(owner.get_attribute(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
     }
 }

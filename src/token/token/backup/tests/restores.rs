@@ -4,10 +4,10 @@ use super::*;
 use crate::store::ReadRecords;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 
-fn restore_audit_entries(token: &Token) -> Vec<crate::audit::AuditEntry> {
-    let (mut found, officer) = (Vec::new(), officer(token));
+fn read_restore_audit_entries(token: &Token) -> Vec<crate::audit::AuditEntry> {
+    let (mut found, officer) = (Vec::new(), log_in_officer(token));
     token
-        .audit_lines(access(&officer), 1, |entry, _| {
+        .read_audit_log(read_write_access(&officer), 1, |entry, _| {
             if entry.event == "restore" {
                 found.push(entry);
             }
@@ -22,18 +22,19 @@ fn older_backup_over_newer_token_needs_force_and_is_audited() {
     let fixture = BackupFixture::new();
     let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
     let alice = log_in_user(&token, "alice");
-    let gone = insert(&token, access(&alice), key("destroyed later", true)).unwrap();
+    let gone =
+        insert_object(&token, read_write_access(&alice), make_aes_key("destroyed later", true)).unwrap();
     let file = fixture.back_up(&token);
     // Logins alone do not make the token newer than the backup.
     let elsewhere = log_in_user(&other, "alice");
     let accepts = |token: &Token| {
-        let verified = token.verify_backup(&file, &fixture.secrets, &mut no_progress()).unwrap();
+        let verified = token.verify_backup(&file, &fixture.secrets, &mut ignore_progress()).unwrap();
         verified.restorable_over_current.unwrap().is_ok()
     };
     assert!(accepts(&token));
     fixture.restore(&token, &file, RestoreScope::Whole, false).unwrap();
-    token.destroy(access(&alice), gone).unwrap();
-    insert(&token, access(&alice), key("made later", true)).unwrap();
+    token.destroy(read_write_access(&alice), gone).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("made later", true)).unwrap();
     assert!(!accepts(&token));
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Whole, false).err(),
@@ -48,12 +49,12 @@ fn older_backup_over_newer_token_needs_force_and_is_audited() {
     );
     let forced = RestoreOptions { force: true, ..RestoreOptions::default() };
     let refused = token.restore_backup(
-        access(&alice),
+        read_write_access(&alice),
         &file,
         &fixture.secrets,
         RestoreScope::Whole,
         forced,
-        &mut no_progress(),
+        &mut ignore_progress(),
     );
     assert_eq!(refused.err(), Some(Error::UserNotLoggedIn));
     fixture.restore(&token, &file, RestoreScope::Whole, true).unwrap();
@@ -65,10 +66,10 @@ fn older_backup_over_newer_token_needs_force_and_is_audited() {
         );
         assert_intact(token);
     }
-    insert(&other, access(&elsewhere), key("after", true)).unwrap();
+    insert_object(&other, read_write_access(&elsewhere), make_aes_key("after", true)).unwrap();
     assert_eq!(count_by_label(&token, &alice, "after"), 1);
     // The audit log is kept, and records both restores.
-    let entries = restore_audit_entries(&token);
+    let entries = read_restore_audit_entries(&token);
     assert_eq!(entries.len(), 2);
     assert_eq!((entries[0].details.get("forced"), &*entries[1].details["forced"]), (None, "true"));
     assert_eq!(entries[1].details["over_sequence"], (entries[1].sequence - 1).to_string());
@@ -84,7 +85,7 @@ fn repeating_a_restore_needs_no_force() {
     for _ in 0..2 {
         fixture.restore(&token, &file, RestoreScope::Whole, false).unwrap();
     }
-    insert(&token, access(&alice), key("made later", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("made later", true)).unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
@@ -98,8 +99,8 @@ fn restore_reverts_passwords_in_all_processes() {
     let fixture = BackupFixture::new();
     let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
     let file = fixture.back_up(&token);
-    let admin = officer(&token);
-    token.reset_password(access(&admin), "alice", b"changed-later").unwrap();
+    let admin = log_in_officer(&token);
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
     other.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     fixture.restore(&token, &file, RestoreScope::Whole, true).unwrap();
     for token in [&token, &other] {
@@ -114,9 +115,9 @@ fn newer_backup_over_rolled_back_file_restores_its_audit_log() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("first", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("first", true)).unwrap();
     let config = &fixture.token_fixture.config;
-    let (_directory, copy) = new_host();
+    let (_directory, copy) = create_empty_host();
     token.store().unwrap().close_for_fork();
     rusqlite::Connection::open(&config.path)
         .unwrap()
@@ -124,7 +125,7 @@ fn newer_backup_over_rolled_back_file_restores_its_audit_log() {
         .unwrap();
     std::fs::copy(&config.path, &copy.path).unwrap();
     std::fs::copy(config.path.with_extension("seal"), copy.path.with_extension("seal")).unwrap();
-    insert(&token, access(&alice), key("second", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
     let file = fixture.back_up(&token);
     let tip = fixture.read(&file).unwrap().tip;
     // The copy's audit log has only one entry that the backup lacks: the officer's login. A restore may discard login
@@ -137,7 +138,7 @@ fn newer_backup_over_rolled_back_file_restores_its_audit_log() {
         (1, 1)
     );
     assert_intact(&other_host);
-    let entries = restore_audit_entries(&other_host);
+    let entries = read_restore_audit_entries(&other_host);
     let entry = entries.last().unwrap();
     assert_eq!(entry.details["backup_hash"], strongroom_base::format::hex(&tip.hash));
     assert_eq!(entry.sequence, tip.sequence + 1, "the backup's log goes on");
@@ -149,9 +150,9 @@ fn diverged_token_needs_force_and_keeps_its_audit_log() {
     let token = fixture.token_fixture.open_token();
     let first = fixture.back_up(&token);
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("here", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("here", true)).unwrap();
     let second = fixture.back_up(&token);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let other_host = Token::new(config);
     fixture.restore(&other_host, &first, RestoreScope::Whole, false).unwrap();
     // The older backup was restored by mistake. Restoring the newer one also restores its log.
@@ -161,17 +162,22 @@ fn diverged_token_needs_force_and_keeps_its_audit_log() {
     );
     fixture.restore(&other_host, &second, RestoreScope::Whole, true).unwrap();
     let tip = fixture.read(&second).unwrap().tip;
-    assert_eq!(restore_audit_entries(&other_host).last().unwrap().sequence, tip.sequence + 1);
-    let (_directory, config) = new_host();
+    assert_eq!(read_restore_audit_entries(&other_host).last().unwrap().sequence, tip.sequence + 1);
+    let (_directory, config) = create_empty_host();
     let other_host = Token::new(config);
     fixture.restore(&other_host, &first, RestoreScope::Whole, false).unwrap();
-    insert(&other_host, access(&log_in_user(&other_host, "alice")), key("there", true)).unwrap();
+    insert_object(
+        &other_host,
+        read_write_access(&log_in_user(&other_host, "alice")),
+        make_aes_key("there", true),
+    )
+    .unwrap();
     assert_eq!(
         fixture.restore(&other_host, &second, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
     );
     fixture.restore(&other_host, &second, RestoreScope::Whole, true).unwrap();
-    assert_eq!(restore_audit_entries(&other_host).len(), 2, "its own log has both");
+    assert_eq!(read_restore_audit_entries(&other_host).len(), 2, "its own log has both");
     let alice = log_in_user(&other_host, "alice");
     assert_eq!(
         (count_by_label(&other_host, &alice, "here"), count_by_label(&other_host, &alice, "there")),
@@ -185,15 +191,22 @@ fn backup_of_different_token_is_rejected() {
     let (fixture, other) = (BackupFixture::new(), BackupFixture::new());
     let token = fixture.token_fixture.open_token();
     let file = other.back_up(&other.token_fixture.open_token());
-    let officer = officer(&token);
+    let officer = log_in_officer(&token);
     let forced = RestoreOptions { force: true, ..RestoreOptions::default() };
     for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(Id([1; 16]))] {
         let refused = token
-            .restore_backup(access(&officer), &file, &other.secrets, scope, forced, &mut no_progress())
+            .restore_backup(
+                read_write_access(&officer),
+                &file,
+                &other.secrets,
+                scope,
+                forced,
+                &mut ignore_progress(),
+            )
             .err();
         assert_eq!(refused, Some(Error::ArgumentsBad), "{scope:?}");
     }
-    let verified = token.verify_backup(&file, &other.secrets, &mut no_progress()).unwrap();
+    let verified = token.verify_backup(&file, &other.secrets, &mut ignore_progress()).unwrap();
     assert!(verified.restorable_over_current.unwrap().unwrap_err().contains("another"));
     assert_intact(&token);
 }
@@ -204,16 +217,16 @@ fn deleted_user_is_restored_with_objects_and_shares() {
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
     let add = |login: &Arc<Login>, label: &str, private| {
-        insert(&token, access(login), key(label, private)).unwrap()
+        insert_object(&token, read_write_access(login), make_aes_key(label, private)).unwrap()
     };
     let to_bob = add(&alice, "alice to bob", true);
-    token.share(access(&alice), to_bob, &["bob"]).unwrap();
+    token.share(read_write_access(&alice), to_bob, &["bob"]).unwrap();
     add(&alice, "public", false);
     let transferred = add(&alice, "given to bob later", true);
     let same = add(&bob, "bob to alice", true);
-    token.share(access(&bob), same, &["alice"]).unwrap();
+    token.share(read_write_access(&bob), same, &["alice"]).unwrap();
     let rekeyed = add(&bob, "rekeyed", true);
-    token.share(access(&bob), rekeyed, &["alice", "user"]).unwrap();
+    token.share(read_write_access(&bob), rekeyed, &["alice", "user"]).unwrap();
     let file = fixture.back_up(&token);
     let refused = fixture.restore(&token, &file, RestoreScope::User("alice"), false).err();
     assert_eq!(refused, Some(Error::ActionProhibited), "she is there");
@@ -221,9 +234,9 @@ fn deleted_user_is_restored_with_objects_and_shares() {
         fixture.restore(&token, &file, RestoreScope::User("eve"), true).err(),
         Some(Error::ArgumentsBad)
     );
-    token.transfer(access(&alice), transferred, "bob").unwrap();
-    token.delete_user(access(&officer(&token)), "alice", true).unwrap();
-    token.unshare(access(&bob), rekeyed, &["user"]).unwrap();
+    token.transfer(read_write_access(&alice), transferred, "bob").unwrap();
+    token.delete_user(read_write_access(&log_in_officer(&token)), "alice", true).unwrap();
+    token.unshare(read_write_access(&bob), rekeyed, &["user"]).unwrap();
     assert!(token.log_in(Role::User, Some("alice"), b"pw-alice").is_err());
     assert_eq!(count_by_label(&token, &bob, "alice to bob"), 0);
 
@@ -247,15 +260,15 @@ fn deleted_user_is_restored_with_objects_and_shares() {
         (count_by_label(&token, &alice, "bob to alice"), count_by_label(&token, &alice, "public")),
         (1, 1)
     );
-    let shared = token.find(access(&alice), &label_template("bob to alice")).unwrap()[0];
-    token.key(access(&alice), shared).unwrap();
+    let shared = token.find(read_write_access(&alice), &label_template("bob to alice")).unwrap()[0];
+    token.key(read_write_access(&alice), shared).unwrap();
     assert_eq!(
         (count_by_label(&token, &alice, "rekeyed"), count_by_label(&token, &alice, "given to bob later")),
         (0, 0)
     );
     assert_eq!(count_by_label(&token, &bob, "given to bob later"), 1, "what is bob's now stays his");
     assert_intact(&token);
-    let entry = &restore_audit_entries(&token)[0];
+    let entry = &read_restore_audit_entries(&token)[0];
     assert_eq!((&*entry.user.as_ref().unwrap().name, &*entry.details["what"]), ("alice", "user"));
 }
 
@@ -263,18 +276,19 @@ fn deleted_user_is_restored_with_objects_and_shares() {
 fn single_user_restore_uses_new_reset_key_and_rejects_officers() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let admin = officer(&token);
-    token.create_user(access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
-    insert(&token, access(&log_in_user(&token, "alice")), key("hers", true)).unwrap();
+    let admin = log_in_officer(&token);
+    token.create_user(read_write_access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("hers", true))
+        .unwrap();
     let file = fixture.back_up(&token);
-    token.delete_user(access(&admin), "alice", true).unwrap();
+    token.delete_user(read_write_access(&admin), "alice", true).unwrap();
     // Deleting an officer rotates the reset key.
-    token.delete_user(access(&admin), "carol", true).unwrap();
+    token.delete_user(read_write_access(&admin), "carol", true).unwrap();
     let refused = fixture.restore(&token, &file, RestoreScope::User("carol"), false).err();
     assert_eq!(refused, Some(Error::ActionProhibited));
     fixture.restore(&token, &file, RestoreScope::User("alice"), false).unwrap();
     log_in_user(&token, "alice");
-    token.reset_password(access(&admin), "alice", b"forgot-the-old").unwrap();
+    token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old").unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
     assert_eq!(count_by_label(&token, &alice, "hers"), 1, "the reset keeps the objects");
     assert_intact(&token);
@@ -287,26 +301,26 @@ fn pruned_audit_log_is_backed_up_and_compared() {
     let alice = log_in_user(&token, "alice");
     let before = fixture.back_up(&token);
     for _ in 0..300 {
-        token.record(access(&alice), PendingAuditEntry::of(Event::Use)).unwrap();
+        token.record_audit_event(read_write_access(&alice), PendingAuditEntry::of(Event::Use)).unwrap();
     }
-    let admin = officer(&token);
-    token.audit_checkpoint(access(&admin)).unwrap();
+    let admin = log_in_officer(&token);
+    token.create_audit_checkpoint(read_write_access(&admin)).unwrap();
     let mut export = Vec::new();
     token
-        .audit_lines(access(&admin), 1, |_, line| {
+        .read_audit_log(read_write_access(&admin), 1, |_, line| {
             export.extend_from_slice(line);
             export.push(b'\n');
             true
         })
         .unwrap();
-    let later = crate::audit::time(SystemTime::now() + std::time::Duration::from_secs(60));
-    let pruned = token.audit_prune(access(&admin), &later, &export[..]).unwrap();
+    let later = crate::audit::format_audit_timestamp(SystemTime::now() + std::time::Duration::from_secs(60));
+    let pruned = token.prune_audit_log(read_write_access(&admin), &later, &export[..]).unwrap();
     assert!(pruned.first > 200, "{pruned:?}");
     let file = fixture.back_up(&token);
     let contents = fixture.read(&file).unwrap();
     assert_eq!(contents.counts.entries, contents.tip.sequence - pruned.first + 1);
     fixture.restore(&token, &file, RestoreScope::Whole, false).unwrap();
-    insert(&token, access(&alice), key("later", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("later", true)).unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
@@ -318,7 +332,7 @@ fn pruned_audit_log_is_backed_up_and_compared() {
     );
     fixture.restore(&token, &before, RestoreScope::Whole, true).unwrap();
     assert_intact(&token);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let other_host = Token::new(config);
     fixture.restore(&other_host, &file, RestoreScope::Whole, false).unwrap();
     assert_intact(&other_host);
@@ -329,19 +343,19 @@ fn force_replaces_existing_user() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    insert(&token, access(&alice), key("then", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("then", true)).unwrap();
     let file = fixture.back_up(&token);
-    let admin = officer(&token);
-    token.reset_password(access(&admin), "alice", b"changed-later").unwrap();
+    let admin = log_in_officer(&token);
+    token.reset_password(read_write_access(&admin), "alice", b"changed-later").unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
-    insert(&token, access(&alice), key("since", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("since", true)).unwrap();
     fixture.restore(&token, &file, RestoreScope::User("alice"), true).unwrap();
     let alice = log_in_user(&token, "alice");
     assert_eq!((count_by_label(&token, &alice, "then"), count_by_label(&token, &alice, "since")), (1, 0));
     assert!(token.log_in(Role::User, Some("alice"), b"changed-later").is_err());
     // A different user with the same name is not overwritten.
-    token.delete_user(access(&admin), "alice", true).unwrap();
-    token.create_user(access(&admin), "alice", Role::User, b"another-alice").unwrap();
+    token.delete_user(read_write_access(&admin), "alice", true).unwrap();
+    token.create_user(read_write_access(&admin), "alice", Role::User, b"another-alice").unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::User("alice"), true).err(),
         Some(Error::ActionProhibited)
@@ -354,10 +368,10 @@ fn destroyed_object_is_restored_with_its_shares() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    insert(&token, access(&alice), key("other", true)).unwrap();
-    token.share(access(&alice), alice_key, &["bob", "user"]).unwrap();
-    let id = id_of_object(&token, &alice, "hers");
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("other", true)).unwrap();
+    token.share(read_write_access(&alice), alice_key, &["bob", "user"]).unwrap();
+    let id = find_object_id(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Key(id), false).err(),
@@ -365,17 +379,17 @@ fn destroyed_object_is_restored_with_its_shares() {
     );
     let unknown = fixture.restore(&token, &file, RestoreScope::Key(Id([9; 16])), true).err();
     assert_eq!(unknown, Some(Error::ArgumentsBad));
-    token.destroy(access(&alice), alice_key).unwrap();
-    token.delete_user(access(&officer(&token)), "user", true).unwrap();
+    token.destroy(read_write_access(&alice), alice_key).unwrap();
+    token.delete_user(read_write_access(&log_in_officer(&token)), "user", true).unwrap();
     fixture.restore(&token, &file, RestoreScope::Key(id), false).unwrap();
     for login in [&alice, &bob] {
-        let handle = token.find(access(login), &label_template("hers")).unwrap()[0];
-        token.key(access(login), handle).unwrap();
+        let handle = token.find(read_write_access(login), &label_template("hers")).unwrap()[0];
+        token.key(read_write_access(login), handle).unwrap();
     }
     assert_eq!(token.store().unwrap().grantees(id).unwrap().len(), 2, "not the deleted one");
     assert_intact(&token);
     // The restore fails once the owner is deleted, because nobody could decrypt the object.
-    token.delete_user(access(&officer(&token)), "alice", true).unwrap();
+    token.delete_user(read_write_access(&log_in_officer(&token)), "alice", true).unwrap();
     assert_eq!(
         fixture.restore(&token, &file, RestoreScope::Key(id), true).err(),
         Some(Error::ActionProhibited)
@@ -387,14 +401,14 @@ fn single_user_or_object_restores_to_new_host() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let alice_key = insert(&token, access(&alice), key("hers", true)).unwrap();
-    insert(&token, access(&alice), key("second", true)).unwrap();
-    insert(&token, access(&bob), key("his", true)).unwrap();
-    token.share(access(&alice), alice_key, &["bob"]).unwrap();
-    let id = id_of_object(&token, &alice, "hers");
+    let alice_key = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
+    insert_object(&token, read_write_access(&bob), make_aes_key("his", true)).unwrap();
+    token.share(read_write_access(&alice), alice_key, &["bob"]).unwrap();
+    let id = find_object_id(&token, &alice, "hers");
     let file = fixture.back_up(&token);
     for (scope, objects) in [(RestoreScope::User("alice"), 2), (RestoreScope::Key(id), 1)] {
-        let (_directory, config) = new_host();
+        let (_directory, config) = create_empty_host();
         let other_host = Token::new(config);
         let restored = fixture.restore(&other_host, &file, scope, false).unwrap();
         assert_eq!(
@@ -412,10 +426,10 @@ fn single_user_or_object_restores_to_new_host() {
         assert_eq!(count_by_label(&other_host, &alice, "second") as u64, objects - 1);
         assert_eq!(other_host.store().unwrap().grantees(id).unwrap().len(), 1);
         assert_intact(&other_host);
-        insert(&other_host, access(&alice), key("new", true)).unwrap();
+        insert_object(&other_host, read_write_access(&alice), make_aes_key("new", true)).unwrap();
     }
     for scope in [RestoreScope::User("eve"), RestoreScope::Key(Id([9; 16]))] {
-        let (directory, config) = new_host();
+        let (directory, config) = create_empty_host();
         let other_host = Token::new(config);
         assert_eq!(
             fixture.restore(&other_host, &file, scope, true).err(),
@@ -431,9 +445,10 @@ fn leftover_wal_file_blocks_restore_and_initialization() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let file = fixture.back_up(&token);
-    insert(&token, access(&log_in_user(&token, "alice")), key("since", true)).unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("since", true))
+        .unwrap();
     let log = PathBuf::from(format!("{}-wal", fixture.token_fixture.config.path.display()));
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let leftover_wal = PathBuf::from(format!("{}-wal", config.path.display()));
     std::fs::copy(&log, &leftover_wal).unwrap();
     assert!(std::fs::metadata(&leftover_wal).unwrap().len() > 0);
@@ -455,15 +470,15 @@ fn restore_does_not_undo_ownership_transfer() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
-    let sealed = insert(&token, access(&alice), key("sealed", true)).unwrap();
-    let open = insert(&token, access(&alice), key("open", false)).unwrap();
-    let ids = ["sealed", "open"].map(|label| id_of_object(&token, &alice, label));
+    let sealed = insert_object(&token, read_write_access(&alice), make_aes_key("sealed", true)).unwrap();
+    let open = insert_object(&token, read_write_access(&alice), make_aes_key("open", false)).unwrap();
+    let ids = ["sealed", "open"].map(|label| find_object_id(&token, &alice, label));
     let file = fixture.back_up(&token);
     for id in ids {
         fixture.restore(&token, &file, RestoreScope::Key(id), true).unwrap();
     }
     for handle in [sealed, open] {
-        token.transfer(access(&alice), handle, "bob").unwrap();
+        token.transfer(read_write_access(&alice), handle, "bob").unwrap();
     }
     for id in ids {
         let refused = fixture.restore(&token, &file, RestoreScope::Key(id), true).err();
@@ -479,26 +494,32 @@ fn restore_does_not_undo_ownership_transfer() {
         ),
         (1, 0)
     );
-    let handle = token.find(access(&bob), &label_template("open")).unwrap()[0];
-    let record = token.resolve(access(&bob), handle).unwrap().0.unwrap();
+    let handle = token.find(read_write_access(&bob), &label_template("open")).unwrap()[0];
+    let record = token.resolve(read_write_access(&bob), handle).unwrap().0.unwrap();
     assert_eq!(record.key.object().bytes(CKA_STRONGROOM_OWNER), bob.user.0);
     assert_intact(&token);
 }
 
 #[test]
-fn audit_log_with_more_than_logins_is_never_replaced() {
+fn restore_keeps_audit_log_that_has_non_login_events() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let first = fixture.back_up(&token);
-    insert(&token, access(&log_in_user(&token, "alice")), key("here", true)).unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("here", true))
+        .unwrap();
     let second = fixture.back_up(&token);
     for event in [Event::Use, Event::Wrap, Event::LoginFailed, Event::SealAdded] {
-        let (_directory, config) = new_host();
+        let (_directory, config) = create_empty_host();
         let other_host = Token::new(config);
         fixture.restore(&other_host, &first, RestoreScope::Whole, false).unwrap();
-        other_host.record(access(&log_in_user(&other_host, "alice")), PendingAuditEntry::of(event)).unwrap();
+        other_host
+            .record_audit_event(
+                read_write_access(&log_in_user(&other_host, "alice")),
+                PendingAuditEntry::of(event),
+            )
+            .unwrap();
         fixture.restore(&other_host, &second, RestoreScope::Whole, true).unwrap();
-        assert_eq!(restore_audit_entries(&other_host).len(), 2, "{event:?}");
+        assert_eq!(read_restore_audit_entries(&other_host).len(), 2, "{event:?}");
         assert_eq!(count_by_label(&other_host, &log_in_user(&other_host, "alice"), "here"), 1);
         assert_intact(&other_host);
     }
@@ -509,7 +530,7 @@ fn restore_after_seal_rotation_needs_no_force() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let file = fixture.back_up(&token);
-    token.rotate_seal(access(&officer(&token)), None).unwrap();
+    token.rotate_seal(read_write_access(&log_in_officer(&token)), None).unwrap();
     fixture.restore(&token, &file, RestoreScope::Whole, false).unwrap();
     assert_intact(&token);
 }
@@ -519,20 +540,21 @@ fn restored_share_omits_stale_index_terms() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
-    let handles = ["then", "same"].map(|label| insert(&token, access(&alice), key(label, true)).unwrap());
+    let handles = ["then", "same"]
+        .map(|label| insert_object(&token, read_write_access(&alice), make_aes_key(label, true)).unwrap());
     for handle in handles {
-        token.share(access(&alice), handle, &["bob"]).unwrap();
+        token.share(read_write_access(&alice), handle, &["bob"]).unwrap();
     }
     let file = fixture.back_up(&token);
-    token.modify(access(&alice), handles[0], label_template("now")).unwrap();
-    token.delete_user(access(&officer(&token)), "bob", true).unwrap();
+    token.modify(read_write_access(&alice), handles[0], label_template("now")).unwrap();
+    token.delete_user(read_write_access(&log_in_officer(&token)), "bob", true).unwrap();
     fixture.restore(&token, &file, RestoreScope::User("bob"), false).unwrap();
     let bob = log_in_user(&token, "bob");
     let all = |access| token.find(access, &Vec::new()).unwrap().len();
-    assert_eq!(all(access(&bob)), all(ANONYMOUS_ACCESS) + 2, "all that is shared with him");
+    assert_eq!(all(read_write_access(&bob)), all(ANONYMOUS_ACCESS) + 2, "all that is shared with him");
     assert_eq!(count_by_label(&token, &bob, "same"), 1);
-    let id = id_of_object(&token, &alice, "now");
-    let then = &strongroom_model::object::search::terms(&key("then", true));
+    let id = find_object_id(&token, &alice, "now");
+    let then = &strongroom_model::object::search::index_terms_for_object(&make_aes_key("then", true));
     let left = token.store().unwrap().write(|change| {
         let mut left = 0;
         for term in then.iter().filter(|(_, value)| value == b"then") {
@@ -541,7 +563,7 @@ fn restored_share_omits_stale_index_terms() {
         Ok(left)
     });
     assert_eq!(left.unwrap(), 0, "nothing says the old name");
-    token.modify(access(&alice), handles[0], label_template("later")).unwrap();
+    token.modify(read_write_access(&alice), handles[0], label_template("later")).unwrap();
     assert_eq!(count_by_label(&token, &bob, "later"), 1);
     assert_intact(&token);
 }
@@ -555,10 +577,10 @@ fn forged_backup_is_rejected_by_audit_key() {
     let terms = RestoreOptions { audit_key, force: true, ..RestoreOptions::default() };
     let (real, forged) = (fixture.back_up(&token), forger.back_up(&forger.token_fixture.open_token()));
     assert_ne!(fixture.read(&real).unwrap().fingerprint(), forger.read(&forged).unwrap().fingerprint());
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let other_host = Token::new(config.clone());
     let restore = |file, secrets, scope| {
-        other_host.restore_backup(ANONYMOUS_ACCESS, file, secrets, scope, terms, &mut no_progress())
+        other_host.restore_backup(ANONYMOUS_ACCESS, file, secrets, scope, terms, &mut ignore_progress())
     };
     for scope in [RestoreScope::Whole, RestoreScope::User("alice")] {
         assert_eq!(restore(&forged, &forger.secrets, scope).err(), Some(Error::ActionProhibited));

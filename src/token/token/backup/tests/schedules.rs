@@ -3,7 +3,7 @@
 use super::*;
 use std::time::Duration;
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn daily_schedule(fixture: &BackupFixture) -> BackupSchedule {
     BackupSchedule {
@@ -19,16 +19,19 @@ fn backup_without_officer_uses_only_scheduled_recipients() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let now = SystemTime::now();
-    let none = token.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut no_progress()).err();
+    let none = token.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut ignore_progress()).err();
     assert_eq!(none, Some(Error::ArgumentsBad), "nothing is scheduled");
-    let (alice, officer) = (log_in_user(&token, "alice"), officer(&token));
-    for caller in [ANONYMOUS_ACCESS, access(&alice)] {
-        assert_eq!(token.set_schedule(caller, Some(&daily_schedule(&fixture))), Err(Error::UserNotLoggedIn));
+    let (alice, officer) = (log_in_user(&token, "alice"), log_in_officer(&token));
+    for caller in [ANONYMOUS_ACCESS, read_write_access(&alice)] {
+        assert_eq!(
+            token.set_backup_schedule(caller, Some(&daily_schedule(&fixture))),
+            Err(Error::UserNotLoggedIn)
+        );
     }
     let wrong = |change: fn(&mut BackupSchedule)| {
         let mut schedule = daily_schedule(&fixture);
         change(&mut schedule);
-        token.set_schedule(access(&officer), Some(&schedule)).err()
+        token.set_backup_schedule(read_write_access(&officer), Some(&schedule)).err()
     };
     let bad = Some(Error::ArgumentsBad);
     assert_eq!(wrong(|schedule| schedule.keep_days = 6), bad);
@@ -37,16 +40,16 @@ fn backup_without_officer_uses_only_scheduled_recipients() {
     assert_eq!(wrong(|schedule| schedule.recipients.clear()), bad);
     assert_eq!(wrong(|schedule| schedule.recipients = vec!["x".into()]), bad);
     assert_eq!(wrong(|schedule| schedule.folder = "backups".into()), bad);
-    token.set_schedule(access(&officer), Some(&daily_schedule(&fixture))).unwrap();
+    token.set_backup_schedule(read_write_access(&officer), Some(&daily_schedule(&fixture))).unwrap();
     let other = fixture.token_fixture.open_token();
     assert_eq!(
-        other.schedule().unwrap(),
+        other.backup_schedule().unwrap(),
         Some(daily_schedule(&fixture)),
         "it is the token's, not the process's"
     );
-    let made = other.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut no_progress()).unwrap();
+    let made = other.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut ignore_progress()).unwrap();
     assert_eq!(made.path.parent(), Some(fixture.directory.path()));
-    let again = other.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut no_progress()).unwrap();
+    let again = other.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut ignore_progress()).unwrap();
     assert!(again.path != made.path && fixture.read(&again.path).is_ok(), "two in one second");
     assert!(fixture.read(&made.path).is_ok());
     let asked = token.back_up(
@@ -54,11 +57,11 @@ fn backup_without_officer_uses_only_scheduled_recipients() {
         &BackupDestination::Directory(fixture.directory.path().into()),
         &[Recipient::Recovery(fixture.public)],
         now,
-        &mut no_progress(),
+        &mut ignore_progress(),
     );
     assert_eq!(asked.err(), Some(Error::UserNotLoggedIn), "not anywhere else");
-    token.set_schedule(access(&officer), None).unwrap();
-    assert_eq!(other.schedule().unwrap(), None);
+    token.set_backup_schedule(read_write_access(&officer), None).unwrap();
+    assert_eq!(other.backup_schedule().unwrap(), None);
     assert_intact(&token);
 }
 
@@ -66,13 +69,19 @@ fn backup_without_officer_uses_only_scheduled_recipients() {
 fn prune_removes_old_backups_but_keeps_newest_intact() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    let officer = officer(&token);
+    let officer = log_in_officer(&token);
     let now = SystemTime::now();
     let make = |days: u32| {
         let destination = BackupDestination::Directory(fixture.directory.path().into());
         let recipients = [Recipient::Recovery(fixture.public)];
         token
-            .back_up(access(&officer), &destination, &recipients, now - DAY * days, &mut no_progress())
+            .back_up(
+                read_write_access(&officer),
+                &destination,
+                &recipients,
+                now - ONE_DAY * days,
+                &mut ignore_progress(),
+            )
             .unwrap()
             .path
     };
@@ -86,7 +95,7 @@ fn prune_removes_old_backups_but_keeps_newest_intact() {
     let foreign = fixture.directory.path().join(format!("foreign.{BACKUP_EXTENSION}"));
     std::fs::rename(other_fixture.back_up(&other_fixture.token_fixture.open_token()), &foreign).unwrap();
     std::fs::write(fixture.directory.path().join(format!("text.{BACKUP_EXTENSION}")), "text").unwrap();
-    let listed = token.list_backups(fixture.directory.path(), &mut no_progress()).unwrap();
+    let listed = token.list_backups(fixture.directory.path(), &mut ignore_progress()).unwrap();
     let states: Vec<_> = listed.iter().map(|one| (one.path.clone(), one.intact, one.origin)).collect();
     let text = fixture.directory.path().join(format!("text.{BACKUP_EXTENSION}"));
     assert_eq!(
@@ -100,10 +109,10 @@ fn prune_removes_old_backups_but_keeps_newest_intact() {
             (text.clone(), false, None),
         ]
     );
-    let prune = |days| token.prune(access(&officer), fixture.directory.path(), days, now);
+    let prune = |days| token.prune_backups(read_write_access(&officer), fixture.directory.path(), days, now);
     assert_eq!((prune(6).err(), prune(380).err()), (Some(Error::ArgumentsBad), Some(Error::ArgumentsBad)));
     assert_eq!(
-        token.prune(ANONYMOUS_ACCESS, fixture.directory.path(), 7, now).err(),
+        token.prune_backups(ANONYMOUS_ACCESS, fixture.directory.path(), 7, now).err(),
         Some(Error::UserNotLoggedIn)
     );
     assert_eq!(prune(90).unwrap(), std::slice::from_ref(&older));
@@ -115,7 +124,7 @@ fn prune_removes_old_backups_but_keeps_newest_intact() {
     }
     let mut entries = Vec::new();
     token
-        .audit_lines(access(&officer), 1, |entry, _| {
+        .read_audit_log(read_write_access(&officer), 1, |entry, _| {
             if entry.event == "backup-pruned" {
                 entries.push(entry.details["removed"].clone());
             }
@@ -133,56 +142,64 @@ fn prune_removes_nothing_without_an_intact_backup() {
     let mut bytes = std::fs::read(&file).unwrap();
     bytes.truncate(bytes.len() - 1);
     std::fs::write(&file, bytes).unwrap();
-    let officer = officer(&token);
-    let late = SystemTime::now() + DAY * 400;
-    assert_eq!(token.prune(access(&officer), fixture.directory.path(), 7, late).unwrap(), [] as [PathBuf; 0]);
+    let officer = log_in_officer(&token);
+    let late = SystemTime::now() + ONE_DAY * 400;
+    assert_eq!(
+        token.prune_backups(read_write_access(&officer), fixture.directory.path(), 7, late).unwrap(),
+        [] as [PathBuf; 0]
+    );
     assert!(file.exists());
 }
 
 #[test]
-fn clock_jump_prunes_at_most_one_interval() {
+fn forward_clock_jump_prunes_only_one_backup_per_run() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
-    token.set_schedule(access(&officer(&token)), Some(&daily_schedule(&fixture))).unwrap();
+    token
+        .set_backup_schedule(read_write_access(&log_in_officer(&token)), Some(&daily_schedule(&fixture)))
+        .unwrap();
     // Header timestamps have a resolution of one second.
     let now = humantime::parse_rfc3339("2026-12-23T02:00:00Z").unwrap();
     let scheduled_at = |now: SystemTime| {
-        let made = token.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut no_progress()).unwrap().path;
-        (made, token.prune_as_scheduled(ANONYMOUS_ACCESS, now).unwrap())
+        let made = token.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut ignore_progress()).unwrap().path;
+        (made, token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, now).unwrap())
     };
-    let all: Vec<_> = (1..32).rev().map(|days| scheduled_at(now - DAY * days)).collect();
+    let all: Vec<_> = (1..32).rev().map(|days| scheduled_at(now - ONE_DAY * days)).collect();
     assert!(all.iter().all(|(_, pruned)| pruned.is_empty()), "kept for 30 days");
     let (last, pruned) = scheduled_at(now);
     assert_eq!(pruned, [all[0].0.clone()]);
     for days in 0..3 {
-        let (_, pruned) = scheduled_at(now + DAY * (5000 + days as u32));
+        let (_, pruned) = scheduled_at(now + ONE_DAY * (5000 + days as u32));
         assert_eq!(pruned, [all[1 + days].0.clone()]);
     }
     // The clock is correct again. Future-dated backups neither cause pruning nor count as the newest.
-    let newest = token.newest_backup(fixture.directory.path(), now).unwrap();
+    let newest = token.find_newest_backups(fixture.directory.path(), now).unwrap();
     assert_eq!(newest.file.map(|file| file.path), Some(last));
     assert!(newest.future_dated.is_some());
-    assert_eq!(scheduled_at(now + DAY).1, [] as [PathBuf; 0]);
+    assert_eq!(scheduled_at(now + ONE_DAY).1, [] as [PathBuf; 0]);
     // A host that was off for a year keeps its backups too.
-    assert_eq!(scheduled_at(now + DAY * 365).1, [] as [PathBuf; 0]);
+    assert_eq!(scheduled_at(now + ONE_DAY * 365).1, [] as [PathBuf; 0]);
 }
 
 impl BackupFixture {
     /// Creates a backup in the shared directory, dated `days` days ago.
     fn back_up_days_ago(&self, token: &Token, days: u32) -> PathBuf {
-        self.back_up_as(token, &officer(token), days)
+        self.back_up_as_officer(token, &log_in_officer(token), days)
     }
 
-    fn back_up_as(&self, token: &Token, officer: &Arc<Login>, days: u32) -> PathBuf {
+    fn back_up_as_officer(&self, token: &Token, officer: &Arc<Login>, days: u32) -> PathBuf {
         let (destination, now) =
-            (BackupDestination::Directory(self.directory.path().into()), SystemTime::now() - DAY * days);
+            (BackupDestination::Directory(self.directory.path().into()), SystemTime::now() - ONE_DAY * days);
         let recipients = [Recipient::Recovery(self.public)];
-        token.back_up(access(officer), &destination, &recipients, now, &mut no_progress()).unwrap().path
+        token
+            .back_up(read_write_access(officer), &destination, &recipients, now, &mut ignore_progress())
+            .unwrap()
+            .path
     }
 
     /// Creates a backup that names no host, as older versions did, by temporarily hiding the host's identity.
     fn back_up_without_host(&self, token: &Token, days: u32) -> PathBuf {
-        let officer = officer(token);
+        let officer = log_in_officer(token);
         let store = token.store().unwrap();
         let rename = |from: &str, to: &str| {
             store.close_for_fork();
@@ -190,23 +207,34 @@ impl BackupFixture {
             file.execute("UPDATE meta SET name = ? WHERE name = ?", [to, from]).unwrap();
         };
         rename("appliance", "away");
-        let made = self.back_up_as(token, &officer, days);
+        let made = self.back_up_as_officer(token, &officer, days);
         rename("away", "appliance");
         assert_eq!(BackupFile::open(&made).unwrap().header.host, None);
         made
     }
 
-    fn prune(&self, token: &Token) -> Vec<PathBuf> {
-        token.prune(access(&officer(token)), self.directory.path(), 7, SystemTime::now()).unwrap()
+    fn prune_backups(&self, token: &Token) -> Vec<PathBuf> {
+        token
+            .prune_backups(
+                read_write_access(&log_in_officer(token)),
+                self.directory.path(),
+                7,
+                SystemTime::now(),
+            )
+            .unwrap()
     }
 
-    fn newest(&self, token: &Token) -> Option<PathBuf> {
-        token.newest_backup(self.directory.path(), SystemTime::now()).unwrap().file.map(|file| file.path)
+    fn newest_backup_path(&self, token: &Token) -> Option<PathBuf> {
+        token
+            .find_newest_backups(self.directory.path(), SystemTime::now())
+            .unwrap()
+            .file
+            .map(|file| file.path)
     }
 
     /// Returns the origin of each backup in the directory, relative to `token`, newest first.
-    fn origins(&self, token: &Token) -> Vec<BackupOrigin> {
-        let listed = token.list_backups(self.directory.path(), &mut no_progress()).unwrap();
+    fn list_backup_origins(&self, token: &Token) -> Vec<BackupOrigin> {
+        let listed = token.list_backups(self.directory.path(), &mut ignore_progress()).unwrap();
         listed.into_iter().filter_map(|one| one.origin).collect()
     }
 }
@@ -216,26 +244,33 @@ fn clone_and_original_do_not_prune_each_others_backups() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let first = fixture.back_up_days_ago(&token, 40);
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     fixture.restore(&clone, &first, RestoreScope::Whole, false).unwrap();
     assert_eq!(
-        (fixture.origins(&token), fixture.origins(&clone)),
+        (fixture.list_backup_origins(&token), fixture.list_backup_origins(&clone)),
         (vec![BackupOrigin::Own], vec![BackupOrigin::Ancestor])
     );
-    assert_eq!(fixture.newest(&clone).as_ref(), Some(&first), "it was restored from this one");
+    assert_eq!(fixture.newest_backup_path(&clone).as_ref(), Some(&first), "it was restored from this one");
     // The next backup, `precious`, is the only one that contains this key, so it must not be pruned.
-    insert(&token, access(&log_in_user(&token, "alice")), key("precious", true)).unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("precious", true))
+        .unwrap();
     let precious = fixture.back_up_days_ago(&token, 20);
     let own = fixture.back_up_days_ago(&clone, 0);
-    assert_eq!(fixture.origins(&token), [BackupOrigin::Clone, BackupOrigin::Own, BackupOrigin::Own]);
-    assert_eq!(fixture.origins(&clone), [BackupOrigin::Own, BackupOrigin::Clone, BackupOrigin::Ancestor]);
     assert_eq!(
-        (fixture.newest(&token).as_ref(), fixture.newest(&clone).as_ref()),
+        fixture.list_backup_origins(&token),
+        [BackupOrigin::Clone, BackupOrigin::Own, BackupOrigin::Own]
+    );
+    assert_eq!(
+        fixture.list_backup_origins(&clone),
+        [BackupOrigin::Own, BackupOrigin::Clone, BackupOrigin::Ancestor]
+    );
+    assert_eq!(
+        (fixture.newest_backup_path(&token).as_ref(), fixture.newest_backup_path(&clone).as_ref()),
         (Some(&precious), Some(&own))
     );
-    assert_eq!(fixture.prune(&clone), [] as [PathBuf; 0]);
-    assert_eq!(fixture.prune(&token), [first]);
+    assert_eq!(fixture.prune_backups(&clone), [] as [PathBuf; 0]);
+    assert_eq!(fixture.prune_backups(&token), [first]);
     assert!(precious.exists() && own.exists());
 }
 
@@ -244,17 +279,18 @@ fn backup_without_host_id_is_pruned_only_by_its_creator() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let [older, old] = [40, 30].map(|days| fixture.back_up_without_host(&token, days));
-    let (_directory, config) = new_host();
+    let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     fixture.restore(&clone, &old, RestoreScope::Whole, false).unwrap();
-    insert(&token, access(&log_in_user(&token, "alice")), key("precious", true)).unwrap();
+    insert_object(&token, read_write_access(&log_in_user(&token, "alice")), make_aes_key("precious", true))
+        .unwrap();
     let precious = fixture.back_up_without_host(&token, 20);
     fixture.back_up_days_ago(&clone, 0);
     assert_eq!(
-        fixture.origins(&clone),
+        fixture.list_backup_origins(&clone),
         [BackupOrigin::Own, BackupOrigin::Clone, BackupOrigin::Ancestor, BackupOrigin::Ancestor]
     );
-    assert_eq!(fixture.prune(&clone), [] as [PathBuf; 0]);
-    assert_eq!(fixture.prune(&token), [old, older]);
+    assert_eq!(fixture.prune_backups(&clone), [] as [PathBuf; 0]);
+    assert_eq!(fixture.prune_backups(&token), [old, older]);
     assert!(precious.exists());
 }

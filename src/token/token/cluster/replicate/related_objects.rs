@@ -6,11 +6,11 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind, Store};
-use crate::token::foreign_records::ImportOutcome;
 use crate::token::objects::restrictions::active_version;
 use crate::token::objects::rotation::retire_object;
 use crate::token::objects::rotation::undecrypted::{PrivateKeyRecord, is_retired, owner_of, version_headers};
 use crate::token::policy::{self, Operation};
+use crate::token::record_import::ImportOutcome;
 use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
@@ -69,7 +69,7 @@ impl Token {
         }
         let mut report = Vec::new();
         for key in &keys {
-            let at_clone = to.objects_of_key(destination, key)?;
+            let at_clone = to.find_public_keys_and_certificates(destination, key)?;
             // Objects that only the clone has: one side renewed them after the tokens diverged.
             let mut unknown = Vec::new();
             for clone_object in at_clone {
@@ -77,7 +77,7 @@ impl Token {
                     unknown.push(clone_object);
                 }
             }
-            for source_object in self.objects_of_key(access, key)? {
+            for source_object in self.find_public_keys_and_certificates(access, key)? {
                 if !replicated.contains(&source_object.header.id) {
                     report.extend(self.replicate_related_object(
                         access,
@@ -91,7 +91,7 @@ impl Token {
         let all_series: BTreeSet<(Id, Id)> =
             keys.iter().map(|key| Ok((key.owner(), key.series(&store)?))).collect::<Result<_>>()?;
         for (owner, series) in all_series {
-            report.extend(to.rename_outdated(destination, owner, series)?);
+            report.extend(to.rename_outdated_objects(destination, owner, series)?);
         }
         Ok(report)
     }
@@ -131,8 +131,13 @@ impl Token {
         if outcome == RelatedObjectOutcome::Copied {
             let may_destroy = |clone_object: &DecryptedObject| {
                 clone_object.key.object().flag(CKA_DESTROYABLE)
-                    && policy::may(destination, Operation::Destroy, &clone_object.key, Some(clone_object))
-                        .is_ok()
+                    && policy::check_object_permission(
+                        destination,
+                        Operation::Destroy,
+                        &clone_object.key,
+                        Some(clone_object),
+                    )
+                    .is_ok()
             };
             for clone_object in only_at_clone.extract_if(.., |clone_object| {
                 is_renewal_of(source_object, clone_object) && may_destroy(clone_object)
@@ -147,8 +152,12 @@ impl Token {
 
     /// Returns a key's certificates, regardless of their owner, and the matching public keys that belong to the key's
     /// owner.
-    fn objects_of_key(&self, access: Access<'_>, key: &PrivateKeyRecord) -> Result<Vec<DecryptedObject>> {
-        let store = self.refreshed_store()?;
+    fn find_public_keys_and_certificates(
+        &self,
+        access: Access<'_>,
+        key: &PrivateKeyRecord,
+    ) -> Result<Vec<DecryptedObject>> {
+        let store = self.refresh_and_get_store()?;
         let public_value = key.opened.as_ref().map(|opened| {
             let kind = version::pair_identifying_attribute(opened.key.key_type());
             (kind, Value::Bytes(opened.key.object().bytes(kind).to_vec()))
@@ -162,8 +171,13 @@ impl Token {
 
     /// Renames certificates and public keys of inactive versions that still have the active version's label or CKA_ID,
     /// as a rotation on this token would have done.
-    fn rename_outdated(&self, access: Access<'_>, owner: Id, series: Id) -> Result<Vec<RelatedObject>> {
-        let (store, login) = (self.refreshed_store()?, access.login.ok_or(Error::UserNotLoggedIn)?);
+    fn rename_outdated_objects(
+        &self,
+        access: Access<'_>,
+        owner: Id,
+        series: Id,
+    ) -> Result<Vec<RelatedObject>> {
+        let (store, login) = (self.refresh_and_get_store()?, access.login.ok_or(Error::UserNotLoggedIn)?);
         let family = version_headers(&store, owner, series)?;
         // Older Strongroom versions do not record which key version is active. If exactly one version is not retired,
         // treat that one as active.
@@ -174,11 +188,13 @@ impl Token {
         let mut renamed = Vec::new();
         for header in family.iter().filter(|header| header.id != active.id()) {
             let Some(key) = self.private_key(&store, access, header.id)? else { continue };
-            let objects = self.objects_of_key(access, &key)?;
+            let objects = self.find_public_keys_and_certificates(access, &key)?;
             // An officer cannot decrypt the private key, and so reads the version number from the public key. Only a
             // key's first version can lack a number.
             let number = key.opened.iter().chain(&objects).map(|one| version::number(one.key.object())).max();
-            for object in objects.iter().filter(|one| is_outdated(&store, one.key.object(), &key, &active)) {
+            for object in
+                objects.iter().filter(|one| has_outdated_name(&store, one.key.object(), &key, &active))
+            {
                 self.write(&store, WriteDurability::AsConfigured, |change| {
                     let audit_entry =
                         PendingAuditEntry::of(Event::Modify).detail("attributes", "CKA_LABEL CKA_ID");
@@ -194,7 +210,12 @@ impl Token {
 }
 
 /// Returns whether an object of the inactive version `key` still has the active version's label or CKA_ID.
-fn is_outdated(store: &Store, object: &Object, key: &PrivateKeyRecord, active: &PrivateKeyRecord) -> bool {
+fn has_outdated_name(
+    store: &Store,
+    object: &Object,
+    key: &PrivateKeyRecord,
+    active: &PrivateKeyRecord,
+) -> bool {
     // Check the label only for retired versions, because the certificate of a pending version may legitimately have the
     // active version's label already.
     let has_old_label = key.is_retired() && active.has_name_of(store, object, CKA_LABEL);
@@ -208,8 +229,9 @@ fn is_outdated(store: &Store, object: &Object, key: &PrivateKeyRecord, active: &
 /// cross-certificates, and do not replace each other.
 fn is_renewal_of(new: &DecryptedObject, old: &DecryptedObject) -> bool {
     let (new, old) = (new.key.object(), old.key.object());
-    let not_before =
-        |object: &Object| certificate::validity(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before);
+    let not_before = |object: &Object| {
+        certificate::parse_validity_period(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before)
+    };
     let is_same = |kind| new.bytes(kind) == old.bytes(kind);
     [new, old].iter().all(|object| object.class() == CKO_CERTIFICATE)
         && is_same(CKA_SUBJECT)

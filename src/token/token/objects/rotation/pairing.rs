@@ -3,7 +3,7 @@
 
 use super::undecrypted::{PrivateKeyRecord, series_of};
 use crate::store::{ReadRecords, RecordKind, Store};
-use crate::token::objects::certified_rotation::public_value;
+use crate::token::objects::certified_rotation::extract_public_key_attribute;
 use crate::token::objects::restrictions::active_version;
 use crate::token::records::object::{DecryptedObject, is_version_of};
 use crate::token::{Access, Token};
@@ -26,7 +26,7 @@ impl Token {
     /// Returns the public certificates that share a `CKA_ID` or label with one or more keys, but certify none of those
     /// keys.
     pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
-        let store = self.refreshed_store()?;
+        let store = self.refresh_and_get_store()?;
         let mut scopes = vec![Id::NONE];
         scopes.extend(store.list(RecordKind::User)?.iter().map(|user| user.id));
         let mut mismatched = Vec::new();
@@ -75,13 +75,16 @@ impl Token {
         certificate: &Object,
         name: &(AttributeType, Value),
     ) -> Result<bool> {
-        let terms = search::query(&vec![name.clone(), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]);
+        let terms = search::search_terms_for_template(&vec![
+            name.clone(),
+            (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)),
+        ]);
         let mut keys = Vec::new();
         for id in store.find_ids(RecordKind::Object, scopes, &terms)? {
             keys.extend(self.private_key(store, ANONYMOUS_ACCESS, id)?);
         }
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
-        if keys.is_empty() || public_value(certificate).is_none() {
+        if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
             let public_keys = self.open_matching(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
             let is_certified = |key: &DecryptedObject| is_same_key(certificate, key.key.object());
             return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
@@ -109,7 +112,8 @@ impl Token {
 
 fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
     let same_value = |value| search::matches(public_key, &vec![value]);
-    version::has_same_public_key(certificate, public_key) || public_value(certificate).is_some_and(same_value)
+    version::has_same_public_key(certificate, public_key)
+        || extract_public_key_attribute(certificate).is_some_and(same_value)
 }
 
 /// Returns whether one of `others` is the active version of `key`. This check is needed because a version that was

@@ -8,7 +8,7 @@ use crate::audit::{AuditEntry, Event};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, Store};
 use crate::token::audit::for_each_entry;
 use crate::token::objects::restrictions::{
-    active_version, is_restrictions_record, recorded_series, restored_term,
+    active_version, is_restrictions_record, list_restricted_key_ids, restored_marker_term,
 };
 use crate::token::{Access, Token};
 use cryptoki_sys::CKA_LABEL;
@@ -49,7 +49,7 @@ impl Token {
 
     /// Returns the pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
     pub fn pending_versions(&self) -> Result<Vec<PendingVersion>> {
-        let store = self.refreshed_store()?;
+        let store = self.refresh_and_get_store()?;
         let candidates = inactive_versions(&store)?;
         if candidates.is_empty() {
             return Ok(Vec::new());
@@ -66,14 +66,14 @@ impl Token {
                 Some(LoggedVersionState::Activated) => continue,
                 None if self.config().cluster.is_some() => continue,
                 // A restored version may be an old one that is retired only by the restrictions record.
-                None if store.has_term(id, owner, &restored_term())? => continue,
+                None if store.has_term(id, owner, &restored_marker_term())? => continue,
                 None => (None, None),
             };
             let public_key = public_key.map(|id| self.open_record(&store, None, id)).transpose()?.flatten();
             let label =
                 public_key.as_ref().map_or(&[][..], |decrypted| decrypted.key.object().bytes(CKA_LABEL));
             let label = String::from_utf8_lossy(label).into_owned();
-            pending.push(PendingVersion { id, owner: self.name_of(owner)?, label, since });
+            pending.push(PendingVersion { id, owner: self.user_name_by_id(owner)?, label, since });
         }
         Ok(pending)
     }
@@ -89,7 +89,7 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     };
     let mut all_series: BTreeSet<Id> =
         store.list(RecordKind::Object)?.iter().filter(may_begin_series).map(|header| header.id).collect();
-    all_series.extend(recorded_series(store)?);
+    all_series.extend(list_restricted_key_ids(store)?);
     let mut inactive = BTreeMap::new();
     for series in all_series {
         let recorded_active = active_version(store, series)?.unwrap_or(series);

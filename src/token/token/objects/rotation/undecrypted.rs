@@ -2,8 +2,8 @@
 //! officers, and `doctor`, which does not log in.
 
 use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
-use crate::token::objects::certified_rotation::public_value;
-use crate::token::objects::restrictions::recorded_series;
+use crate::token::objects::certified_rotation::extract_public_key_attribute;
+use crate::token::objects::restrictions::list_restricted_key_ids;
 use crate::token::records::object::{DecryptedObject, series_term};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
@@ -40,7 +40,7 @@ pub(in crate::token) fn series_of(store: &Store, row: &RecordRow) -> Result<Opti
     let owner = row.record.header.owner;
     let candidates = store.find_ids(RecordKind::Object, &[owner], &[])?.into_iter();
     let is_first = |first: &Id| store.row_has_term(row, owner, &series_term(*first));
-    Ok(candidates.chain(recorded_series(store)?).find(is_first))
+    Ok(candidates.chain(list_restricted_key_ids(store)?).find(is_first))
 }
 
 /// The record of a private key, and its attributes if the caller can decrypt them.
@@ -95,7 +95,7 @@ impl PrivateKeyRecord {
     /// Returns whether a certificate or public key belongs to this key. The blind index has no public value for
     /// post-quantum keys, so unless such a key is decrypted, CKA_ID is compared instead.
     pub fn has_public_key_of(&self, store: &Store, object: &Object) -> bool {
-        match (public_value(object), &self.opened) {
+        match (extract_public_key_attribute(object), &self.opened) {
             (Some(value), _) => self.is_indexed_under(store, value),
             (None, Some(opened)) => version::has_same_public_key(opened.key.object(), object),
             (None, None) => self.has_name_of(store, object, CKA_ID),
@@ -109,7 +109,9 @@ impl PrivateKeyRecord {
 
     fn is_indexed_under(&self, store: &Store, attribute: (AttributeType, Value)) -> bool {
         let owner = self.row.record.header.owner;
-        search::query(&vec![attribute]).iter().any(|term| store.row_has_term(&self.row, owner, term))
+        search::search_terms_for_template(&vec![attribute])
+            .iter()
+            .any(|term| store.row_has_term(&self.row, owner, term))
     }
 }
 

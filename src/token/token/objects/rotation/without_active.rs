@@ -99,11 +99,12 @@ impl Token {
     ) -> Result<RotatedKey> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let (store, old_id) = (self.store()?, newest.header.id);
-        let key_restrictions = self.restrictions(&store, newest.key.object(), old_id)?.unwrap_or_default();
+        let key_restrictions =
+            self.load_key_restrictions(&store, newest.key.object(), old_id)?.unwrap_or_default();
         self.check_no_active_version(access, &newest, &key_restrictions)?;
-        let number = 1 + key_restrictions.highest_number().max(version::number(newest.key.object()));
+        let number = 1 + key_restrictions.highest_version_number().max(version::number(newest.key.object()));
         let mut key = build_prototype(newest.key.object());
-        let family = self.family(access, newest.key.object())?;
+        let family = self.find_key_versions(access, newest.key.object())?;
         adopt_key_names(&mut key, &family);
         key_restrictions.apply_end_date(&mut key, old_id.0);
         let (mut rotations, orphans) = if key.class() == CKO_SECRET_KEY {
@@ -111,24 +112,24 @@ impl Token {
             (
                 vec![ObjectRotation::new(
                     Some(newest),
-                    generate_next_secret_key(self.allowed(), &key, login)?,
+                    generate_next_secret_key(self.relaxed_rules(), &key, login)?,
                 )?],
                 Vec::new(),
             )
         } else {
-            let public_keys = self.all_public_keys(access, &newest.key)?;
+            let public_keys = self.find_public_keys(access, &newest.key)?;
             let mut public = public_keys.first().map(|object| build_prototype(object.key.object()));
             public.iter_mut().for_each(|public| adopt_key_names(public, &family));
             infer_usages(&mut key, public.as_mut());
             let orphans = self.orphaned_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) =
-                generate_next_key_pair(self.allowed(), (public.as_ref(), &key), login)?;
+                generate_next_key_pair(self.relaxed_rules(), (public.as_ref(), &key), login)?;
             [&mut public, &mut private].into_iter().for_each(|object| version::inherit_id(object, &key));
             (vec![ObjectRotation::new(Some(newest), private)?, ObjectRotation::new(None, public)?], orphans)
         };
         for rotation in &mut rotations {
             rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
-            attacks::check_new_object(self.allowed(), &rotation.new)?;
+            attacks::check_new_object(self.relaxed_rules(), &rotation.new)?;
         }
         let audit_entry =
             PendingAuditEntry::of(Event::Rotate).detail("from", old_id).detail("version", number);
@@ -149,8 +150,8 @@ impl Token {
         let mut index = self.lock_handles_for_change();
         index.invalidate_restrictions();
         orphans.iter().chain([old]).for_each(|old| index.evict(old.header.id));
-        let public = rotations.get(1).map(|rotation| index.handle(rotation.id));
-        Ok(RotatedKey { key: index.handle(*id), public, version: number })
+        let public = rotations.get(1).map(|rotation| index.get_or_assign_handle(rotation.id));
+        Ok(RotatedKey { key: index.get_or_assign_handle(*id), public, version: number })
     }
 
     fn check_no_active_version(
@@ -159,7 +160,7 @@ impl Token {
         newest: &DecryptedObject,
         key_restrictions: &Restrictions,
     ) -> Result<()> {
-        let family = self.family(access, newest.key.object())?;
+        let family = self.find_key_versions(access, newest.key.object())?;
         // An active version may exist that the caller cannot see, because another user owns it and has not shared it.
         let invisible_id = key_restrictions
             .active_version_id()
@@ -197,7 +198,8 @@ impl Token {
                 .filter_map(|object| self.resolve(access, object).map(|(found, _)| found).transpose())
                 .collect()
         };
-        let mut orphans = public.map(|public| self.family(access, public)).transpose()?.unwrap_or_default();
+        let mut orphans =
+            public.map(|public| self.find_key_versions(access, public)).transpose()?.unwrap_or_default();
         // If another private key has this `CKA_ID`, the public objects with that id may belong to it, so they are not
         // treated as orphans.
         let is_id_free = with_id(CKO_PRIVATE_KEY)?.is_empty();
@@ -206,10 +208,11 @@ impl Token {
         }
         orphans.retain(|object| {
             !version::is_retired(object.key.object())
-                && policy::may(access, Operation::Rotate, &object.key, Some(object)).is_ok()
+                && policy::check_object_permission(access, Operation::Rotate, &object.key, Some(object))
+                    .is_ok()
         });
         for orphan in orphans.clone() {
-            orphans.extend(self.certificates(access, &orphan.key)?);
+            orphans.extend(self.find_certificates(access, &orphan.key)?);
         }
         if is_id_free {
             orphans.extend(with_id(CKO_CERTIFICATE)?);

@@ -13,13 +13,17 @@ use strongroom_model::object::{Template, Value};
 /// Adds the required protection to a derived key's template. If the base key is a sensitive or non-extractable secret
 /// key, the new key is made sensitive. If the base key is non-extractable or has CKA_WRAP_WITH_TRUSTED, the new key can
 /// be wrapped only under trusted keys. These rules do not apply to key agreement, which yields a new secret.
-pub fn derived_key_template(allowed: AllowedSwitches, base: &Key, template: Template) -> Result<Template> {
+pub fn restrict_derived_key_template(
+    allowed: AllowedSwitches,
+    base: &Key,
+    template: Template,
+) -> Result<Template> {
     let from = base.object();
     if from.class() != CKO_SECRET_KEY {
         return Ok(template);
     }
     let mut imposed = Vec::new();
-    if from.is_hidden() && is_enforced(allowed, Rule::DerivedHidden) {
+    if from.is_sensitive_or_unextractable() && is_enforced(allowed, Rule::DerivedHidden) {
         imposed.push((CKA_SENSITIVE, Value::Bool(true)));
     }
     let is_export_restricted = !from.flag(CKA_EXTRACTABLE) || from.flag(CKA_WRAP_WITH_TRUSTED);
@@ -32,12 +36,12 @@ pub fn derived_key_template(allowed: AllowedSwitches, base: &Key, template: Temp
 /// Restricts the template of an intermediate key: the output of HKDF-Extract, or the digest that HMAC substitutes for a
 /// long key. Such a key may only be used for derivation. With any other usage, an attacker could use it to compute the
 /// keys that are derived directly from the base key.
-pub fn intermediate_key_template(
+pub fn restrict_intermediate_key_template(
     allowed: AllowedSwitches,
     base: &Key,
     template: Template,
 ) -> Result<Template> {
-    if !base.object().is_hidden() {
+    if !base.object().is_sensitive_or_unextractable() {
         return Ok(template);
     }
     let mut imposed = Vec::new();
@@ -68,7 +72,7 @@ pub fn check_derived_length(
     length: Option<usize>,
     unit: usize,
 ) -> Result<()> {
-    let hidden = source.class() == CKO_SECRET_KEY && source.object().is_hidden();
+    let hidden = source.class() == CKO_SECRET_KEY && source.object().is_sensitive_or_unextractable();
     if !hidden || length.is_none_or(|length| length >= MIN_DERIVED_KEY_LENGTH && length.is_multiple_of(unit))
     {
         return Ok(());
@@ -88,7 +92,10 @@ pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism)
         |row: &Mechanism| row.params == ParamShape::TlsMac && tls12::is_tls_derivation(mechanism);
     let is_oracle = |row: &Mechanism| row.cipher.is_some() || row.sign.is_some() && !is_domain_separated(row);
     let has_oracle_mechanism = || mechanism::all().any(|row| is_oracle(row) && key.allows_mechanism(row.id));
-    if !key.object().is_hidden() || !exposes_oracle(key.object()) || !has_oracle_mechanism() {
+    if !key.object().is_sensitive_or_unextractable()
+        || !exposes_oracle(key.object())
+        || !has_oracle_mechanism()
+    {
         return Ok(());
     }
     let reason = format_args!(
@@ -101,8 +108,8 @@ pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism)
 }
 
 /// Checks that a data object, whose value is readable, may be derived from this key.
-pub fn may_derive_data(allowed: AllowedSwitches, source: &Key) -> Result<()> {
-    if !source.object().is_hidden() {
+pub fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> Result<()> {
+    if !source.object().is_sensitive_or_unextractable() {
         return Ok(());
     }
     let reason = "data derived from a sensitive or non-extractable key cannot be revealed";
@@ -111,7 +118,7 @@ pub fn may_derive_data(allowed: AllowedSwitches, source: &Key) -> Result<()> {
 
 /// Checks that part of this key may be copied into a new key, for a mechanism that is enabled by default.
 pub fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
-    if !key.object().is_hidden() {
+    if !key.object().is_sensitive_or_unextractable() {
         return Ok(());
     }
     let reason = format_args!(

@@ -35,8 +35,8 @@ mod trace;
 
 use super::rule::{DISABLED_RULE, Rule};
 use facts::{AttackSearch, TrustedKeyUsage};
-use keys::ShapeTable;
-use kinds::SearchGrid;
+use keys::AttributeSetTable;
+use kinds::SearchGranularity;
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::{self, Mechanism};
 
@@ -44,26 +44,26 @@ use strongroom_model::mechanism::{self, Mechanism};
 const BRUTE_FORCE_BITS: [u64; 2] = [0, 128];
 
 /// Searches until a key is compromised or a fixed point is reached. Also returns the shortest attack, if any.
-fn search(
-    shapes: ShapeTable,
+fn run_attack_search(
+    shapes: AttributeSetTable,
     brute_force_bits: u64,
     trusted: TrustedKeyUsage,
 ) -> (AttackSearch, Option<String>) {
-    let mut search = AttackSearch::new(shapes, brute_force_bits, trusted);
+    let mut run_attack_search = AttackSearch::new(shapes, brute_force_bits, trusted);
     loop {
-        let more = search.run_round();
-        let compromised = search.compromised_values();
+        let more = run_attack_search.run_round();
+        let compromised = run_attack_search.compromised_values();
         if !compromised.is_empty() || !more {
-            let attack_trace = trace::shortest_attack(&search, &compromised);
-            return (search, attack_trace);
+            let attack_trace = trace::render_shortest_attack(&run_attack_search, &compromised);
+            return (run_attack_search, attack_trace);
         }
     }
 }
 
-fn assert_no_attack(grid: SearchGrid, attacker_strengths: &[u64]) {
-    let mut shapes = ShapeTable::new(AllowedSwitches::default(), grid);
+fn assert_no_attack(grid: SearchGranularity, attacker_strengths: &[u64]) {
+    let mut shapes = AttributeSetTable::new(AllowedSwitches::default(), grid);
     for brute_force_bits in attacker_strengths {
-        let (search, attack_trace) = search(shapes, *brute_force_bits, TrustedKeyUsage::Wraps);
+        let (search, attack_trace) = run_attack_search(shapes, *brute_force_bits, TrustedKeyUsage::Wraps);
         if let Some(attack_trace) = attack_trace {
             panic!("a program with a good password learns a key:\n{attack_trace}");
         }
@@ -75,11 +75,11 @@ fn assert_no_attack(grid: SearchGrid, attacker_strengths: &[u64]) {
 }
 
 /// Returns the shortest attack on a key that must stay secret, if there is one.
-fn find_attack(mut shapes: ShapeTable) -> (ShapeTable, Option<String>) {
+fn find_attack(mut shapes: AttributeSetTable) -> (AttributeSetTable, Option<String>) {
     let mut attack_trace = login::find_login_bypass(shapes.allowed);
     for brute_force_bits in BRUTE_FORCE_BITS {
         if attack_trace.is_none() {
-            let (search, found) = search(shapes, brute_force_bits, TrustedKeyUsage::Wraps);
+            let (search, found) = run_attack_search(shapes, brute_force_bits, TrustedKeyUsage::Wraps);
             (shapes, attack_trace) = (search.shapes, found);
         }
     }
@@ -88,7 +88,7 @@ fn find_attack(mut shapes: ShapeTable) -> (ShapeTable, Option<String>) {
 
 #[test]
 fn default_rules_leak_no_key() {
-    assert_no_attack(SearchGrid::Coarse, &[0]);
+    assert_no_attack(SearchGranularity::Coarse, &[0]);
     assert_eq!(
         login::find_login_bypass(AllowedSwitches::default()),
         None,
@@ -99,7 +99,7 @@ fn default_rules_leak_no_key() {
 #[test]
 #[ignore = "45 s without optimisation: ci/test"]
 fn default_rules_leak_no_key_with_individual_usages() {
-    assert_no_attack(SearchGrid::Fine, &BRUTE_FORCE_BITS);
+    assert_no_attack(SearchGranularity::Fine, &BRUTE_FORCE_BITS);
 }
 
 /// Checks that the search finds an attack for each `[slot.allow]` switch. The switches for weak RSA keys and triple DES
@@ -109,8 +109,11 @@ fn default_rules_leak_no_key_with_individual_usages() {
 fn each_switch_enables_an_attack() {
     for switch in AllowSwitch::ALL {
         let outside = matches!(switch, AllowSwitch::WeakRsaKeys | AllowSwitch::TripleDes);
-        let attack_trace =
-            find_attack(ShapeTable::new(AllowedSwitches::default().and(*switch), SearchGrid::Coarse)).1;
+        let attack_trace = find_attack(AttributeSetTable::new(
+            AllowedSwitches::default().with_switch(*switch),
+            SearchGranularity::Coarse,
+        ))
+        .1;
         assert_eq!(attack_trace.is_none(), outside, "{}: {attack_trace:?}", switch.name());
     }
 }
@@ -119,14 +122,14 @@ fn each_switch_enables_an_attack() {
 #[test]
 #[ignore = "2 s without optimisation: ci/test"]
 fn mechanism_without_its_switch_enables_an_attack() {
-    let mut shapes = ShapeTable::new(AllowedSwitches::default(), SearchGrid::Coarse);
+    let mut shapes = AttributeSetTable::new(AllowedSwitches::default(), SearchGranularity::Coarse);
     let needs = |row: &&Mechanism| [row.needs, row.wrap_needs, row.unwrap_needs].iter().any(Option::is_some);
     let rows = mechanism::all().filter(needs).filter(|row| row.needs != Some(AllowSwitch::TripleDes));
     for row in rows {
         let ungated = Mechanism { needs: None, wrap_needs: None, unwrap_needs: None, ..*row };
         let ungated: &Mechanism = Box::leak(Box::new(ungated));
         shapes.rows = mechanism::all().map(|one| if one.id == row.id { ungated } else { one }).collect();
-        let (search, attack_trace) = search(shapes, 0, TrustedKeyUsage::Wraps);
+        let (search, attack_trace) = run_attack_search(shapes, 0, TrustedKeyUsage::Wraps);
         let names_it = attack_trace.as_ref().is_some_and(|attack_trace| attack_trace.contains(row.name));
         assert!(names_it, "{} needs nothing, or the search is blind: {attack_trace:?}", row.name);
         shapes = search.shapes;
@@ -136,8 +139,8 @@ fn mechanism_without_its_switch_enables_an_attack() {
 #[test]
 #[ignore = "10 s without optimisation: ci/test"]
 fn rules_reference_matches_search_results() {
-    let shapes = ShapeTable::new(AllowedSwitches::default(), SearchGrid::Coarse);
-    let (search, open) = search(shapes, 0, TrustedKeyUsage::WrapsAndUnwraps);
+    let shapes = AttributeSetTable::new(AllowedSwitches::default(), SearchGranularity::Coarse);
+    let (search, open) = run_attack_search(shapes, 0, TrustedKeyUsage::WrapsAndUnwraps);
     let mut shapes = search.shapes;
     let mut attacks = vec![];
     for rule in Rule::ALL {

@@ -1,14 +1,14 @@
 //! Propagates protection from the sources of a derivation (the base key, and any keys named in the parameters) to the
 //! derived key.
 
-use super::{apply_key_template, imposed_template};
+use super::{apply_key_template, get_template_attribute};
 use cryptoki_sys::*;
 use std::ops::Deref;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::approval::FipsService;
 use strongroom_model::mechanism::{Key, Mechanism, Params, tls12};
-use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, merge};
+use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 
 /// The input keys of one derivation.
@@ -84,7 +84,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         }
         sources.prf_keys(params).iter().try_for_each(|key| super::check_prf_key(allowed, key, mechanism))?;
         if mechanism.derive_data.is_some() {
-            sources.all().try_for_each(|key| super::may_derive_data(allowed, key))?;
+            sources.all().try_for_each(|key| super::check_data_derivation(allowed, key))?;
         }
         Ok(sources)
     }
@@ -137,10 +137,10 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
             let merged = if self.contains_sources {
                 inherit_protection(merged, from)?
             } else {
-                super::derived_key_template(allowed, from, merged)?
+                super::restrict_derived_key_template(allowed, from, merged)?
             };
             if self.is_intermediate {
-                super::intermediate_key_template(allowed, from, merged)
+                super::restrict_intermediate_key_template(allowed, from, merged)
             } else {
                 Ok(merged)
             }
@@ -173,32 +173,33 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Returns whether all sources are readable without a login.
     pub fn are_public(&self) -> bool {
-        self.all().all(|key| !key.is_private() && !key.object().is_hidden())
+        self.all().all(|key| !key.is_private() && !key.object().is_sensitive_or_unextractable())
     }
 
     /// Returns whether any source has a non-empty CKA_DERIVE_TEMPLATE, which a data object cannot satisfy.
     pub fn has_derive_template(&self) -> bool {
-        self.all()
-            .any(|key| imposed_template(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty()))
+        self.all().any(|key| {
+            get_template_attribute(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty())
+        })
     }
 
     /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
     /// names that key.
-    pub fn service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
-        let service = |key| FipsService {
+    pub fn to_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
+        let to_fips_service = |key| FipsService {
             mechanism: self.mechanism,
             usage: CKA_DERIVE,
             params,
             key: Some(key),
             derived_key_type: makes,
         };
-        let unapproved_input = self.inputs.iter().find(|key| service(key).check().is_err());
-        service(unapproved_input.unwrap_or(&self.base))
+        let unapproved_input = self.inputs.iter().find(|key| to_fips_service(key).check().is_err());
+        to_fips_service(unapproved_input.unwrap_or(&self.base))
     }
 
     /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key
     /// type determines it. `key_count` is the number of keys that the call derives.
-    pub fn key(
+    pub fn prepare_derived_key(
         &self,
         allowed: AllowedSwitches,
         caller_role: CallerRole,
@@ -213,7 +214,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         }
         let draft = ObjectBuilder::new(self.origin(), Some(CKO_SECRET_KEY), None, template, caller_role)?;
         let key_type = draft.attributes().key_type();
-        let length = match length(draft.attributes().number(CKA_VALUE_LEN))? {
+        let length = match validate_requested_length(draft.attributes().number(CKA_VALUE_LEN))? {
             None if matches!(key_type, Some(CKK_AES | CKK_AES_XTS)) => return Err(Error::TemplateIncomplete),
             None if key_type == Some(CKK_CHACHA20) => Some(32),
             length => length,
@@ -223,7 +224,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Checks and completes the template of a derived data object. CKA_PRIVATE defaults to the base key's value.
-    pub fn data(
+    pub fn prepare_derived_data_object(
         &self,
         caller_role: CallerRole,
         mut template: Template,
@@ -239,7 +240,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         let template = inherit_flags(template, &self.base, &[CKA_PRIVATE]);
         Ok((
             ObjectBuilder::new(self.origin(), Some(CKO_DATA), None, template, caller_role)?,
-            length(requested)?,
+            validate_requested_length(requested)?,
         ))
     }
 }
@@ -258,29 +259,32 @@ fn inherit_protection(template: Template, part: &Key) -> Result<Template> {
     if flag(CKA_WRAP_WITH_TRUSTED) {
         imposed.push((CKA_WRAP_WITH_TRUSTED, Value::Bool(true)));
     }
-    merge(template, &imposed)
+    merge_templates(template, &imposed)
 }
 
 /// The maximum length of a derived key, in bytes.
 const MAX_DERIVED_KEY_LENGTH: usize = 1 << 16;
 
-fn length(requested: Option<u64>) -> Result<Option<usize>> {
-    let length = requested.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
-    if length.is_some_and(|length| length == 0 || length > MAX_DERIVED_KEY_LENGTH) {
+fn validate_requested_length(requested: Option<u64>) -> Result<Option<usize>> {
+    let validate_requested_length = requested
+        .map(|validate_requested_length| usize::try_from(validate_requested_length).unwrap_or(usize::MAX));
+    if validate_requested_length.is_some_and(|validate_requested_length| {
+        validate_requested_length == 0 || validate_requested_length > MAX_DERIVED_KEY_LENGTH
+    }) {
         return Err(Error::AttributeValueInvalid);
     }
-    Ok(length)
+    Ok(validate_requested_length)
 }
 
 /// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE
 /// already sets them.
 pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
-    let imposed = imposed_template(base, CKA_DERIVE_TEMPLATE);
+    let imposed = get_template_attribute(base, CKA_DERIVE_TEMPLATE);
     for kind in kinds {
         let mut requested = template.iter().chain(imposed.into_iter().flatten());
         if !requested.any(|(requested, _)| requested == kind) {
             // A non-extractable key is unreadable, whatever CKA_SENSITIVE says.
-            let hidden = *kind == CKA_SENSITIVE && base.object().is_hidden();
+            let hidden = *kind == CKA_SENSITIVE && base.object().is_sensitive_or_unextractable();
             template.push((*kind, Value::Bool(hidden || base.object().flag(*kind))));
         }
     }

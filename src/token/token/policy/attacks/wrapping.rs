@@ -1,8 +1,8 @@
 //! Key-protection rules for wrapping and unwrapping.
 
 use super::{
-    DATA_USAGES, KEY_MANAGEMENT_USAGES, Rule, apply_key_template, exposes_oracle, has_any,
-    has_cipher_mechanisms, has_mixed_usages, imposed_template, is_confined_to_token, is_enforced,
+    DATA_USAGES, KEY_MANAGEMENT_USAGES, Rule, apply_key_template, exposes_oracle, get_template_attribute,
+    has_any_usage, has_cipher_mechanisms, has_mixed_usages, is_confined_to_token, is_enforced,
     merge_required_attributes, protects_other_keys, reject_if_enforced, requests_extractable,
 };
 use cryptoki_sys::*;
@@ -41,12 +41,12 @@ pub fn check_extractable(key: &Key) -> Result<()> {
 /// ordinary key that was unwrapped or derived again as AES-XTS.
 fn max_strength_bits(key: &Key) -> u64 {
     let may_be_one = key.key_type() == Some(CKK_AES_XTS) && !key.flag(CKA_LOCAL);
-    if may_be_one { strength::of_secret(key.size()) } else { strength::bits(key) }
+    if may_be_one { strength::secret_key_strength(key.size()) } else { strength::key_strength(key) }
 }
 
 /// Checks that `key` may be wrapped under `wrapping`. `intermediate_bits` is the strength of the intermediate key, if
 /// there is one. Few rules apply to a non-sensitive key, since anyone who may wrap it may also read it.
-pub fn may_wrap(
+pub fn check_wrap_allowed(
     allowed: AllowedSwitches,
     wrapping: &Key,
     intermediate_bits: Option<u64>,
@@ -56,7 +56,7 @@ pub fn may_wrap(
     if wrapped.flag(CKA_WRAP_WITH_TRUSTED) && !by.flag(CKA_TRUSTED) {
         return Err(Error::KeyNotWrappable);
     }
-    if imposed_template(wrapping, CKA_WRAP_TEMPLATE)
+    if get_template_attribute(wrapping, CKA_WRAP_TEMPLATE)
         .is_some_and(|template| !search::matches(wrapped.object(), template))
     {
         return Err(Error::KeyHandleInvalid);
@@ -66,7 +66,7 @@ pub fn may_wrap(
     }
     check_key_management_only(allowed, wrapping)?;
     let (under, bits) =
-        (strength::bits(wrapping).min(intermediate_bits.unwrap_or(u64::MAX)), max_strength_bits(key));
+        (strength::key_strength(wrapping).min(intermediate_bits.unwrap_or(u64::MAX)), max_strength_bits(key));
     if under < bits {
         let reason = format!(
             "a key with {bits} bits of security cannot be wrapped under a key with only {under} bits"
@@ -133,17 +133,18 @@ fn protect_unwrapped_template(
 /// if this token's keys can be wrapped under the unwrapping key, because they may still exist here with such a usage.
 /// For a trusted key, the officer is responsible.
 fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &Object) -> Result<()> {
-    if new.class() != CKO_SECRET_KEY || !new.is_hidden() || unwrapping.flag(CKA_TRUSTED) {
+    if new.class() != CKO_SECRET_KEY || !new.is_sensitive_or_unextractable() || unwrapping.flag(CKA_TRUSTED) {
         return Ok(());
     }
     let wraps_only_external_keys = !is_confined_to_token(unwrapping);
     let ruled_out = |usage: &AttributeType| {
-        let template = imposed_template(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| wraps_only_external_keys);
+        let template =
+            get_template_attribute(unwrapping, CKA_UNWRAP_TEMPLATE).filter(|_| wraps_only_external_keys);
         template.is_some_and(|template| template.contains(&(*usage, Value::Bool(false))))
     };
     // A key that can also encrypt, decrypt, sign or verify needs no protection here: other rules already stop it from
     // unwrapping, and from deriving values that those operations would reveal.
-    let unwraps = new.flag(CKA_UNWRAP) && has_cipher_mechanisms(new) && !has_any(new, &DATA_USAGES);
+    let unwraps = new.flag(CKA_UNWRAP) && has_cipher_mechanisms(new) && !has_any_usage(new, &DATA_USAGES);
     let restricted =
         matches!(new.get(CKA_ALLOWED_MECHANISMS), Some(Value::Mechanisms(list)) if !list.is_empty());
     let derives = new.flag(CKA_DERIVE) && (restricted || !exposes_oracle(new));
@@ -161,7 +162,7 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
 }
 
 /// Checks and completes the template of a key to unwrap.
-pub fn unwrapped_key_template(
+pub fn prepare_unwrapped_key(
     allowed: AllowedSwitches,
     unwrapping: &Key,
     template: Template,

@@ -20,7 +20,7 @@ const OBJECT_KINDS: &[(&str, u64, Option<u64>)] = &[
     ("data object", CKO_DATA, None),
 ];
 
-fn draft(class: u64, key_type: Option<u64>, template: Template) -> Result<ObjectBuilder> {
+fn new_object_builder(class: u64, key_type: Option<u64>, template: Template) -> Result<ObjectBuilder> {
     ObjectBuilder::new(Origin::Unwrapped, Some(class), key_type, template, CallerRole::User)
 }
 
@@ -30,15 +30,15 @@ fn differing_defaults(
     (class, key_type): (u64, Option<u64>),
     generated: bool,
 ) -> Vec<(AttributeType, bool)> {
-    let own = draft(class, key_type, vec![]).unwrap();
+    let own = new_object_builder(class, key_type, vec![]).unwrap();
     let differs = |(kind, value): &(AttributeType, bool)| own.attributes().flag(*kind) != *value;
-    defaults::for_object(token, class, key_type, generated).filter(differs).collect()
+    defaults::defaults_for_object(token, class, key_type, generated).filter(differs).collect()
 }
 
 /// Builds the table's rows as (object kinds, attributes, the emulated token's value). Attributes and object kinds with
 /// the same value share a row.
-fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
-    let mut rows: Vec<(Vec<String>, String, bool)> = Vec::new();
+fn build_table_rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
+    let mut build_table_rows: Vec<(Vec<String>, String, bool)> = Vec::new();
     for (name, class, key_type) in OBJECT_KINDS {
         let of = |generated| differing_defaults(token, (*class, *key_type), generated);
         let (generated, otherwise) = (of(true), of(false));
@@ -58,24 +58,27 @@ fn rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
                     .map(|(kind, _)| format!("`{}`", attribute_label(*kind)))
                     .collect::<Vec<_>>()
                     .join(", ");
-                match rows.iter_mut().find(|(_, same, emulated)| *same == kinds && *emulated == value) {
+                match build_table_rows
+                    .iter_mut()
+                    .find(|(_, same, emulated)| *same == kinds && *emulated == value)
+                {
                     _ if kinds.is_empty() => {}
                     Some((names, ..)) => names.push(name.clone()),
-                    None => rows.push((vec![name.clone()], kinds, value)),
+                    None => build_table_rows.push((vec![name.clone()], kinds, value)),
                 }
             }
         }
     }
-    rows
+    build_table_rows
 }
 
-fn defaults_table(token: Defaults) -> String {
+fn render_defaults_table(token: Defaults) -> String {
     let head =
         format!("| what is made | attribute | {} | Strongroom |\n|---|---|---|---|\n", token.product_name());
     let row = |(names, kinds, emulated): &(Vec<String>, String, bool)| {
         format!("| {} | {kinds} | {emulated} | {} |\n", names.join(", "), !emulated)
     };
-    head + &rows(token).iter().map(row).collect::<String>()
+    head + &build_table_rows(token).iter().map(row).collect::<String>()
 }
 
 #[test]
@@ -84,7 +87,7 @@ fn documented_default_tables_match_code() {
         (Defaults::CloudHsm, "examples/cloudhsm/README.md"),
         (Defaults::SoftHsm2, "examples/softhsm2/README.md"),
     ] {
-        page::check_sections(name, &[("defaults", defaults_table(token))]);
+        page::check_sections(name, &[("defaults", render_defaults_table(token))]);
     }
 }
 
@@ -103,7 +106,7 @@ fn defaults_do_not_change_whether_template_is_accepted() {
         for (first, second) in flags.iter().flat_map(|first| flags.iter().map(move |second| (first, second)))
         {
             let requested = vec![first.clone(), second.clone()];
-            let without = draft(*class, *key_type, requested.clone());
+            let without = new_object_builder(*class, *key_type, requested.clone());
             for (token, origin) in Defaults::ALL
                 .iter()
                 .flat_map(|token| [Origin::Generated, Origin::Unwrapped].map(|origin| (*token, origin)))
@@ -114,10 +117,10 @@ fn defaults_do_not_change_whether_template_is_accepted() {
                     origin,
                     class_and_type,
                     requested.clone(),
-                    |template| draft(*class, *key_type, template),
+                    |template| new_object_builder(*class, *key_type, template),
                 );
                 assert_eq!(completed[..2], requested[..], "{name}");
-                let with = draft(*class, *key_type, completed);
+                let with = new_object_builder(*class, *key_type, completed);
                 assert_eq!(with.is_ok(), without.is_ok(), "{token:?}: {name} {requested:?}");
                 accepted += usize::from(with.is_ok());
             }
@@ -138,8 +141,8 @@ fn only_rejected_defaults_are_skipped() {
     let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, vec![], hidden);
     assert!(
         !has_attribute(&completed, CKA_SENSITIVE)
-            && has_any(&completed, &[CKA_ENCRYPT])
-            && has_any(&completed, &[CKA_WRAP])
+            && has_any_flag_set(&completed, &[CKA_ENCRYPT])
+            && has_any_flag_set(&completed, &[CKA_WRAP])
     );
     let extractable = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
     let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, extractable, hidden);
@@ -152,6 +155,9 @@ fn only_rejected_defaults_are_skipped() {
 fn defaults_option_appears_in_policy_summary() {
     let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));
     let softhsm2 = SlotConfig { defaults: Some(Defaults::SoftHsm2), ..own.clone() };
-    assert_eq!(Token::new(own).policy(), "max_failures=5 min_pin_length=4");
-    assert_eq!(Token::new(softhsm2).policy(), "max_failures=5 min_pin_length=4 defaults=softhsm2");
+    assert_eq!(Token::new(own).format_policy_settings(), "max_failures=5 min_pin_length=4");
+    assert_eq!(
+        Token::new(softhsm2).format_policy_settings(),
+        "max_failures=5 min_pin_length=4 defaults=softhsm2"
+    );
 }

@@ -5,7 +5,7 @@
 
 mod wrapping;
 
-use super::keys::{Derivation, ShapeTable};
+use super::keys::{AttributeSetTable, Derivation};
 use super::kinds::KeyKind;
 use super::leaks::{MechanismLeak, MechanismLeaks};
 use super::shape_set::ShapeSet;
@@ -19,7 +19,7 @@ use strongroom_model::object::template::{self, CallerRole, Origin};
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueOrigin {
-    /// Generated in the token. The field is the index of the `KeyShape` (the attribute set) that the key was generated
+    /// Generated in the token. The field is the index of the `KeyAttributeSet` (the attribute set) that the key was generated
     /// with.
     Generated(usize),
     /// The attacker chose the key value.
@@ -29,7 +29,7 @@ pub enum ValueOrigin {
     Derived(usize, Derivation),
 }
 
-/// Records how a key was wrapped, as the `KeyShape` indices of the wrapping key and of the wrapped key. It is `None` if
+/// Records how a key was wrapped, as the `KeyAttributeSet` indices of the wrapping key and of the wrapped key. It is `None` if
 /// an external partner did the wrapping.
 pub type WrapShapes = Option<(usize, usize)>;
 
@@ -40,10 +40,10 @@ pub enum HandleOrigin {
     Create,
     /// By modifying or copying an existing handle.
     Change,
-    /// By unwrapping. The fields are the unwrapping key's value index, its `KeyShape` index, and how the key was
+    /// By unwrapping. The fields are the unwrapping key's value index, its `KeyAttributeSet` index, and how the key was
     /// wrapped.
     Unwrap(usize, usize, WrapShapes),
-    /// By derivation. The fields are the base key's value index, its `KeyShape` index, and the kind of derivation.
+    /// By derivation. The fields are the base key's value index, its `KeyAttributeSet` index, and the kind of derivation.
     Derive(usize, usize, Derivation),
 }
 
@@ -53,23 +53,23 @@ pub enum Disclosure {
     Own,
     /// By brute force, because the key is short enough.
     BruteForce,
-    /// By reading CKA_VALUE with C_GetAttributeValue. The field is the `KeyShape` index of the handle used.
+    /// By reading CKA_VALUE with C_GetAttributeValue. The field is the `KeyAttributeSet` index of the handle used.
     Read(usize),
     /// By decrypting the wrapped key. The first field is the index of the wrapping key, which the attacker either knows
     /// or can use for decryption.
     Open(usize, WrapShapes),
     /// By computing a derived key through another usage of its base key, such as signing. The fields are the base key's
-    /// value index and `KeyShape` index.
+    /// value index and `KeyAttributeSet` index.
     Oracle(usize, usize),
     DerivedOffline(usize),
-    /// Through a leak in a mechanism. The numbers are the value index and `KeyShape` index of the key passed to the
+    /// Through a leak in a mechanism. The numbers are the value index and `KeyAttributeSet` index of the key passed to the
     /// mechanism.
     Leak(MechanismLeak, usize, usize),
     /// Through a leak in a wrapping mechanism. The number is the value index of the wrapping key.
     WrapLeak(MechanismLeak, usize, WrapShapes),
 }
 
-pub struct KeyValue {
+pub struct ModelledKeyValue {
     pub kind: KeyKind,
     pub source: ValueOrigin,
     pub disclosure: Option<Disclosure>,
@@ -81,7 +81,7 @@ pub struct KeyValue {
     derived_values: Vec<(Derivation, usize)>,
     wrapping: ShapeSet,
     unwrapping: ShapeSet,
-    /// The `KeyShape` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
+    /// The `KeyAttributeSet` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
     /// such a handle.
     pub decrypting_shape: Option<usize>,
 }
@@ -89,7 +89,7 @@ pub struct KeyValue {
 /// What the attacker can do with a set of handles to one key. This depends only on the handles' attributes, so it is
 /// cached for the many keys that have the same set.
 #[derive(Default)]
-struct Capabilities {
+struct HandleCapabilities {
     reachable_shapes: ShapeSet,
     decrypting_shape: Option<usize>,
     wrapping: ShapeSet,
@@ -111,21 +111,21 @@ pub enum TrustedKeyUsage {
 }
 
 pub struct AttackSearch {
-    pub shapes: ShapeTable,
-    pub secrets: Vec<KeyValue>,
+    pub shapes: AttributeSetTable,
+    pub secrets: Vec<ModelledKeyValue>,
     /// The keys that external partners sent, as pairs of value indices (wrapping key, wrapped key).
     partner_keys: Vec<(usize, usize)>,
     leaks: MechanismLeaks,
     /// The largest key size in bits that the attacker can brute-force.
     brute_force_bits: u64,
-    capability_cache: HashMap<ShapeSet, Rc<Capabilities>>,
-    /// A cache, by the `KeyShape` index of a wrapping key: how many `KeyShape`s have been tested so far, and which of
+    capability_cache: HashMap<ShapeSet, Rc<HandleCapabilities>>,
+    /// A cache, by the `KeyAttributeSet` index of a wrapping key: how many `KeyAttributeSet`s have been tested so far, and which of
     /// them that key can wrap.
     wrappable_by: HashMap<usize, (usize, ShapeSet)>,
 }
 
 impl AttackSearch {
-    pub fn new(shapes: ShapeTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
+    pub fn new(shapes: AttributeSetTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
         let mut search = AttackSearch {
             leaks: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
             shapes,
@@ -154,7 +154,7 @@ impl AttackSearch {
     }
 
     fn add_value(&mut self, kind: KeyKind, source: ValueOrigin) -> usize {
-        self.secrets.push(KeyValue {
+        self.secrets.push(ModelledKeyValue {
             kind,
             source,
             disclosure: None,
@@ -202,9 +202,9 @@ impl AttackSearch {
                 }
             }
             if let ValueOrigin::Generated(shape) = self.secrets[value].source
-                && strength::bits(&self.shapes.all[shape].key) <= self.brute_force_bits
+                && strength::key_strength(&self.shapes.all[shape].key) <= self.brute_force_bits
             {
-                self.learn(value, Disclosure::BruteForce);
+                self.mark_disclosed(value, Disclosure::BruteForce);
             }
         }
     }
@@ -215,8 +215,9 @@ impl AttackSearch {
         for parent in 0..self.secrets.len() {
             let ValueOrigin::Generated(shape) = self.secrets[parent].source else { continue };
             let shape = &self.shapes.all[shape];
-            let only_unwraps =
-                shape.unwraps && !shape.can_decrypt_wrapped() && shape.key.object().is_hidden();
+            let only_unwraps = shape.unwraps
+                && !shape.can_decrypt_wrapped()
+                && shape.key.object().is_sensitive_or_unextractable();
             let ours =
                 only_unwraps && self.secrets[parent].disclosure.is_none() && !shape.has_flag(CKA_TRUSTED);
             if !ours || shape.kind == KeyKind::Ec {
@@ -231,19 +232,21 @@ impl AttackSearch {
 
     /// Adds the values derivable from each value in one call, or by HKDF-Extract followed by HKDF-Expand.
     fn add_derived_values(&mut self) {
-        let is_own = |one: &KeyValue| one.kind == KeyKind::Aes256 && one.source == ValueOrigin::Own;
+        let is_own = |one: &ModelledKeyValue| one.kind == KeyKind::Aes256 && one.source == ValueOrigin::Own;
         let own = self.secrets.iter().position(is_own).expect("a key of the attacker's own");
         for base in 0..self.secrets.len() {
             match self.secrets[base].kind {
                 KeyKind::Aes256 | KeyKind::Generic => {
-                    self.derived(base, Derivation::Expand);
-                    self.derived(base, Derivation::Cipher);
-                    let extracted = self.derived(base, Derivation::Extract);
-                    self.derived(extracted, Derivation::Expand);
+                    self.add_derived_value(base, Derivation::Expand);
+                    self.add_derived_value(base, Derivation::Cipher);
+                    let extracted = self.add_derived_value(base, Derivation::Extract);
+                    self.add_derived_value(extracted, Derivation::Expand);
                 }
                 KeyKind::LongGeneric => {
-                    let (digest, expanded) =
-                        (self.derived(base, Derivation::Digest), self.derived(base, Derivation::Expand));
+                    let (digest, expanded) = (
+                        self.add_derived_value(base, Derivation::Digest),
+                        self.add_derived_value(base, Derivation::Expand),
+                    );
                     self.secrets[digest].derived_values.push((Derivation::Expand, expanded));
                 }
                 KeyKind::Ec => self.secrets[base].derived_values.push((Derivation::Agree, own)),
@@ -252,7 +255,7 @@ impl AttackSearch {
         }
     }
 
-    fn derived(&mut self, base: usize, derivation: Derivation) -> usize {
+    fn add_derived_value(&mut self, base: usize, derivation: Derivation) -> usize {
         let value = self.add_value(KeyKind::Generic, ValueOrigin::Derived(base, derivation));
         self.secrets[base].derived_values.push((derivation, value));
         value
@@ -271,7 +274,7 @@ impl AttackSearch {
         true
     }
 
-    fn learn(&mut self, value: usize, how: Disclosure) -> bool {
+    fn mark_disclosed(&mut self, value: usize, how: Disclosure) -> bool {
         let new = self.secrets[value].disclosure.is_none();
         if new {
             self.secrets[value].disclosure = Some(how);
@@ -288,22 +291,22 @@ impl AttackSearch {
         for (value, fresh) in fresh.iter().enumerate() {
             if !fresh.is_empty() {
                 let uses = self.capabilities_of(fresh);
-                new |= self.use_handles(value, &uses);
+                new |= self.apply_handle_capabilities(value, &uses);
             }
             if known[value] {
                 for (_, derived) in self.secrets[value].derived_values.clone() {
-                    new |= self.learn(derived, Disclosure::DerivedOffline(value));
+                    new |= self.mark_disclosed(derived, Disclosure::DerivedOffline(value));
                 }
             }
         }
         new | self.wrap_and_unwrap(&wrapped, &known)
     }
 
-    fn capabilities_of(&mut self, fresh: &ShapeSet) -> Rc<Capabilities> {
+    fn capabilities_of(&mut self, fresh: &ShapeSet) -> Rc<HandleCapabilities> {
         if let Some(found) = self.capability_cache.get(fresh) {
             return Rc::clone(found);
         }
-        let mut uses = Capabilities::default();
+        let mut uses = HandleCapabilities::default();
         for shape in fresh.iter() {
             uses.reachable_shapes.union_with(&self.shapes.shapes_after_change(shape));
             self.add_shape_capabilities(shape, &mut uses);
@@ -313,7 +316,7 @@ impl AttackSearch {
         uses
     }
 
-    fn add_shape_capabilities(&mut self, shape: usize, uses: &mut Capabilities) {
+    fn add_shape_capabilities(&mut self, shape: usize, uses: &mut HandleCapabilities) {
         let seen = &self.shapes.all[shape];
         let is_public = seen.key.class() == CKO_PUBLIC_KEY;
         let first = |which: &mut Option<usize>, is: bool| {
@@ -322,10 +325,10 @@ impl AttackSearch {
             }
         };
         first(&mut uses.decrypting_shape, seen.can_decrypt_wrapped());
-        first(&mut uses.readable_shape, !is_public && !seen.key.object().is_hidden());
+        first(&mut uses.readable_shape, !is_public && !seen.key.object().is_sensitive_or_unextractable());
         first(
             &mut uses.signing_shape,
-            [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.may(CKM_SHA256_HMAC, *usage)),
+            [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.allows_usage(CKM_SHA256_HMAC, *usage)),
         );
         let enciphers =
             seen.kind == KeyKind::Aes256 && (seen.can_decrypt_wrapped() || seen.wraps || seen.unwraps);
@@ -342,15 +345,15 @@ impl AttackSearch {
         }
     }
 
-    fn add_shape_derivations(&mut self, shape: usize, uses: &mut Capabilities) {
+    fn add_shape_derivations(&mut self, shape: usize, uses: &mut HandleCapabilities) {
         let (kind, leaks) = (self.shapes.all[shape].kind, self.leaks);
-        let revealed_by = self.shapes.piecewise_leak(shape).or(leaks.exposes_ivs);
+        let revealed_by = self.shapes.find_piecewise_leak(shape).or(leaks.exposes_ivs);
         for (derivation, leak) in [(Derivation::Copy, leaks.copies), (Derivation::Expand, revealed_by)] {
             let is_new = kind != KeyKind::Ec && uses.leaks.iter().all(|(known, ..)| *known != derivation);
             uses.leaks.extend(leak.filter(|_| is_new).map(|leak| (derivation, leak, shape)));
         }
         for derivation in Derivation::of(kind) {
-            let more = self.shapes.derives(shape, *derivation);
+            let more = self.shapes.shapes_after_derive(shape, *derivation);
             match uses.derives.iter_mut().find(|(known, _)| known == derivation) {
                 Some((_, all)) => all.union_with(&more),
                 None => uses.derives.push((*derivation, more)),
@@ -359,7 +362,7 @@ impl AttackSearch {
     }
 
     /// Adds everything that a value's handles allow, except wrapping and unwrapping.
-    fn use_handles(&mut self, value: usize, uses: &Capabilities) -> bool {
+    fn apply_handle_capabilities(&mut self, value: usize, uses: &HandleCapabilities) -> bool {
         let mut new = self.add_handles(value, &uses.reachable_shapes, HandleOrigin::Change);
         let secret = &mut self.secrets[value];
         secret.decrypting_shape = secret.decrypting_shape.or(uses.decrypting_shape);
@@ -368,7 +371,7 @@ impl AttackSearch {
         let derivations: Vec<_> =
             secret.derived_values.iter().copied().chain([(Derivation::Copy, value)]).collect();
         if let Some(shape) = uses.readable_shape {
-            new |= self.learn(value, Disclosure::Read(shape));
+            new |= self.mark_disclosed(value, Disclosure::Read(shape));
         }
         for (derivation, derived) in derivations {
             let revealed_by = match derivation {
@@ -377,15 +380,15 @@ impl AttackSearch {
                 _ => None,
             };
             if let Some(shape) = revealed_by {
-                new |= self.learn(derived, Disclosure::Oracle(value, shape));
+                new |= self.mark_disclosed(derived, Disclosure::Oracle(value, shape));
             }
             for (_, leak, shape) in uses.leaks.iter().filter(|(of, ..)| *of == derivation) {
-                new |= self.learn(derived, Disclosure::Leak(*leak, value, *shape));
+                new |= self.mark_disclosed(derived, Disclosure::Leak(*leak, value, *shape));
             }
             let all = uses.derives.iter().find(|(by, _)| *by == derivation);
             if all.is_some_and(|(_, all)| !all.is_subset(&self.secrets[derived].handles)) {
                 for shape in uses.deriving.iter() {
-                    let more = self.shapes.derives(shape, derivation);
+                    let more = self.shapes.shapes_after_derive(shape, derivation);
                     new |= self.add_handles(derived, &more, HandleOrigin::Derive(value, shape, derivation));
                 }
             }
@@ -414,7 +417,8 @@ impl AttackSearch {
         match secret.source {
             ValueOrigin::Generated(shape) => {
                 let key = &self.shapes.all[shape].key;
-                key.object().is_hidden() && strength::bits(key) > self.brute_force_bits
+                key.object().is_sensitive_or_unextractable()
+                    && strength::key_strength(key) > self.brute_force_bits
             }
             ValueOrigin::Sent => !secret.handles.is_empty(),
             _ => false,

@@ -3,7 +3,7 @@
 //!
 //! Part of a test (`#[cfg(test)]`). To add a kind of derivation, add a variant to [`Derivation`], and its [`calls`].
 
-use super::kinds::{self, KeyKind, KeyKind::*, SearchGrid};
+use super::kinds::{self, KeyKind, KeyKind::*, SearchGranularity};
 use super::leaks::MechanismLeak;
 use super::memo::{self, RuleMemo};
 use super::shape_set::ShapeSet;
@@ -20,7 +20,7 @@ use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params};
 use strongroom_model::object::template::{self, CallerRole, ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 
-/// The boolean attributes that distinguish one `KeyShape` from another, with their names in an attack trace.
+/// The boolean attributes that distinguish one `KeyAttributeSet` from another, with their names in an attack trace.
 const SHAPE_FLAGS: [(u64, &str); 14] = [
     (CKA_SENSITIVE, "SENSITIVE"),
     (CKA_EXTRACTABLE, "EXTRACTABLE"),
@@ -45,7 +45,7 @@ const CONSTRAINT_ATTRIBUTES: [(u64, &str); 3] = [
     (CKA_ALLOWED_MECHANISMS, " for HKDF alone"),
 ];
 
-pub struct KeyShape {
+pub struct KeyAttributeSet {
     pub kind: KeyKind,
     pub key: Arc<Key>,
     /// Whether some mechanism can wrap with this key. `unwraps` is the same for unwrapping.
@@ -53,14 +53,14 @@ pub struct KeyShape {
     pub unwraps: bool,
 }
 
-impl KeyShape {
+impl KeyAttributeSet {
     pub fn has_flag(&self, flag: u64) -> bool {
         self.key.object().flag(flag)
     }
 
     /// Returns whether the key may be used for `usage` with `mechanism`.
-    pub fn may(&self, mechanism: u64, usage: u64) -> bool {
-        attacks::may_use(&self.key, mechanism_row(mechanism), usage).is_ok()
+    pub fn allows_usage(&self, mechanism: u64, usage: u64) -> bool {
+        attacks::check_key_permits_use(&self.key, find_mechanism(mechanism), usage).is_ok()
     }
 
     /// Returns whether this handle can decrypt what was wrapped under its key: directly, or through GMAC, raw
@@ -90,7 +90,7 @@ impl KeyShape {
     }
 }
 
-pub fn mechanism_row(mechanism: u64) -> &'static Mechanism {
+pub fn find_mechanism(mechanism: u64) -> &'static Mechanism {
     mechanism::find(mechanism).unwrap()
 }
 
@@ -149,7 +149,7 @@ impl DerivationCall {
 }
 
 /// Returns the calls that perform this kind of derivation. The coarse grid uses only the first.
-fn calls(derivation: Derivation) -> Vec<DerivationCall> {
+fn derivation_calls(derivation: Derivation) -> Vec<DerivationCall> {
     let call = |mechanism, params, description| DerivationCall { mechanism, params, description };
     let hkdf = |extract, expand, salt| {
         let (hash, info) = (Hash::Sha256, vec![]);
@@ -211,7 +211,7 @@ fn calls(derivation: Derivation) -> Vec<DerivationCall> {
 }
 
 /// A question to the key-protection rules: which attribute sets can a call produce from a given key, with any template?
-/// Keys are identified by their `KeyShape` index.
+/// Keys are identified by their `KeyAttributeSet` index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ShapeQuery {
     /// The results of C_SetAttributeValue and C_CopyObject.
@@ -224,17 +224,17 @@ enum ShapeQuery {
     Derive(usize, Derivation, usize),
 }
 
-/// What makes a `KeyShape` unique: the key kind, the boolean attributes, and the sizes of the constraint attributes.
+/// What makes a `KeyAttributeSet` unique: the key kind, the boolean attributes, and the sizes of the constraint attributes.
 type ShapeIdentity = (KeyKind, u32, [usize; 3]);
 
-/// Every `KeyShape` (a key's attributes without its value) seen so far, with memoised results of the rules.
-pub struct ShapeTable {
+/// Every `KeyAttributeSet` (a key's attributes without its value) seen so far, with memoised results of the rules.
+pub struct AttributeSetTable {
     pub allowed: AllowedSwitches,
     /// The token's mechanisms.
     pub rows: Vec<&'static Mechanism>,
-    grid: SearchGrid,
+    grid: SearchGranularity,
     material: HashMap<KeyKind, KeyMaterial>,
-    pub all: Vec<KeyShape>,
+    pub all: Vec<KeyAttributeSet>,
     indices: HashMap<ShapeIdentity, usize>,
     /// The templates to try for each kind of key. Each begins with CKA_CLASS and CKA_KEY_TYPE.
     templates: HashMap<KeyKind, Rc<Vec<Template>>>,
@@ -246,22 +246,27 @@ pub struct ShapeTable {
 /// All kinds, including those of public keys.
 const ALL_KEY_KINDS: [KeyKind; 9] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, RsaPublic, Ec, EcPublic];
 
-impl ShapeTable {
-    pub fn new(allowed: AllowedSwitches, grid: SearchGrid) -> ShapeTable {
+impl AttributeSetTable {
+    pub fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
         let whole = |kind: KeyKind, template: Template| {
             let (class, key_type) = kind.class_and_type();
             [vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))], template]
                 .concat()
         };
-        let templates = |kind| kinds::templates(kind, grid).into_iter().map(|one| whole(kind, one)).collect();
+        let templates =
+            |kind| kinds::enumerate_templates(kind, grid).into_iter().map(|one| whole(kind, one)).collect();
         let calls = |derivation| {
-            calls(derivation).into_iter().take(if grid == SearchGrid::Fine { usize::MAX } else { 1 })
+            derivation_calls(derivation).into_iter().take(if grid == SearchGranularity::Fine {
+                usize::MAX
+            } else {
+                1
+            })
         };
-        ShapeTable {
+        AttributeSetTable {
             allowed,
             rows: mechanism::all().collect(),
             grid,
-            material: ALL_KEY_KINDS.map(|kind| (kind, kinds::material(kind))).into(),
+            material: ALL_KEY_KINDS.map(|kind| (kind, kinds::dummy_key_material(kind))).into(),
             all: vec![],
             indices: HashMap::new(),
             templates: ALL_KEY_KINDS.map(|kind| (kind, Rc::new(templates(kind)))).into(),
@@ -286,10 +291,11 @@ impl ShapeTable {
             let key = Key::new(object);
             let does = |usage, flag| {
                 let mut rows = rows.iter().filter(|row| row.flags() & flag != 0);
-                key.object().flag(usage) && rows.any(|row| attacks::may_use(&key, row, usage).is_ok())
+                key.object().flag(usage)
+                    && rows.any(|row| attacks::check_key_permits_use(&key, row, usage).is_ok())
             };
             let (wraps, unwraps) = (does(CKA_WRAP, CKF_WRAP), does(CKA_UNWRAP, CKF_UNWRAP));
-            all.push(KeyShape { kind, key: Arc::new(key), wraps, unwraps });
+            all.push(KeyAttributeSet { kind, key: Arc::new(key), wraps, unwraps });
             all.len() - 1
         })
     }
@@ -303,7 +309,7 @@ impl ShapeTable {
         Some(self.intern(kind, object))
     }
 
-    /// Returns the index of the `KeyShape` that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a
+    /// Returns the index of the `KeyAttributeSet` that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a
     /// template, if the rules accept the template.
     pub fn create_shape(&mut self, kind: KeyKind, origin: Origin, mut template: Template) -> Option<usize> {
         let (class, key_type) = kind.class_and_type();
@@ -324,14 +330,15 @@ impl ShapeTable {
     }
 
     /// Returns an attacker-chosen base key for derivations.
-    fn own(&mut self) -> Arc<Key> {
+    fn create_attacker_key(&mut self) -> Arc<Key> {
         let open = [(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true), (CKA_DERIVE, true)];
         let open = open.map(|(kind, flag)| (kind, Value::Bool(flag))).into();
-        let own = self.create_shape(Generic, Origin::Created, open).expect("a key of the attacker's own");
-        Arc::clone(&self.all[own].key)
+        let create_attacker_key =
+            self.create_shape(Generic, Origin::Created, open).expect("a key of the attacker's own");
+        Arc::clone(&self.all[create_attacker_key].key)
     }
 
-    fn query_result(&mut self, query: ShapeQuery) -> Rc<ShapeSet> {
+    fn run_cached_query(&mut self, query: ShapeQuery) -> Rc<ShapeSet> {
         if let Some(known) = self.memo.get(query) {
             return known;
         }
@@ -347,37 +354,46 @@ impl ShapeTable {
     /// Returns the attribute sets that a key can have after one C_SetAttributeValue or C_CopyObject call, or after it
     /// is retired by a rotation.
     pub fn shapes_after_change(&mut self, shape_index: usize) -> Rc<ShapeSet> {
-        self.query_result(ShapeQuery::Change(shape_index))
+        self.run_cached_query(ShapeQuery::Change(shape_index))
     }
 
-    /// Returns whether a single C_SetAttributeValue or C_CopyObject call is known to turn the `KeyShape` at index
+    /// Returns whether a single C_SetAttributeValue or C_CopyObject call is known to turn the `KeyAttributeSet` at index
     /// `from` into the one at `to`.
-    pub fn is_copy(&self, from: usize, to: usize) -> bool {
+    pub fn is_reachable_by_change(&self, from: usize, to: usize) -> bool {
         self.memo.get(ShapeQuery::Change(from)).is_some_and(|copies| copies.contains(to))
     }
 
-    /// Returns the attribute sets that a key of this kind can get when it is unwrapped under a key with the `KeyShape`
+    /// Returns the attribute sets that a key of this kind can get when it is unwrapped under a key with the `KeyAttributeSet`
     /// index `by`.
-    pub fn unwraps(&mut self, by: usize, kind: KeyKind) -> Rc<ShapeSet> {
-        self.query_result(ShapeQuery::Unwrap(by, kind.compatible_kinds()[0]))
+    pub fn shapes_after_unwrap(&mut self, by: usize, kind: KeyKind) -> Rc<ShapeSet> {
+        self.run_cached_query(ShapeQuery::Unwrap(by, kind.compatible_kinds()[0]))
     }
 
-    /// Returns the attribute sets that a key can get when it is derived from a key with the `KeyShape` index `base`.
-    pub fn derives(&mut self, base: usize, derivation: Derivation) -> ShapeSet {
+    /// Returns the attribute sets that a key can get when it is derived from a key with the `KeyAttributeSet` index `base`.
+    pub fn shapes_after_derive(&mut self, base: usize, derivation: Derivation) -> ShapeSet {
         let mut all = ShapeSet::default();
         for call in 0..self.calls[&derivation].len() {
-            all.union_with(&self.query_result(ShapeQuery::Derive(base, derivation, call)));
+            all.union_with(&self.run_cached_query(ShapeQuery::Derive(base, derivation, call)));
         }
         all
     }
 
-    /// Returns the call that is known to derive a key with the `KeyShape` index `to` from one with the index `from`.
-    pub fn call(&self, from: usize, derivation: Derivation, to: usize) -> Option<&DerivationCall> {
-        let derives = |call: usize| {
-            let answer = self.memo.get(ShapeQuery::Derive(from, derivation, call));
+    /// Returns the call that is known to derive a key with the `KeyAttributeSet` index `to` from one with the index `from`.
+    pub fn find_derivation_call(
+        &self,
+        from: usize,
+        derivation: Derivation,
+        to: usize,
+    ) -> Option<&DerivationCall> {
+        let derives = |find_derivation_call: usize| {
+            let answer = self.memo.get(ShapeQuery::Derive(from, derivation, find_derivation_call));
             answer.is_some_and(|shapes| shapes.contains(to))
         };
-        self.calls[&derivation].iter().enumerate().find(|(call, _)| derives(*call)).map(|(_, call)| call)
+        self.calls[&derivation]
+            .iter()
+            .enumerate()
+            .find(|(find_derivation_call, _)| derives(*find_derivation_call))
+            .map(|(_, find_derivation_call)| find_derivation_call)
     }
 
     fn evaluate_change(&mut self, shape_index: usize) -> ShapeSet {
@@ -399,7 +415,7 @@ impl ShapeTable {
             }
         }
         let after = version::retire(&before);
-        if self.grid == SearchGrid::Fine
+        if self.grid == SearchGranularity::Fine
             && attacks::check_attribute_change(self.allowed, &before, &after).is_ok()
         {
             all.insert(self.intern(kind, after));
@@ -407,13 +423,13 @@ impl ShapeTable {
         all
     }
 
-    /// Returns whether one key can wrap another. `by` and `shape_index` are the `KeyShape` indices of the wrapping key
+    /// Returns whether one key can wrap another. `by` and `shape_index` are the `KeyAttributeSet` indices of the wrapping key
     /// and the wrapped key.
-    pub fn wraps(&self, by: usize, shape_index: usize) -> bool {
+    pub fn can_wrap(&self, by: usize, shape_index: usize) -> bool {
         let (by, key) = (&self.all[by], &self.all[shape_index]);
         by.wraps
             && attacks::check_extractable(&key.key).is_ok()
-            && attacks::may_wrap(self.allowed, &by.key, None, &key.key).is_ok()
+            && attacks::check_wrap_allowed(self.allowed, &by.key, None, &key.key).is_ok()
     }
 
     fn evaluate_unwrap(&mut self, by: usize, kind: KeyKind) -> ShapeSet {
@@ -421,7 +437,7 @@ impl ShapeTable {
         for kind in kind.compatible_kinds() {
             for template in Rc::clone(&self.templates[kind]).iter() {
                 let draft =
-                    attacks::unwrapped_key_template(self.allowed, &by, template.clone(), CallerRole::User);
+                    attacks::prepare_unwrapped_key(self.allowed, &by, template.clone(), CallerRole::User);
                 if let Some(shape_index) = draft.ok().and_then(|draft| self.complete_and_intern(*kind, draft))
                 {
                     all.insert(shape_index);
@@ -434,12 +450,15 @@ impl ShapeTable {
     fn evaluate_derive(&mut self, base: usize, derivation: Derivation, call: usize) -> ShapeSet {
         let (mut all, calls) = (ShapeSet::default(), Rc::clone(&self.calls[&derivation]));
         let call = &calls[call];
-        let own = call.has_key_in_parameter().then(|| self.own());
-        let Some(sources) = self.sources(base, call.mechanism, &call.params, own) else { return all };
+        let own = call.has_key_in_parameter().then(|| self.create_attacker_key());
+        let Some(sources) = self.build_derivation_sources(base, call.mechanism, &call.params, own) else {
+            return all;
+        };
         for kind in Aes256.compatible_kinds() {
             for template in Rc::clone(&self.templates[kind]).iter() {
                 let template = [&template[..], &[(CKA_VALUE_LEN, Value::Ulong(32))]].concat();
-                let draft = sources.key(self.allowed, CallerRole::User, &call.params, template, 1);
+                let draft =
+                    sources.prepare_derived_key(self.allowed, CallerRole::User, &call.params, template, 1);
                 if let Some(shape_index) =
                     draft.ok().and_then(|(draft, _)| self.complete_and_intern(*kind, draft))
                 {
@@ -450,15 +469,15 @@ impl ShapeTable {
         all
     }
 
-    fn sources(
+    fn build_derivation_sources(
         &self,
         base: usize,
         mechanism: u64,
         params: &Params,
         own: Option<Arc<Key>>,
     ) -> Option<DerivationSources<Arc<Key>>> {
-        let (key, mechanism) = (&self.all[base].key, mechanism_row(mechanism));
-        attacks::may_use(key, mechanism, CKA_DERIVE).ok()?;
+        let (key, mechanism) = (&self.all[base].key, find_mechanism(mechanism));
+        attacks::check_key_permits_use(key, mechanism, CKA_DERIVE).ok()?;
         mechanism.check_enabled(self.allowed, CKF_DERIVE).ok()?;
         let by_hmac = matches!(params, Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }));
         if by_hmac && own.is_none() && key.key_type() == Some(CKK_AES) {
@@ -470,7 +489,7 @@ impl ShapeTable {
 
     /// Returns a leak by which an attacker can learn, piece by piece, a value derived from the key `base`. The attacker
     /// may derive a data object, a key short enough to guess, or two derivation keys whose lengths differ by one byte.
-    pub fn piecewise_leak(&mut self, base: usize) -> Option<MechanismLeak> {
+    pub fn find_piecewise_leak(&mut self, base: usize) -> Option<MechanismLeak> {
         if let Some(known) = self.piecewise_leaks.get(base) {
             return known;
         }
@@ -481,16 +500,16 @@ impl ShapeTable {
 
     fn evaluate_piecewise_leak(&self, base: usize) -> Option<MechanismLeak> {
         let params = &self.calls[&Derivation::Expand][0].params;
-        if self.sources(base, CKM_HKDF_DATA, params, None).is_some() {
+        if self.build_derivation_sources(base, CKM_HKDF_DATA, params, None).is_some() {
             return Some(MechanismLeak {
                 mechanism: "CKM_HKDF_DATA",
                 exploit: "derive it as a data object, and read that",
             });
         }
-        let sources = self.sources(base, CKM_HKDF_DERIVE, params, None)?;
+        let sources = self.build_derivation_sources(base, CKM_HKDF_DERIVE, params, None)?;
         let takes = |length: u64, derives: bool| {
             let template = vec![(CKA_VALUE_LEN, Value::Ulong(length)), (CKA_DERIVE, Value::Bool(derives))];
-            sources.key(self.allowed, CallerRole::User, params, template, 1).is_ok()
+            sources.prepare_derived_key(self.allowed, CallerRole::User, params, template, 1).is_ok()
         };
         let exploit = match () {
             () if takes(1, false) => {

@@ -2,7 +2,7 @@
 //! that creates or changes a key is tried with all of these templates.
 //!
 //! Part of a test (`#[cfg(test)]`). To add a kind, add a variant to [`KeyKind`], and an arm to each of its methods and
-//! to [`material`].
+//! to [`dummy_key_material`].
 
 use cryptoki_sys::*;
 use strongroom_model::mechanism::KeyMaterial;
@@ -27,7 +27,7 @@ use KeyKind::*;
 
 /// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchGrid {
+pub enum SearchGranularity {
     /// Tries related usage flags only together, as whole groups.
     Coarse,
     /// Tries each usage flag alone, each pair of flags, one flag from each group, and whole groups. Also covers retired
@@ -91,7 +91,7 @@ impl KeyKind {
     }
 
     /// Returns the combinations of usage flags that the search tries for this kind of key.
-    fn usage_combinations(self, grid: SearchGrid) -> Vec<Vec<(u64, bool)>> {
+    fn usage_combinations(self, grid: SearchGranularity) -> Vec<Vec<(u64, bool)>> {
         let groups = self.usage_groups();
         let all = groups.concat();
         let has = |chosen: u32, usage: &u64| {
@@ -100,7 +100,7 @@ impl KeyKind {
         let is_tried = |chosen: &u32| {
             let of = |group: &&[u64]| group.iter().filter(|usage| has(*chosen, usage)).count();
             let whole = groups.iter().all(|group| of(group) == 0 || of(group) == group.len());
-            let single = grid == SearchGrid::Fine && matches!(self, Aes256 | Generic);
+            let single = grid == SearchGranularity::Fine && matches!(self, Aes256 | Generic);
             whole || single && (chosen.count_ones() <= 2 || groups.iter().all(|group| of(group) <= 1))
         };
         let choice = |chosen| all.iter().map(|usage| (*usage, has(chosen, usage))).collect();
@@ -119,21 +119,21 @@ const PROTECTION_COMBINATIONS: [[bool; 3]; 6] = [
     [false, true, true],
 ];
 
-fn protection_templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
+fn protection_templates(kind: KeyKind, grid: SearchGranularity) -> Vec<Template> {
     let to_template = |values: &[bool; 3]| {
         let kinds = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_WRAP_WITH_TRUSTED];
         kinds.into_iter().zip(values.map(Value::Bool)).collect()
     };
     match grid {
         _ if kind.is_public() => vec![vec![]],
-        SearchGrid::Coarse => PROTECTION_COMBINATIONS[..4].iter().map(to_template).collect(),
-        SearchGrid::Fine => PROTECTION_COMBINATIONS.iter().map(to_template).chain([vec![]]).collect(),
+        SearchGranularity::Coarse => PROTECTION_COMBINATIONS[..4].iter().map(to_template).collect(),
+        SearchGranularity::Fine => PROTECTION_COMBINATIONS.iter().map(to_template).chain([vec![]]).collect(),
     }
 }
 
 /// Returns the extra constraints to try: an unwrap template that makes keys derive-only and non-extractable, or
 /// readable; a derive template that makes keys readable; and a mechanism list with only HKDF.
-fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGrid) -> Vec<Template> {
+fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGranularity) -> Vec<Template> {
     let mut constraints = vec![vec![]];
     let flags = |flags: &[(u64, bool)]| {
         Value::Template(flags.iter().map(|(kind, flag)| (*kind, Value::Bool(*flag))).collect())
@@ -143,11 +143,11 @@ fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGrid) -> Vec<Te
         let ruled_out =
             [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_EXTRACTABLE];
         constraints.push(vec![(CKA_UNWRAP_TEMPLATE, flags(&ruled_out.map(|usage| (usage, false))))]);
-        if grid == SearchGrid::Fine {
+        if grid == SearchGranularity::Fine {
             constraints.push(vec![(CKA_UNWRAP_TEMPLATE, open())]);
         }
     }
-    if kind == Aes256 && uses == [CKA_DERIVE] && grid == SearchGrid::Fine {
+    if kind == Aes256 && uses == [CKA_DERIVE] && grid == SearchGranularity::Fine {
         constraints.push(vec![(CKA_DERIVE_TEMPLATE, open())]);
     }
     if uses == [CKA_SIGN, CKA_VERIFY, CKA_DERIVE] {
@@ -157,7 +157,7 @@ fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGrid) -> Vec<Te
 }
 
 /// All templates that a caller can use for a key of this kind.
-pub fn templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
+pub fn enumerate_templates(kind: KeyKind, grid: SearchGranularity) -> Vec<Template> {
     let mut all = Vec::new();
     for protection in protection_templates(kind, grid) {
         for choice in kind.usage_combinations(grid) {
@@ -175,7 +175,7 @@ pub fn templates(kind: KeyKind, grid: SearchGrid) -> Vec<Template> {
 }
 
 /// Returns dummy key material (the value or key components) for a key of this kind.
-pub fn material(kind: KeyKind) -> KeyMaterial {
+pub fn dummy_key_material(kind: KeyKind) -> KeyMaterial {
     let secret = |length: usize| {
         vec![(CKA_VALUE, Value::Secret(vec![7; length].into())), (CKA_VALUE_LEN, Value::Ulong(length as u64))]
     };

@@ -10,7 +10,7 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_model::config::AllowedSwitches;
 use strongroom_model::mechanism::params::{BytesOrKey, Ike, Kdf, KdfField, Prf};
-use strongroom_model::mechanism::sample_params::params_for;
+use strongroom_model::mechanism::sample_params::sample_params_for;
 use strongroom_model::mechanism::{self, Key, Mechanism, ParamShape, Params};
 use strongroom_model::object::{Object, Value};
 
@@ -38,7 +38,7 @@ pub struct MechanismLeaks {
 const PLAINTEXT: [u8; 32] = [7; 32];
 const OTHER_PLAINTEXT: [u8; 32] = [0x2b; 32];
 
-fn key(key_type: u64, value: &[u8]) -> Arc<Key> {
+fn create_secret_key(key_type: u64, value: &[u8]) -> Arc<Key> {
     let attributes = [(CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, key_type)];
     let mut attributes: Vec<_> = attributes.map(|(kind, number)| (kind, Value::Ulong(number))).into();
     attributes.push((CKA_VALUE, Value::Secret(value.to_vec().into())));
@@ -47,17 +47,17 @@ fn key(key_type: u64, value: &[u8]) -> Arc<Key> {
 
 fn unwraps_tampered_key(row: &Mechanism, under: &Arc<Key>) -> Option<bool> {
     let (wrap, unwrap) = (row.wrap?, row.unwrap?);
-    let wrapped = wrap(under, params_for(row, PLAINTEXT.len()), &PLAINTEXT).ok()?.to_vec();
+    let wrapped = wrap(under, sample_params_for(row, PLAINTEXT.len()), &PLAINTEXT).ok()?.to_vec();
     let changed = |position: usize| {
         let mut changed = wrapped.clone();
         changed[position] ^= 1;
-        unwrap(under, params_for(row, PLAINTEXT.len()), &changed).is_ok()
+        unwrap(under, sample_params_for(row, PLAINTEXT.len()), &changed).is_ok()
     };
     Some(changed(0) || changed(wrapped.len() - 1))
 }
 
 fn reuses_keystream(row: &Mechanism, under: &Arc<Key>) -> Option<bool> {
-    let wrapped = |plain: &[u8]| row.wrap?(under, params_for(row, plain.len()), plain).ok();
+    let wrapped = |plain: &[u8]| row.wrap?(under, sample_params_for(row, plain.len()), plain).ok();
     let (one, other) = (wrapped(&PLAINTEXT)?, wrapped(&OTHER_PLAINTEXT)?);
     Some(
         one.iter()
@@ -69,7 +69,7 @@ fn reuses_keystream(row: &Mechanism, under: &Arc<Key>) -> Option<bool> {
 
 /// Tries a derivation with various parameters. For each accepted call, reports whether the output contains bits of the
 /// base key verbatim, which shows when flipping one input bit changes only a few output bits.
-fn derivation_probes(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Params, Option<usize>, bool)> {
+fn probe_derivation(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Params, Option<usize>, bool)> {
     let derive = row.derive;
     let mut flipped = PLAINTEXT;
     flipped[3] ^= 1;
@@ -81,14 +81,14 @@ fn derivation_probes(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Pa
         additional_keys: vec![],
         lengths: vec![],
     });
-    let mut texts = vec![params_for(row, 0), Params::Other(BytesOrKey::Bytes(vec![5; 32])), counted];
+    let mut texts = vec![sample_params_for(row, 0), Params::Other(BytesOrKey::Bytes(vec![5; 32])), counted];
     if let Params::Ike(ike) = &texts[0] {
         texts.push(Params::Ike(Ike { data: vec![], ..ike.clone() }));
     }
     let lengths = [Some(16), Some(4), None];
     let calls = texts.into_iter().flat_map(move |text| lengths.map(|length| (text.clone(), length)));
     calls.filter_map(move |(text, length)| {
-        let made = |value: &[u8]| derive?(&key(key_type, value), text.clone(), length).ok();
+        let made = |value: &[u8]| derive?(&create_secret_key(key_type, value), text.clone(), length).ok();
         let (one, other) = (made(&PLAINTEXT)?, made(&flipped)?);
         let differ: u32 = one.iter().zip(&other[..]).map(|(one, other)| (one ^ other).count_ones()).sum();
         Some((text, length, (1..=4).contains(&differ)))
@@ -97,8 +97,8 @@ fn derivation_probes(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Pa
 
 /// Returns whether a derivation copies bits of its base key when called with the first accepted test parameters. The
 /// key-protection rules handle copying with other parameters.
-fn copies(row: &Mechanism) -> Option<bool> {
-    derivation_probes(row, CKK_GENERIC_SECRET).next().map(|(.., copies)| copies)
+fn copies_base_key_bits(row: &Mechanism) -> Option<bool> {
+    probe_derivation(row, CKK_GENERIC_SECRET).next().map(|(.., copies_base_key_bits)| copies_base_key_bits)
 }
 
 /// Returns the first mechanism for which `is_leaky` is true. Panics if a mechanism cannot be called, since it would go
@@ -125,7 +125,7 @@ impl MechanismLeaks {
                 .filter(|row| row.check_enabled(allowed, flag).is_ok())
                 .collect()
         };
-        let under = key(CKK_AES, &[9; 32]);
+        let under = create_secret_key(CKK_AES, &[9; 32]);
         let short = Params::Gcm { iv: [3; 12][..].into(), aad: vec![], tag_bits: 32 };
         let guessed = attacks::check_wrap_params(allowed, &short).is_ok();
         let guessed = guessed.then_some(MechanismLeak {
@@ -150,12 +150,12 @@ impl MechanismLeaks {
             malleable_rsa_wrap: find_leak(
                 &on(CKF_UNWRAP, CKK_RSA),
                 "unwrap changed copies of it, and see which give another key",
-                |row| Some(row.unwrap_silently.is_some()),
+                |row| Some(row.unwrap_implicit_reject.is_some()),
             ),
             copies: find_leak(
                 &derive,
                 "derive keys that are pieces of it, and compare CKA_CHECK_VALUE",
-                copies,
+                copies_base_key_bits,
             ),
             exposes_ivs: exposes_ivs.map(|row| MechanismLeak {
                 mechanism: row.name,
@@ -170,7 +170,7 @@ impl MechanismLeaks {
 fn derivation_that_copies_base_key_counts_as_copy() {
     let mut copied = 0;
     for row in mechanism::all().filter(|row| row.derive.is_some() && row.keys.contains(&CKK_GENERIC_SECRET)) {
-        for (params, length, _) in derivation_probes(row, CKK_GENERIC_SECRET).filter(|(.., copies)| *copies) {
+        for (params, length, _) in probe_derivation(row, CKK_GENERIC_SECRET).filter(|(.., copies)| *copies) {
             let length = length.map(|length| length as u64);
             assert!(attacks::reveals_sources(row, &params, length), "{} by {params:?}: {length:?}", row.name);
             copied += 1;

@@ -1,4 +1,4 @@
-//! A bit set of `KeyShape` indices. The attack search uses it to record the attribute sets with which the attacker
+//! A bit set of `KeyAttributeSet` indices. The attack search uses it to record the attribute sets with which the attacker
 //! holds handles to a key.
 //!
 //! Part of a test (`#[cfg(test)]`).

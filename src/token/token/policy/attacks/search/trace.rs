@@ -9,13 +9,13 @@ use std::collections::HashSet;
 pub struct AttackTrace<'a> {
     search: &'a AttackSearch,
     lines: Vec<String>,
-    /// The handles obtained so far in the trace, as pairs of value index and `KeyShape` index.
+    /// The handles obtained so far in the trace, as pairs of value index and `KeyAttributeSet` index.
     obtained: HashSet<(usize, usize)>,
     wrapped: HashSet<(usize, usize)>,
 }
 
 /// Returns the shortest attack that the search found on any of these values.
-pub fn shortest_attack(search: &AttackSearch, compromised: &[usize]) -> Option<String> {
+pub fn render_shortest_attack(search: &AttackSearch, compromised: &[usize]) -> Option<String> {
     let render = |value: &usize| {
         let mut attack_trace =
             AttackTrace { search, lines: vec![], obtained: HashSet::new(), wrapped: HashSet::new() };
@@ -49,14 +49,14 @@ fn renumber_keys(attack_trace: &str) -> String {
 }
 
 impl AttackTrace<'_> {
-    fn name(&self, value: usize) -> String {
+    fn key_display_name(&self, value: usize) -> String {
         match self.search.secrets[value].source {
             ValueOrigin::Own => "a key of your own".into(),
             _ => format!("K{value}"),
         }
     }
 
-    fn describe(&self, shape: usize) -> String {
+    fn describe_attributes(&self, shape: usize) -> String {
         self.search.shapes.all[shape].describe()
     }
 
@@ -65,7 +65,9 @@ impl AttackTrace<'_> {
         match self.search.secrets[value].source {
             ValueOrigin::Generated(shape) => self.add_handle_steps(value, shape),
             _ => {
-                let hidden = |shape: &usize| self.search.shapes.all[*shape].key.object().is_hidden();
+                let hidden = |shape: &usize| {
+                    self.search.shapes.all[*shape].key.object().is_sensitive_or_unextractable()
+                };
                 let shape = self.search.secrets[value].handles.iter().find(hidden);
                 if let Some(shape) = shape {
                     self.add_handle_steps(value, shape);
@@ -78,7 +80,7 @@ impl AttackTrace<'_> {
         if !self.obtained.insert((value, shape)) {
             return;
         }
-        let (name, describe) = (self.name(value), self.describe(shape));
+        let (name, describe) = (self.key_display_name(value), self.describe_attributes(shape));
         let got = &self.search.secrets[value].origins;
         let at = got.iter().position(|(shapes, _)| shapes.contains(shape)).expect("a handle came somehow");
         let line = match got[at].1 {
@@ -89,21 +91,26 @@ impl AttackTrace<'_> {
             HandleOrigin::Create => format!("C_CreateObject: {name}, {describe}"),
             HandleOrigin::Change => {
                 let before = got[..at].iter().flat_map(|(shapes, _)| shapes.iter());
-                let from = before.into_iter().find(|from| self.search.shapes.is_copy(*from, shape));
+                let from =
+                    before.into_iter().find(|from| self.search.shapes.is_reachable_by_change(*from, shape));
                 self.add_handle_steps(value, from.expect("it was another handle"));
                 format!("C_CopyObject: {name} once more, {describe}")
             }
             HandleOrigin::Unwrap(wrapping_value, by, how) => {
                 self.add_wrap_steps(wrapping_value, value, how);
                 self.add_handle_steps(wrapping_value, by);
-                format!("C_UnwrapKey under {}: {name}, {describe}", self.name(wrapping_value))
+                format!("C_UnwrapKey under {}: {name}, {describe}", self.key_display_name(wrapping_value))
             }
             HandleOrigin::Derive(base, from, derivation) => {
                 self.add_handle_steps(base, from);
-                let call = self.search.shapes.call(from, derivation, shape).expect("a call that derives it");
+                let call = self
+                    .search
+                    .shapes
+                    .find_derivation_call(from, derivation, shape)
+                    .expect("a call that derives it");
                 format!(
                     "C_DeriveKey {}: {name}, {describe}",
-                    call.description.replace("{}", &self.name(base))
+                    call.description.replace("{}", &self.key_display_name(base))
                 )
             }
         };
@@ -118,20 +125,28 @@ impl AttackTrace<'_> {
             Some((by, shape)) => {
                 self.add_handle_steps(wrapping_value, by);
                 self.add_handle_steps(value, shape);
-                format!("C_WrapKey: {} under {}", self.name(value), self.name(wrapping_value))
+                format!(
+                    "C_WrapKey: {} under {}",
+                    self.key_display_name(value),
+                    self.key_display_name(wrapping_value)
+                )
             }
             None => {
                 if let ValueOrigin::Generated(shape) = self.search.secrets[wrapping_value].source {
                     self.add_handle_steps(wrapping_value, shape);
                 }
-                format!("A partner sends {} under {}", self.name(value), self.name(wrapping_value))
+                format!(
+                    "A partner sends {} under {}",
+                    self.key_display_name(value),
+                    self.key_display_name(wrapping_value)
+                )
             }
         };
         self.lines.push(line);
     }
 
     fn add_disclosure_steps(&mut self, value: usize) {
-        let name = self.name(value);
+        let name = self.key_display_name(value);
         let line = match self.search.secrets[value].disclosure {
             None | Some(Disclosure::Own) => return,
             Some(Disclosure::BruteForce) => format!("Try all values of {name}"),
@@ -141,7 +156,7 @@ impl AttackTrace<'_> {
             }
             Some(Disclosure::Open(wrapping_value, how)) => {
                 self.add_wrap_steps(wrapping_value, value, how);
-                let with = self.name(wrapping_value);
+                let with = self.key_display_name(wrapping_value);
                 match self.search.secrets[wrapping_value].decrypting_shape {
                     Some(shape) => {
                         self.add_handle_steps(wrapping_value, shape);
@@ -155,7 +170,7 @@ impl AttackTrace<'_> {
             }
             Some(Disclosure::Oracle(base, shape)) => {
                 self.add_handle_steps(base, shape);
-                format!("Work {name} out by the other uses of {}", self.name(base))
+                format!("Work {name} out by the other uses of {}", self.key_display_name(base))
             }
             Some(Disclosure::DerivedOffline(base)) => {
                 self.add_disclosure_steps(base);

@@ -22,11 +22,11 @@ struct WrappingBehavior {
 }
 
 impl AttackSearch {
-    /// Returns the attribute sets of all keys that can be wrapped by a key with the `KeyShape` index `by`.
+    /// Returns the attribute sets of all keys that can be wrapped by a key with the `KeyAttributeSet` index `by`.
     fn shapes_wrappable_by(&mut self, by: usize) -> &ShapeSet {
         let (from, mut all) = self.wrappable_by.remove(&by).unwrap_or_default();
         for shape in from..self.shapes.all.len() {
-            if self.shapes.wraps(by, shape) {
+            if self.shapes.can_wrap(by, shape) {
                 all.insert(shape);
             }
         }
@@ -44,7 +44,9 @@ impl AttackSearch {
         };
         wrapping.iter().for_each(|by| above.wrappable_shapes.union_with(self.shapes_wrappable_by(by)));
         for (unwrapped_shapes, kind) in above.unwrapped_shapes.iter_mut().zip(KeyKind::SECRET) {
-            unwrapping.iter().for_each(|by| unwrapped_shapes.union_with(&self.shapes.unwraps(by, kind)));
+            unwrapping
+                .iter()
+                .for_each(|by| unwrapped_shapes.union_with(&self.shapes.shapes_after_unwrap(by, kind)));
         }
         above
     }
@@ -118,15 +120,15 @@ impl AttackSearch {
         let is_rsa = secret.kind == KeyKind::Rsa;
         let (unwrapping, kind) = (secret.unwrapping.clone(), self.secrets[value].kind);
         if known[wrapping_value] || secret.decrypting_shape.is_some() {
-            new |= self.learn(value, Disclosure::Open(wrapping_value, how));
+            new |= self.mark_disclosed(value, Disclosure::Open(wrapping_value, how));
         }
         let nonces = self.leaks.nonce_reuse.filter(|_| how.is_some() && !is_rsa);
         let changed = if is_rsa { self.leaks.malleable_rsa_wrap } else { self.leaks.malleable_wrap };
         if let Some(fault) = nonces.or(changed.filter(|_| !unwrapping.is_empty())) {
-            new |= self.learn(value, Disclosure::WrapLeak(fault, wrapping_value, how));
+            new |= self.mark_disclosed(value, Disclosure::WrapLeak(fault, wrapping_value, how));
         }
         for by in unwrapping.iter() {
-            let unwrapped_shapes = self.shapes.unwraps(by, kind);
+            let unwrapped_shapes = self.shapes.shapes_after_unwrap(by, kind);
             new |= self.add_handles(value, &unwrapped_shapes, HandleOrigin::Unwrap(wrapping_value, by, how));
         }
         new

@@ -17,13 +17,13 @@ use strongroom_token::store::real_path;
 use strongroom_token::{Access, Login, Token};
 
 #[derive(Default)]
-pub(super) struct Near {
+pub(super) struct LocalState {
     library: Option<&'static Library>,
     /// This terminal's login, cached after the first lookup.
-    terminal: Option<Option<Rc<TerminalLogin>>>,
+    terminal_login: Option<Option<Rc<TerminalLogin>>>,
 }
 
-impl Near {
+impl LocalState {
     pub(super) fn close(&mut self) {
         if self.library.take().is_some() {
             let _ = Library::finalize();
@@ -58,16 +58,17 @@ impl Context {
 
     /// Returns the login that `strongroom login` stored for this terminal. Interactive mode does not use it.
     pub fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
-        if self.near.terminal.is_none() {
+        if self.local_state.terminal_login.is_none() {
             let token = self.token_name().ok().filter(|_| !self.interactive);
-            self.near.terminal = Some(token.and_then(|token| terminal::cached_login(&token)).map(Rc::new));
+            self.local_state.terminal_login =
+                Some(token.and_then(|token| terminal::fetch_cached_login(&token)).map(Rc::new));
         }
-        self.near.terminal.clone().flatten()
+        self.local_state.terminal_login.clone().flatten()
     }
 
     /// Disables the terminal login, so that the user comes only from options, the environment or a prompt.
     pub fn ignore_terminal(&mut self) {
-        self.near.terminal = Some(None);
+        self.local_state.terminal_login = Some(None);
     }
 
     /// Returns the slot's configuration. Fails for a remote slot, which is only accessible through a [`Session`].
@@ -91,13 +92,13 @@ impl Context {
     /// Returns the initialised library. The slots' `defaults` settings are meant for applications and are ignored here,
     /// so that a command creates the same objects in every slot.
     pub fn library(&mut self) -> Result<&'static Library, Failure> {
-        if self.near.library.is_none() {
+        if self.local_state.library.is_none() {
             let mut config = self.config()?.clone();
             config.slots.iter_mut().for_each(|slot| slot.defaults = None);
-            Library::initialize_with(config)?;
-            self.near.library = Some(Library::current()?);
+            Library::initialize_with_config(config)?;
+            self.local_state.library = Some(Library::current()?);
         }
-        self.near.library.ok_or_else(|| Error::GeneralError.into())
+        self.local_state.library.ok_or_else(|| Error::GeneralError.into())
     }
 
     /// Returns the slot's token, which may not be initialised yet.
@@ -107,7 +108,7 @@ impl Context {
     }
 
     /// Returns the slot's token, or fails if its file does not exist. The token may be damaged.
-    pub fn present_token(&mut self) -> Result<&'static Token, Failure> {
+    pub fn require_existing_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.token()?;
         if token.file_exists() {
             return Ok(token);
@@ -135,33 +136,33 @@ impl Context {
     }
 
     /// Returns the slot's token, or fails unless it is initialised and usable.
-    pub fn ready_token(&mut self) -> Result<&'static Token, Failure> {
-        let token = self.present_token()?;
-        token.check_ready().map_err(|error| unusable(token, error))?;
+    pub fn require_ready_token(&mut self) -> Result<&'static Token, Failure> {
+        let token = self.require_existing_token()?;
+        token.check_ready().map_err(|error| build_unusable_token_error(token, error))?;
         Ok(token)
     }
 
     /// Logs in to an in-process token.
     fn log_in_locally(&mut self, needed: Option<Role>, new_password: bool) -> Result<LocalLogin, Failure> {
         let id = self.slot()?.id;
-        let LoggedIn { session, password, .. } = self.log_in_with(needed, new_password)?;
+        let LoggedIn { session, password, .. } = self.log_in_and_check_options(needed, new_password)?;
         let login = self.library()?.current_login(id)?.ok_or(Error::UserNotLoggedIn)?;
         Ok(LocalLogin { login, session: session.handle()?, password })
     }
 
     /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
     /// command gives to another user, not the officer's own.
-    pub fn officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
+    pub fn log_in_officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
         self.log_in_locally(Some(Role::Officer), new_password)
     }
 
     /// Logs in a crypto user.
-    pub fn crypto_user(&mut self) -> Result<LocalLogin, Failure> {
+    pub fn log_in_crypto_user(&mut self) -> Result<LocalLogin, Failure> {
         self.log_in_locally(Some(Role::User), false)
     }
 
     /// Logs in the user whom the options name, of either role.
-    pub fn any_user(&mut self) -> Result<LocalLogin, Failure> {
+    pub fn log_in_any_user(&mut self) -> Result<LocalLogin, Failure> {
         self.log_in_locally(None, false)
     }
 
@@ -171,8 +172,8 @@ impl Context {
     }
 
     /// Creates a session on the slot's local token. Fails if the token cannot be used.
-    pub(super) fn near_session(&mut self) -> Result<Session, Failure> {
-        self.ready_token()?;
+    pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
+        self.require_ready_token()?;
         Ok(Session::new(strongroom_token::admin::LocalSession::new(
             self.library()?,
             self.slot_id(),
@@ -182,7 +183,7 @@ impl Context {
 }
 
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
-pub fn unusable(token: &Token, error: Error) -> Failure {
+pub fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
     if let Some((found, next)) = permission_denied::diagnose(token.path()) {
         return Failure::new(format!("{found}.")).next(next);
     }

@@ -13,11 +13,11 @@
 //! (`backup/restore.rs`). Cluster members must all reach the same decision with nobody logged in (`receive.rs` in the
 //! replication crate).
 
-use crate::store::merge::{MergeOutcome, resolve};
+use crate::store::merge::{MergeOutcome, resolve_conflict};
 use crate::store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 use crate::token::Login;
-use crate::token::cluster::reconciliation::inherit;
-use crate::token::objects::restrictions::{AllRestrictions, restored_term};
+use crate::token::cluster::reconciliation::merge_discarded_version;
+use crate::token::objects::restrictions::{AllRestrictions, restored_marker_term};
 use crate::token::objects::trusted;
 use crate::token::records::object::is_version_of;
 use crate::token::records::resets::ShareholderStatus;
@@ -60,7 +60,7 @@ pub enum ImportRejection {
 /// the same id.
 pub fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option<ImportOutcome> {
     let is_gone = |row: &RecordRow| row.record.header.kind == RecordKind::Gone;
-    match resolve(local, incoming) {
+    match resolve_conflict(local, incoming) {
         MergeOutcome::TakeRemote => None,
         MergeOutcome::KeepLocal if local.is_some_and(is_gone) && !is_gone(incoming) => {
             Some(ImportOutcome::Destroyed)
@@ -181,10 +181,10 @@ impl<'a> RecordImporter<'a> {
         let grantees: Vec<Id> = keys.iter().map(|(grantee, _)| *grantee).collect();
         store_record(change, &RecordRow { keys, ..row.clone() }, by_name)?;
         for grantee in grantees.into_iter().filter(|_| is_restored) {
-            change.add_terms(id, grantee, &[restored_term()])?;
+            change.add_terms(id, grantee, &[restored_marker_term()])?;
         }
         if self.distrusted.contains(&id) {
-            trusted::distrust(change, id, owner)?;
+            trusted::withdraw_trust(change, id, owner)?;
         }
         Ok(ImportOutcome::Imported)
     }
@@ -204,7 +204,7 @@ impl<'a> RecordImporter<'a> {
             return Ok(ImportOutcome::Rejected(ImportRejection::NameTaken));
         }
         store_record(change, row, by_name)?;
-        local.filter(|_| !by_name).map_or(Ok(()), |local| inherit(change, local))?;
+        local.filter(|_| !by_name).map_or(Ok(()), |local| merge_discarded_version(change, local))?;
         let mut user = change.user(id)?.ok_or(Error::GeneralError)?;
         let can_decrypt = |reset: &&ResetKey| match user.role {
             Role::User => UserKeys::unwrap_for_reset(&reset.secret, &user.escrowed_keys, user.public).is_ok(),
@@ -213,7 +213,7 @@ impl<'a> RecordImporter<'a> {
             _ => !self.from_backup && reset.key_id == user.reset_key_id,
         };
         let former_reset_key = self.reset_keys.iter().find(can_decrypt).map(|reset| &reset.secret);
-        let mut is_changed = user.link_by_reset_key(&self.reset_keys)?;
+        let mut is_changed = user.link_keys_using_reset_key(&self.reset_keys)?;
         is_changed |= rekey_imported_user(change, self.login, self.policy, former_reset_key, &mut user)?;
         is_changed |= user.request.take().is_some();
         if is_restored {
@@ -271,7 +271,7 @@ impl<'a> RecordImporter<'a> {
                 if !now.earlier_keys.can_decrypt(&now.public, &at_source.public) =>
             {
                 now.earlier_keys.merge(&now.public, &at_source.earlier_keys, at_source.keys_to_preserve());
-                now.link_by_reset_key(&self.reset_keys)?;
+                now.link_keys_using_reset_key(&self.reset_keys)?;
                 let is_unlinked =
                     now.earlier_keys.unlinked.iter().any(|keys| keys.public == at_source.public);
                 let can_decrypt = match now.earlier_keys.can_decrypt(&now.public, &at_source.public) {

@@ -13,7 +13,7 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_model::Id;
 
 /// How many wrong passwords are remembered for each user.
-const MAX_WRONG_PASSWORDS: usize = 8;
+const MAX_CACHED_WRONG_PASSWORDS: usize = 8;
 
 /// Caches correct passwords: each user's KEK, with the credential version that it belongs to. The KEK is encrypted
 /// under a key derived from the password and a random per-process key.
@@ -39,7 +39,7 @@ pub struct PasswordCache {
 /// no longer count.
 type UnwrittenFailuresKey = (Id, u32, Option<FailureSource>);
 
-fn unwritten_key(counter: &FailureCounter) -> UnwrittenFailuresKey {
+fn unwritten_failures_key(counter: &FailureCounter) -> UnwrittenFailuresKey {
     (counter.user.header.id, counter.user.header.strictness(), counter.source())
 }
 
@@ -49,7 +49,7 @@ impl PasswordCache {
         *self = PasswordCache { logins: std::mem::take(&mut self.logins), ..PasswordCache::default() };
     }
 
-    fn key(process_key: &Secret, user: Id, password: &[u8]) -> Secret {
+    fn derive_cache_key(process_key: &Secret, user: Id, password: &[u8]) -> Secret {
         Secret::from(&Hmac::sha256(process_key, &[&user.0, password])[..])
     }
 
@@ -59,48 +59,57 @@ impl PasswordCache {
         if *credential != user.credential_version {
             return None;
         }
-        let key = Self::key(self.process_key.as_ref()?, user.header.id, password);
+        let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
         user_keys::unwrap(&key, b"verifier", sealed).ok()
     }
 
     /// Returns the cached KEK of a wrong password, for the user's current salt and KDF cost.
-    pub(in crate::token) fn cached_wrong_kek(&self, user: &User, password: &[u8]) -> Option<Secret> {
-        let key = Self::key(self.process_key.as_ref()?, user.header.id, password);
+    pub(in crate::token) fn cached_kek_for_wrong_password(
+        &self,
+        user: &User,
+        password: &[u8],
+    ) -> Option<Secret> {
+        let key = Self::derive_cache_key(self.process_key.as_ref()?, user.header.id, password);
         let mut current =
             self.wrong_passwords.get(&user.header.id)?.iter().filter(|one| one.0 == user.kdf_params);
         current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
     }
 
     /// Caches a correct password. Returns whether it is the first for this credential version.
-    pub(in crate::token) fn remember(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<bool> {
-        let sealed = self.seal(user, password, kek)?;
+    pub(in crate::token) fn cache_correct_password(
+        &mut self,
+        user: &User,
+        password: &[u8],
+        kek: &Secret,
+    ) -> Result<bool> {
+        let sealed = self.encrypt_kek(user, password, kek)?;
         let before = self.correct_passwords.insert(user.header.id, (user.credential_version, sealed));
         Ok(before.is_none_or(|(credential, _)| credential != user.credential_version))
     }
 
-    pub(in crate::token) fn remember_wrong(
+    pub(in crate::token) fn cache_wrong_password(
         &mut self,
         user: &User,
         password: &[u8],
         kek: &Secret,
     ) -> Result<()> {
-        let sealed = self.seal(user, password, kek)?;
+        let sealed = self.encrypt_kek(user, password, kek)?;
         let wrong = self.wrong_passwords.entry(user.header.id).or_default();
         wrong.push_front((user.kdf_params, sealed));
-        wrong.truncate(MAX_WRONG_PASSWORDS);
+        wrong.truncate(MAX_CACHED_WRONG_PASSWORDS);
         Ok(())
     }
 
-    fn seal(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<Vec<u8>> {
+    fn encrypt_kek(&mut self, user: &User, password: &[u8], kek: &Secret) -> Result<Vec<u8>> {
         let process_key = match &mut self.process_key {
             Some(process_key) => process_key,
             none => none.insert(Secret::random(32)?),
         };
-        user_keys::wrap(&Self::key(process_key, user.header.id, password), b"verifier", kek)
+        user_keys::wrap(&Self::derive_cache_key(process_key, user.header.id, password), b"verifier", kek)
     }
 
     /// Decrypts the user's keys with the KEK of the correct password.
-    pub(in crate::token) fn open(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
+    pub(in crate::token) fn decrypt_user_keys(&self, user: &User, kek: &Secret) -> Result<UserKeys> {
         match self.verified_keys.get(&user.header.id) {
             Some((wrapped, public)) if *wrapped == user.wrapped_keys && *public == user.public => {
                 UserKeys::unwrap_with_public_key(kek, wrapped, *public)
@@ -127,17 +136,17 @@ impl PasswordCache {
     }
 
     /// Removes and returns the failed attempts that have not been counted in the file yet.
-    pub(super) fn take_unwritten(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
-        self.unwritten.remove(&unwritten_key(counter)).unwrap_or_default()
+    pub(super) fn take_unwritten_failures(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
+        self.unwritten.remove(&unwritten_failures_key(counter)).unwrap_or_default()
     }
 
-    pub(super) fn add_unwritten(
+    pub(super) fn add_unwritten_failures(
         &mut self,
         counter: &FailureCounter,
         tags: impl IntoIterator<Item = FailureTag>,
     ) {
-        for tag in tags.into_iter().filter(|tag| !counter.has_counted(*tag)) {
-            let unwritten = self.unwritten.entry(unwritten_key(counter)).or_default();
+        for tag in tags.into_iter().filter(|tag| !counter.is_already_counted(*tag)) {
+            let unwritten = self.unwritten.entry(unwritten_failures_key(counter)).or_default();
             if !unwritten.contains(&tag) {
                 unwritten.push(tag);
             }
