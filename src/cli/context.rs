@@ -168,6 +168,7 @@ impl Context {
     }
 
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
+    #[cfg(unix)]
     pub fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
         let id = self.slot_id();
         match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {

@@ -1,22 +1,20 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
-pub mod checksum;
 mod files;
-mod pasted;
 
 use crate::context::{Context, Options, build_connection_error};
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice, quoted};
-use crate::system::default_config_path;
+use crate::system::{END_OF_INPUT, default_config_path};
 use crate::{Run, hosts};
-use checksum::ChecksumVerdict;
 use files::{EnrolmentPlan, map_write_error, write_key};
-use pasted::EnrolmentLine;
 use serde_json::json;
-use std::io::Write;
+use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::path::parent_directory;
 use strongroom_client::admin::ConnectError;
+use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
+use strongroom_client::transport::enrolment::pasted::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
 use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
@@ -100,14 +98,14 @@ impl Enroll {
         if !self.trust.is_empty() {
             return pin_host_keys(
                 context,
-                pasted::parse_host_keys(&pasted::read_pasted_text(&self.trust)?)?,
+                pasted::parse_host_keys(&read_pasted_text(&self.trust)?)?,
                 self.force,
             );
         }
         if self.update {
             return update_pinned_hosts(context);
         }
-        let mut line = pasted::parse_enrolment_line(&pasted::read_pasted_text(&self.line)?)?;
+        let mut line = pasted::parse_enrolment_line(&read_pasted_text(&self.line)?)?;
         let unconfirmed = match self.hosts.is_empty() {
             true => count_unconfirmed_hosts(&line)?,
             false => {
@@ -304,4 +302,30 @@ fn replace_pinned_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, us
     identity.hosts = hosts;
     write_key(path, &identity)?;
     Ok((identity.hosts.len(), added, removed))
+}
+
+const MAX_INPUT_BYTES: usize = 1 << 20;
+
+/// Returns the text of these arguments, or of standard input for `-`.
+fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
+    if arguments != ["-"] {
+        return Ok(arguments.join(" "));
+    }
+    if std::io::stdin().is_terminal() {
+        print_stderr(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
+    }
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
+    let problem = match read {
+        Err(error) => format!("cannot be read: {error}"),
+        Ok(0) => "is empty".into(),
+        Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
+        // The line is ASCII, so the encoding of the text around it does not matter.
+        Ok(_) => {
+            return Ok(strongroom_base::text::text(&bytes)
+                .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
+        }
+    };
+    Err(Failure::usage(format!("Standard input {problem}."))
+        .next("pass the line on standard input, or as an argument."))
 }

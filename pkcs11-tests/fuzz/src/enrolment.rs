@@ -2,25 +2,9 @@
 //!
 //! Whatever is found must be found again, unchanged, after it was printed with its checksum.
 
-// The command is not a library, so its two files are compiled here, with the few items that they import.
-#[path = "../../../src/cli/enroll/checksum.rs"]
-mod checksum;
-#[allow(dead_code)]
-#[path = "../../../src/cli/enroll/pasted.rs"]
-mod pasted;
-
-pub(crate) mod output {
-    pub use strongroom_base::problem::Problem as Failure;
-
-    pub fn print_stderr(_: impl std::fmt::Display) {}
-}
-
-pub(crate) mod system {
-    pub const END_OF_INPUT: &str = "";
-}
-
-use checksum::ChecksumVerdict;
 use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::enrolment::checksum::{self, ChecksumVerdict};
+use strongroom_client::transport::enrolment::pasted;
 use strongroom_model::config::Address;
 
 pub fn run(input: &[u8]) {

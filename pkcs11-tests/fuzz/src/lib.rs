@@ -20,7 +20,6 @@ pub mod responses;
 mod service;
 pub mod xks;
 
-use enrolment::{output, system};
 use std::fs;
 use std::path::PathBuf;
 

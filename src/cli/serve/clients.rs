@@ -1,7 +1,7 @@
 //! `strongroom serve enroll`, `clients` and `revoke_client`: the machines that may use the token over the network.
 
 use crate::context::Context;
-use crate::enroll::{check_host_list, checksum, parse_host_address};
+use crate::enroll::{check_host_list, parse_host_address};
 use crate::members::name_or_hostname;
 use crate::output::{CommandResult, Failure, Output, format_timestamp, queue_notice};
 use serde::Serialize;
@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::enrolment::checksum;
 use strongroom_crypto::random;
 use strongroom_model::config::Address;
 use strongroom_token::{Client, Token};

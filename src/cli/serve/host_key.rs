@@ -1,10 +1,10 @@
 //! `strongroom serve host-key`: shows or renews the host key that clients pin.
 
 use crate::context::Context;
-use crate::enroll::checksum::format_trust_line;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_client::transport::enrolment::checksum::format_trust_line;
 
 #[derive(clap::Args)]
 pub struct HostKey {

@@ -4,6 +4,9 @@
 //! The invitation contains a one-time code and the public key of the host that issued it. Only that host accepts the
 //! code, so it cannot be redeemed at two hosts.
 
+pub mod checksum;
+pub mod pasted;
+
 use crate::admin::{ConnectError, Connection};
 use crate::transport::dial::Dialer;
 use crate::transport::identity::{self, ClientIdentity};

@@ -12,12 +12,10 @@
 //! Older hosts generate a fully random code, which matches neither checksum. If one part of a new line is damaged, the
 //! other checksum still matches, so a damaged line can be distinguished from an old one.
 
-#[cfg(unix)]
+use crate::transport::enrolment::Invitation;
+use crate::transport::tls::PublicKey;
 use base64::Engine;
-#[cfg(unix)]
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use strongroom_client::transport::enrolment::Invitation;
-use strongroom_client::transport::tls::PublicKey;
 use strongroom_crypto::Hash;
 use strongroom_model::config::Address;
 
@@ -54,7 +52,6 @@ fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; CHE
 }
 
 /// Overwrites a part of a random code with the checksums.
-#[cfg(unix)]
 pub fn embed_checksums(invitation: &mut Invitation) {
     invitation.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let checksum = secret_checksum(invitation);
@@ -97,7 +94,6 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
 
 /// Formats host keys as a `--trust` line, `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that it survives if the
 /// line is truncated.
-#[cfg(unix)]
 pub fn format_trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))

@@ -5,14 +5,12 @@
 //! Consecutive words are then joined to reconstruct the line.
 
 use super::checksum::{self, ChecksumVerdict};
-use crate::output::{Failure, print_stderr};
-use crate::system::END_OF_INPUT;
+use crate::transport::enrolment::Invitation;
+use crate::transport::tls::PublicKey;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
-use strongroom_client::transport::enrolment::Invitation;
-use strongroom_client::transport::tls::PublicKey;
+use strongroom_base::problem::Problem;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The length in base64 characters of an invitation code followed by its host's key. `KEY_BASE64_LENGTH` is the length of
@@ -20,36 +18,11 @@ use strongroom_model::config::{Address, MAX_HOSTS};
 pub const SECRET_BASE64_LENGTH: usize = 64;
 const KEY_BASE64_LENGTH: usize = 43;
 
-const MAX_INPUT_BYTES: usize = 1 << 20;
 /// The maximum length of an address list. A DNS name has up to 253 characters.
 const MAX_ADDRESS_LIST_BYTES: usize = MAX_HOSTS * 260;
 /// The maximum number of words that are joined into an address list. It limits the search time in text with many short
 /// words.
 const MAX_WORDS_IN_ADDRESS_LIST: usize = 512;
-
-/// The text of these arguments, or of standard input for `-`.
-pub fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
-    if arguments != ["-"] {
-        return Ok(arguments.join(" "));
-    }
-    if std::io::stdin().is_terminal() {
-        print_stderr(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
-    }
-    let mut bytes = Vec::new();
-    let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
-    let problem = match read {
-        Err(error) => format!("cannot be read: {error}"),
-        Ok(0) => "is empty".into(),
-        Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
-        // The line is ASCII, so the encoding of the text around it does not matter.
-        Ok(_) => {
-            return Ok(strongroom_base::text::text(&bytes)
-                .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
-        }
-    };
-    Err(Failure::usage(format!("Standard input {problem}."))
-        .next("pass the line on standard input, or as an argument."))
-}
 
 fn is_base64(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '_'
@@ -174,7 +147,7 @@ fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<Enrolment
     })
 }
 
-pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
+pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
     let words = JoinedWords::from_text(text);
     let tails = words
         .joined
@@ -184,17 +157,17 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
         tails.filter_map(|(start, tail)| choose_candidate(words.parse_candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if parse_host_keys(text).is_ok() {
-            return Err(Failure::usage("This line is from `strongroom serve host-key`.")
+            return Err(Problem::usage("This line is from `strongroom serve host-key`.")
                 .next("pass this line to --trust."));
         }
-        return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
+        return Err(Problem::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy the whole line again."));
     };
     // For compatibility with earlier releases, accept an enrolment line that is the last word of the text, even if
     // other enrolment lines precede it.
     let is_last_word = words.joined.ends_with(&last.invitation.to_string());
     if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
-        return Err(Failure::usage("This text has several enrolment lines.")
+        return Err(Problem::usage("This text has several enrolment lines.")
             .next("pass only the enrolment line for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
@@ -203,19 +176,19 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
     Ok(last)
 }
 
-fn build_checksum_error(command: &str) -> Failure {
-    Failure::usage(format!(
+fn build_checksum_error(command: &str) -> Problem {
+    Problem::usage(format!(
         "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
     .next("copy the whole line again. Nothing was sent or changed.")
 }
 
 /// The keys in `keys:CHECKSUM:KEY,KEY`, or in the older `keys:KEY,KEY`.
-pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
+pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
     let words = JoinedWords::from_text(text);
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
     let mut failure =
-        Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
+        Problem::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
             .next("copy the whole line again.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match parse_host_keys_at(&words, start + prefix.len()) {
@@ -226,14 +199,14 @@ pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Failure> {
     found.dedup();
     if found.len() > 1 {
         return Err(
-            Failure::usage("This text has several lines of host keys.").next("pass only the newest line.")
+            Problem::usage("This text has several lines of host keys.").next("pass only the newest line.")
         );
     }
     found.pop().ok_or(failure)
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
-fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
+fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Problem> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);
