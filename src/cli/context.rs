@@ -249,6 +249,7 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         ConnectError::NoService(error) if slot.uses_tls() => {
+            // Commands for a host omit the word `strongroom`, or this client's --config and --slot would be added.
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
                     "if the host is new in the cluster, run `strongroom enroll --update`; if its key was renewed, \
@@ -256,9 +257,9 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
                      this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(_), _) => "enrol this client again: run `strongroom serve enroll` on one of the hosts.",
+                (Some(_), _) => "enrol this client again: run `serve enroll` on one of the hosts.",
                 (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
-                (None, _) => "check the network connection, and that `strongroom serve` is running with `listen` in [service].",
+                (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",
             };
             Failure::new(format!("The token of slot {id} cannot be reached at {address}: {error}.")).next(next)
         }
