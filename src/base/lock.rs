@@ -40,9 +40,9 @@ mod order {
 
     /// A guard that records that this thread holds a lock of a given rank. Dropping the guard clears the record.
     #[derive(Debug)]
-    pub struct Held(u16);
+    pub(crate) struct Held(u16);
 
-    pub fn take(rank: Rank) -> Held {
+    pub(crate) fn take(rank: Rank) -> Held {
         let bit = 1u16 << rank as u8;
         HELD.with(|held| {
             assert!(held.get() < bit, "lock {rank:?} taken while ranks {:#b} are held", held.get());
@@ -61,7 +61,7 @@ mod order {
 #[cfg(not(debug_assertions))]
 mod order {
     #[derive(Debug)]
-    pub struct Held;
+    pub(crate) struct Held;
     #[inline(always)]
     pub fn take(_: super::Rank) -> Held {
         Held
@@ -143,7 +143,7 @@ pub struct RwLock<T> {
     inner: std::sync::RwLock<T>,
 }
 
-pub type ReadGuard<'a, T> = Guard<std::sync::RwLockReadGuard<'a, T>>;
+pub(crate) type ReadGuard<'a, T> = Guard<std::sync::RwLockReadGuard<'a, T>>;
 pub type WriteGuard<'a, T> = Guard<std::sync::RwLockWriteGuard<'a, T>>;
 
 impl<T> RwLock<T> {

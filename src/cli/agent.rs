@@ -21,7 +21,7 @@ use strongroom_server::supervision::EXIT_NO_RESTART;
 ///
 /// Runs in the foreground and reports readiness to the service manager (sd_notify).
 #[derive(clap::Args)]
-pub struct Agent {
+pub(crate) struct Agent {
     #[command(flatten)]
     typed: RawOptions,
     /// Print a systemd unit file instead of running the agent. The other options are copied into the unit.

@@ -28,7 +28,7 @@ fn list_event_values() -> Vec<PossibleValue> {
 }
 
 #[derive(clap::Args)]
-pub struct FilterOptions {
+pub(crate) struct FilterOptions {
     /// Only entries from this time on, in UTC: today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or how long ago:
     /// 30min, 12h, 7d.
     #[arg(long)]
@@ -45,7 +45,7 @@ pub struct FilterOptions {
 }
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Show the audit log, oldest entry first. With --json, print each entry as one line, as it is stored. Needs an
     /// officer.
     List {

@@ -6,7 +6,7 @@
 mod notices;
 mod restore;
 mod schedule;
-pub mod secrets;
+pub(crate) mod secrets;
 
 use crate::Run;
 use crate::context::Context;
@@ -27,7 +27,7 @@ use strongroom_token::{Access, Token};
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 0 };
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create a backup. Programs can keep using the token. Needs an officer.
     Create {
         #[command(flatten)]
@@ -87,7 +87,7 @@ impl Run for Command {
 }
 
 /// Returns the backup directory: the one specified, else the schedule's, else `backups` beside the token's file.
-pub fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
+pub(crate) fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
     let beside = || token.path().with_file_name("backups");
     match folder {
         Some(folder) => folder.to_owned(),
@@ -97,13 +97,13 @@ pub fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
 
 /// Resolves the path of a backup. `backup list` prints bare file names, so the token's backup directory is searched
 /// too.
-pub fn resolve_backup_path(token: &Token, file: &Path) -> PathBuf {
+pub(crate) fn resolve_backup_path(token: &Token, file: &Path) -> PathBuf {
     let listed = backup_directory(token, None).join(file);
     if !file.exists() && listed.exists() { listed } else { file.to_owned() }
 }
 
 /// Returns the backup line of `strongroom status`, which shows the schedule and the time of the last backup.
-pub fn format_status_line(token: &Token) -> Result<String, Error> {
+pub(crate) fn format_status_line(token: &Token) -> Result<String, Error> {
     let schedule = match token.backup_schedule()? {
         Some(schedule) => format!("every {} hours", schedule.every_hours),
         None => "not scheduled".to_owned(),
@@ -259,7 +259,7 @@ fn list_backups(context: &mut Context, folder: Option<&Path>) -> CommandResult {
 
 /// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
 /// the command.
-pub fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
+pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
             .next("`strongroom backup list` shows the backups of this token.");

@@ -21,7 +21,7 @@ use strongroom_token::session::{Library, OperationOutput};
 const STORED_KEY_COUNT: usize = 20;
 
 #[derive(clap::Args)]
-pub struct Bench {
+pub(crate) struct Bench {
     /// How many threads work at once [default: one for each processor].
     #[arg(long, value_name = "NUMBER")]
     threads: Option<NonZeroUsize>,

@@ -2,18 +2,18 @@
 //! bundled with keys are imported by `key import`.
 
 mod algorithm;
-pub mod expiry;
+pub(crate) mod expiry;
 mod file;
 mod lookup;
 mod request;
 mod self_signed;
 mod show;
-pub mod sign;
-pub mod signer;
-pub mod validity;
+pub(crate) mod sign;
+pub(crate) mod signer;
+pub(crate) mod validity;
 mod verify;
 
-pub use strongroom_keyfile::x509_names as names;
+pub(crate) use strongroom_keyfile::x509_names as names;
 
 use crate::context::Context;
 use crate::key::import;
@@ -36,7 +36,7 @@ use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Import certificates from PEM or DER files. A certificate that matches a key in the token gets that key's CKA_ID.
     #[command(override_usage = "strongroom certificate import <FILE>... [OPTIONS]")]
     Import {
@@ -106,7 +106,7 @@ struct CertificateRow {
 }
 
 /// Returns the value of an attribute as bytes, or an empty vector if the object does not have the attribute.
-pub fn bytes(session: &Session, object: Handle, attribute: u64) -> Result<Vec<u8>, Failure> {
+pub(crate) fn bytes(session: &Session, object: Handle, attribute: u64) -> Result<Vec<u8>, Failure> {
     match session.attributes(object, [attribute])?.first() {
         Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
         _ => Ok(Vec::new()),
@@ -114,7 +114,7 @@ pub fn bytes(session: &Session, object: Handle, attribute: u64) -> Result<Vec<u8
 }
 
 /// Returns the certificate's expiry date as YYYY-MM-DD.
-pub fn expiry_date(certificate: &Certificate) -> String {
+pub(crate) fn expiry_date(certificate: &Certificate) -> String {
     validity::format_time(certificate.not_after).chars().take(10).collect()
 }
 

@@ -25,7 +25,7 @@ use strongroom_token::{PendingJoin, Token};
 /// passwords and keys as the source, but separate members. Later changes are not replicated between the two clusters
 /// automatically: use `key replicate` and `user replicate` to copy new keys and users.
 #[derive(clap::Args)]
-pub struct Clone {
+pub(crate) struct Clone {
     /// Clone from a backup of the source cluster. Needs the backup's secret.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["from_config", "from_slot"],
           conflicts_with_all = ["from_config", "from_slot"])]

@@ -11,7 +11,7 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Make a token with an officer and no user. Needs no login; works once.
     Activate {
         /// The token's label, which programs show; at most 32 bytes.
@@ -33,7 +33,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum ResetPolicyName {
+pub(crate) enum ResetPolicyName {
     /// Any officer can reset a password; the keys are kept.
     Keeps,
     /// Several officers reset a password together; the keys are kept.
@@ -42,13 +42,13 @@ pub enum ResetPolicyName {
     Destroys,
 }
 
-pub fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u32> {
+pub(crate) fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u32> {
     let (min, max) = ResetPolicy::QUORUM_THRESHOLD_RANGE.into_inner();
     clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
 }
 
 /// Builds the reset policy from the command-line options. Returns `None` if no policy was specified.
-pub fn build_reset_policy(
+pub(crate) fn build_reset_policy(
     name: Option<ResetPolicyName>,
     threshold: Option<u32>,
 ) -> Result<Option<ResetPolicy>, Failure> {
@@ -66,12 +66,12 @@ pub fn build_reset_policy(
 }
 
 /// Validates a token label: `C_GetTokenInfo` allows 32 bytes.
-pub fn parse_token_label(text: &str) -> Result<String, String> {
+pub(crate) fn parse_token_label(text: &str) -> Result<String, String> {
     if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label must be at most 32 bytes long".into()) }
 }
 
 /// Warns if the label contains a colon, which NSS treats as a separator.
-pub fn warn_about_colon(label: &str) {
+pub(crate) fn warn_about_colon(label: &str) {
     if label.contains(':') {
         let sentence = "Firefox and other NSS programs cannot find certificates by name in a token whose label contains a colon.";
         queue_notice(sentence.to_owned());
@@ -92,7 +92,7 @@ impl Run for Command {
 }
 
 /// Initialises the token with its first officer's password.
-pub fn initialize_token(
+pub(crate) fn initialize_token(
     context: &mut Context,
     label: &str,
     policy: ResetPolicy,
@@ -116,7 +116,7 @@ fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> 
 }
 
 /// Initialises the token with only its first officer, and returns output that explains which users to create next.
-pub fn activate_without_user(
+pub(crate) fn activate_without_user(
     context: &mut Context,
     label: &str,
     policy: ResetPolicy,

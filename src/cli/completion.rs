@@ -26,14 +26,14 @@ const COMPLETION_VARIABLE: &str = "STRONGROOM_COMPLETE";
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions and exits, if the shell requested them.
-pub fn complete_if_requested() {
+pub(crate) fn complete_if_requested() {
     CompleteEnv::with_factory(|| add_name_completion(Arguments::command(), ""))
         .var(COMPLETION_VARIABLE)
         .complete();
 }
 
 /// Returns the script that registers completion with a shell.
-pub fn script(shell: Shell) -> Result<String, Failure> {
+pub(crate) fn script(shell: Shell) -> Result<String, Failure> {
     let (mut script, name) = (Vec::new(), shell.to_string());
     let failed = || Failure::new(format!("There are no completions for {name}."));
     let writer = Shells::builtins();

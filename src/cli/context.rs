@@ -6,7 +6,7 @@ mod local;
 mod windows;
 
 #[cfg(unix)]
-pub use local::{LocalLogin, build_unusable_token_error};
+pub(crate) use local::{LocalLogin, build_unusable_token_error};
 #[cfg(windows)]
 use windows as local;
 
@@ -26,29 +26,29 @@ use strongroom_model::token::{Role, User};
 /// Options of every command.
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Every command")]
-pub struct Options {
+pub(crate) struct Options {
     /// The configuration file (default: as the library finds it).
     #[arg(long, global = true, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// The slot's number [default: 0].
     #[arg(long, global = true, value_name = "NUMBER")]
-    pub slot: Option<u64>,
+    pub(crate) slot: Option<u64>,
     /// Print the output as JSON: {"error_code":0,"data":...}.
     #[arg(long, global = true)]
-    pub json: bool,
+    pub(crate) json: bool,
     /// In a cluster, where a change must be stored before this command ends: in this host's file, or also in etcd
     /// (`quorum`) [default: as the configuration says].
     #[arg(long, global = true, value_name = "WHERE", value_parser = ["local", "quorum"], hide_short_help = true)]
-    pub durability: Option<String>,
+    pub(crate) durability: Option<String>,
     #[command(flatten)]
-    pub identity: IdentityOptions,
+    pub(crate) identity: IdentityOptions,
 }
 
 /// The state shared by commands. It lives as long as the process, so in interactive mode a login persists between
 /// commands.
-pub struct Context {
-    pub options: Options,
-    pub interactive: bool,
+pub(crate) struct Context {
+    pub(crate) options: Options,
+    pub(crate) interactive: bool,
     config: Option<Config>,
     /// The `--durability` value that was applied when the configuration was loaded. It cannot change afterwards, even
     /// in interactive mode.
@@ -57,20 +57,20 @@ pub struct Context {
     /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
     /// The password supplied for this command. Always `None` in interactive mode, which does not retain passwords.
-    pub password: Option<Secret>,
+    pub(crate) password: Option<Secret>,
 }
 
 /// A logged-in user on a local or remote slot.
-pub struct LoggedIn {
-    pub session: Rc<Session>,
-    pub user: User,
+pub(crate) struct LoggedIn {
+    pub(crate) session: Rc<Session>,
+    pub(crate) user: User,
     /// The password supplied for this command. `None` if the login is from an earlier command; callers that need the
     /// password must then prompt for it.
-    pub password: Option<Secret>,
+    pub(crate) password: Option<Secret>,
 }
 
 impl Context {
-    pub fn new(options: Options) -> Context {
+    pub(crate) fn new(options: Options) -> Context {
         Context {
             durability: options.durability.clone(),
             options,
@@ -82,7 +82,7 @@ impl Context {
         }
     }
 
-    pub fn config(&mut self) -> Result<&Config, Failure> {
+    pub(crate) fn config(&mut self) -> Result<&Config, Failure> {
         if self.config.is_none() {
             let config = match &self.options.config {
                 Some(path) => Config::read(path),
@@ -108,7 +108,7 @@ impl Context {
     }
 
     /// Records `--durability` as ignored if the command could not honour it.
-    pub fn check_durability(&self) {
+    pub(crate) fn check_durability(&self) {
         let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
         let is_clustered =
             config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
@@ -125,25 +125,25 @@ impl Context {
     }
 
     /// Returns the slot ID from `--slot`, which defaults to 0.
-    pub fn slot_id(&self) -> u64 {
+    pub(crate) fn slot_id(&self) -> u64 {
         self.options.slot.unwrap_or(0)
     }
 
     /// Returns the slot's configuration if it is a remote slot.
-    pub fn remote_slot(&mut self) -> Result<Option<RemoteSlot>, Failure> {
+    pub(crate) fn remote_slot(&mut self) -> Result<Option<RemoteSlot>, Failure> {
         let id = self.slot_id();
         Ok(self.config()?.remote.iter().find(|slot| slot.id == id).cloned())
     }
 
     /// Finalizes the library, which first flushes aggregated login events to the audit log.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.sessions.clear();
         self.password = None;
         self.local_state.close();
     }
 
     /// Returns a read-write session on the slot, whether local or remote.
-    pub fn session(&mut self) -> Result<Rc<Session>, Failure> {
+    pub(crate) fn session(&mut self) -> Result<Rc<Session>, Failure> {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
         // For a local slot, create a session object on every call. This checks that the token is still usable, and does
         // not open a PKCS#11 session yet.
@@ -169,7 +169,7 @@ impl Context {
 
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
     #[cfg(unix)]
-    pub fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
+    pub(crate) fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
         let id = self.slot_id();
         match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {
             Some((_, session)) => Ok(session.logged_in()?),
@@ -178,7 +178,7 @@ impl Context {
     }
 
     /// Logs in the user named by the options, who must have the `needed` role.
-    pub fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
+    pub(crate) fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
         self.log_in_and_check_options(needed, false)
     }
 
@@ -221,7 +221,7 @@ impl Context {
 
     /// Runs a search, without a login if possible. Logs in if credentials are available or if the anonymous search
     /// fails.
-    pub fn find<T>(
+    pub(crate) fn find<T>(
         &mut self,
         find: impl Fn(&Session) -> Result<T, Failure>,
     ) -> Result<(Rc<Session>, T), Failure> {
@@ -239,13 +239,13 @@ impl Context {
     }
 
     /// Logs in a crypto user and returns the session.
-    pub fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
+    pub(crate) fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
         Ok(self.log_in(Some(Role::User))?.session)
     }
 }
 
 /// Builds the error message for a failed connection to a service.
-pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
+pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         ConnectError::NoService(error) if slot.uses_tls() => {

@@ -3,9 +3,9 @@
 
 mod choice;
 mod data;
-pub mod default_mechanism;
+pub(crate) mod default_mechanism;
 mod result;
-pub mod signature;
+pub(crate) mod signature;
 mod task;
 mod versions;
 
@@ -18,7 +18,7 @@ use crate::output_file::FileSensitivity;
 use crate::parameters::Parameters;
 use choice::KeyChoice;
 use cryptoki_sys::*;
-pub use data::InputSource;
+pub(crate) use data::InputSource;
 use data::{InputOptions, decode_base64_argument, read_input_file};
 use default_mechanism::MechanismChoice;
 use result::OutputSink;
@@ -36,7 +36,7 @@ use strongroom_model::object::Value;
 use task::CryptoTask;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Sign a file, or make a MAC of it.
     Sign {
         #[command(flatten)]
@@ -78,7 +78,7 @@ pub enum Command {
 }
 
 #[derive(clap::Args)]
-pub struct OperationOptions {
+pub(crate) struct OperationOptions {
     /// The algorithm, such as ecdsa-sha256; `strongroom mechanism list` shows all [default: depends on the key].
     #[arg(long, short)]
     mechanism: Option<String>,
@@ -94,7 +94,7 @@ pub struct OperationOptions {
 }
 
 /// Signs a document with a key. An ECDSA signature is returned in DER, the format that certificates use.
-pub fn sign_document(
+pub(crate) fn sign_document(
     context: &mut Context,
     session: &Session,
     key: u64,

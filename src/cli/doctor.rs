@@ -34,7 +34,7 @@ use std::path::Path;
 use strongroom_base::error::printable;
 
 #[derive(clap::Args)]
-pub struct Doctor {
+pub(crate) struct Doctor {
     /// Do not read every record of the tokens' files, which takes as long as `verify`.
     #[arg(long)]
     #[cfg(unix)]
@@ -53,7 +53,7 @@ enum State {
 
 /// What one check found.
 #[derive(Clone, Serialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     check: String,
     state: State,
     found: String,
@@ -65,16 +65,16 @@ impl Finding {
         Finding { check: check.into(), state, found: found.into(), what_to_do: String::new() }
     }
 
-    pub fn ok(check: impl Into<String>, found: impl Into<String>) -> Finding {
+    pub(crate) fn ok(check: impl Into<String>, found: impl Into<String>) -> Finding {
         Finding::new(check, State::Ok, found)
     }
 
-    pub fn none(check: impl Into<String>, found: impl Into<String>) -> Finding {
+    pub(crate) fn none(check: impl Into<String>, found: impl Into<String>) -> Finding {
         Finding::new(check, State::None, found)
     }
 
     /// Creates a warning: something works but needs attention.
-    pub fn warning(
+    pub(crate) fn warning(
         check: impl Into<String>,
         found: impl Into<String>,
         what_to_do: impl Into<String>,
@@ -82,7 +82,7 @@ impl Finding {
         Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Look, found) }
     }
 
-    pub fn error(
+    pub(crate) fn error(
         check: impl Into<String>,
         found: impl Into<String>,
         what_to_do: impl Into<String>,

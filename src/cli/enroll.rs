@@ -27,7 +27,7 @@ use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
 #[derive(clap::Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
-pub struct Enroll {
+pub(crate) struct Enroll {
     /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input. It may be
     /// wrapped, quoted, or surrounded by other text.
     line: Vec<String>,
@@ -76,12 +76,12 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
     crate::windows::machine::prepare()
 }
 
-pub fn parse_host_address(text: &str) -> Result<Address, &'static str> {
+pub(crate) fn parse_host_address(text: &str) -> Result<Address, &'static str> {
     Address::tls(text.strip_prefix("tls:").unwrap_or(text)).ok_or("expected HOST:PORT, such as hsm-a:9466")
 }
 
 /// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
-pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
+pub(crate) fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     if hosts.len() > MAX_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
         return Err(Failure::usage(format!(
             "A client can have at most {MAX_HOSTS} hosts, with no duplicates."

@@ -20,7 +20,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 const EXIT_EXPIRING: u8 = 3;
 
 #[derive(clap::Args)]
-pub struct Expiring {
+pub(crate) struct Expiring {
     /// How far to look ahead, such as 14d or 12h. What has expired already is always listed.
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_time)]
     within: LookaheadPeriod,

@@ -8,7 +8,7 @@ use strongroom_base::error::Error;
 use strongroom_model::key_rule::Rule;
 
 #[derive(clap::Args)]
-pub struct Explain {
+pub(crate) struct Explain {
     /// An error code, such as CKR_PIN_INCORRECT, pin-incorrect, 0xa0 or 160. Part of a name, or a program's error
     /// message, also works [default: list all codes].
     #[arg(value_name = "CODE")]
@@ -16,7 +16,7 @@ pub struct Explain {
 }
 
 #[derive(Serialize)]
-pub struct ErrorCodeRow {
+pub(crate) struct ErrorCodeRow {
     name: &'static str,
     number: String,
     meaning: &'static str,
@@ -31,7 +31,7 @@ impl From<Error> for ErrorCodeRow {
 }
 
 /// The code with this name or number.
-pub fn find_error_code(text: &str) -> Option<Error> {
+pub(crate) fn find_error_code(text: &str) -> Option<Error> {
     let number = match text.to_ascii_lowercase().strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).ok(),
         None => text.parse().ok(),

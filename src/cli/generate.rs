@@ -11,14 +11,14 @@ use serde_json::json;
 use std::path::PathBuf;
 
 #[derive(clap::Args)]
-pub struct Completions {
+pub(crate) struct Completions {
     /// The shell to generate completions for.
     #[arg(value_enum)]
     shell: Shell,
 }
 
 #[derive(clap::Args)]
-pub struct Man {
+pub(crate) struct Man {
     /// Write a page for each command into this directory.
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,

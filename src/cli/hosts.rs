@@ -12,14 +12,14 @@ use strongroom_model::token::HostsInfo;
 const LATENCY_SAMPLES: usize = 5;
 
 /// The status of a host that responded.
-pub struct HostHealth {
-    pub hosts: HostsInfo,
+pub(crate) struct HostHealth {
+    pub(crate) hosts: HostsInfo,
     /// The round-trip time of a trivial call.
-    pub round_trip: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 /// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
-pub fn probe_all_hosts(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
+pub(crate) fn probe_all_hosts(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
     std::thread::scope(|scope| {
         let probes = slot
             .service
@@ -45,12 +45,12 @@ fn probe_host(slot: &RemoteSlot) -> Result<HostHealth, Failure> {
 }
 
 impl HostHealth {
-    pub fn milliseconds(&self) -> f64 {
+    pub(crate) fn milliseconds(&self) -> f64 {
         self.round_trip.as_micros() as f64 / 1000.0
     }
 
     /// Returns a failure if the host responds but is partitioned from its cluster.
-    pub fn problem(&self) -> Option<Failure> {
+    pub(crate) fn problem(&self) -> Option<Failure> {
         self.hosts.is_partitioned.then(|| {
             Failure::new(
                 "The host is cut off (partitioned) from its cluster's majority: its keys still work, but it \
@@ -72,7 +72,7 @@ struct HostRow {
 }
 
 /// Implements `serve status` on a client. Fails if any host is unreachable or partitioned.
-pub fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
+pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     let (mut rows, mut problems) = (Vec::new(), Vec::new());
     for (address, response) in probe_all_hosts(slot) {
         let (member, state, milliseconds, problem) = match response {

@@ -37,30 +37,30 @@ use strongroom_token::MAX_PIN_LENGTH;
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
-pub struct IdentityOptions {
+pub(crate) struct IdentityOptions {
     /// Who runs the command [default: the slot's default officer or user, as the command needs].
     #[arg(long, alias = "officer", global = true, value_name = "NAME")]
-    pub user: Option<String>,
+    pub(crate) user: Option<String>,
     /// The role of the user who runs the command. Must precede the subcommand; not needed with --user.
     #[arg(long, value_enum, value_name = "CU|CO")]
-    pub role: Option<RoleName>,
+    pub(crate) role: Option<RoleName>,
     /// A file with the password of the user who runs the command, or with the new password when an officer assigns one.
     #[arg(long, global = true, value_name = "FILE")]
-    pub password_file: Option<PathBuf>,
+    pub(crate) password_file: Option<PathBuf>,
     /// Like --password-file, but reads from an open file descriptor.
     #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "password_file", hide = cfg!(windows))]
-    pub password_fd: Option<u32>,
+    pub(crate) password_fd: Option<u32>,
     /// A file with the officer's password.
     #[arg(long, global = true, value_name = "FILE")]
-    pub officer_password_file: Option<PathBuf>,
+    pub(crate) officer_password_file: Option<PathBuf>,
     /// An open file descriptor with the officer's password.
     #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file", hide = cfg!(windows))]
-    pub officer_password_fd: Option<u32>,
+    pub(crate) officer_password_fd: Option<u32>,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 #[value(rename_all = "UPPER")]
-pub enum RoleName {
+pub(crate) enum RoleName {
     /// Crypto user: owns and uses keys.
     #[value(name = "CU", aliases = ["cu", "user", "crypto-user"])]
     Cu,
@@ -79,13 +79,13 @@ impl From<RoleName> for Role {
 }
 
 /// The credentials that `strongroom login` stored for this terminal.
-pub struct TerminalLogin {
-    pub name: String,
-    pub password: Secret,
+pub(crate) struct TerminalLogin {
+    pub(crate) name: String,
+    pub(crate) password: Secret,
 }
 
 /// Returns a role's name for use in messages.
-pub fn role_description(role: Role) -> &'static str {
+pub(crate) fn role_description(role: Role) -> &'static str {
     match role {
         Role::User => "a crypto user (CU)",
         Role::Officer => "an officer (CO)",
@@ -93,7 +93,7 @@ pub fn role_description(role: Role) -> &'static str {
     }
 }
 
-pub fn secret_from_env(name: &str) -> Option<Secret> {
+pub(crate) fn secret_from_env(name: &str) -> Option<Secret> {
     std::env::var_os(name)
         .filter(|value| !value.is_empty())
         .map(|value| Secret::from(value.into_encoded_bytes()))
@@ -105,7 +105,7 @@ fn read_default_pin_variable() -> Option<(Option<String>, Secret)> {
 }
 
 /// Reads an environment variable that holds `name:password` or only a password.
-pub fn pin_from_env(variable_name: &str) -> Option<(Option<String>, Secret)> {
+pub(crate) fn pin_from_env(variable_name: &str) -> Option<(Option<String>, Secret)> {
     let pin = secret_from_env(variable_name)?;
     match pin.iter().position(|byte| *byte == b':') {
         Some(colon) => {
@@ -126,7 +126,7 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
 }
 
 /// Reads a password from a file, which may be a pipe. An empty file is an error: it is usually a secret that failed to mount.
-pub fn password_from_file(path: &Path) -> Result<Secret, Failure> {
+pub(crate) fn password_from_file(path: &Path) -> Result<Secret, Failure> {
     let password = read_password(path)?;
     if password.is_empty() {
         return Err(Failure::new(format!(
@@ -175,11 +175,11 @@ static PROMPTS_DISABLED: AtomicBool = AtomicBool::new(false);
 
 /// Disables prompts, so that a missing password is an error.
 #[cfg(unix)]
-pub fn disable_prompts() {
+pub(crate) fn disable_prompts() {
     PROMPTS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-pub fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret, Failure> {
+pub(crate) fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret, Failure> {
     if PROMPTS_DISABLED.load(Ordering::Relaxed) {
         return Err(Failure::new("Password prompts are disabled here."));
     }
@@ -193,7 +193,7 @@ pub fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret, Failu
 /// Prompts for a new password with a length in `lengths` bytes, and for its confirmation. Retries after a mistake.
 /// `alternatives` names the non-interactive alternatives.
 #[cfg(unix)]
-pub fn prompt_new_password(
+pub(crate) fn prompt_new_password(
     prompt: &str,
     alternatives: &str,
     lengths: RangeInclusive<usize>,
@@ -221,12 +221,12 @@ pub fn prompt_new_password(
 
 /// The lengths that the passwords of a slot's users may have, in bytes.
 #[cfg(unix)]
-pub fn password_length_range(slot: &SlotConfig) -> RangeInclusive<usize> {
+pub(crate) fn password_length_range(slot: &SlotConfig) -> RangeInclusive<usize> {
     slot.min_pin_length..=MAX_PIN_LENGTH
 }
 
 /// Returns the password of a key file, and whether it was typed at a prompt.
-pub fn read_key_file_password(
+pub(crate) fn read_key_file_password(
     file: Option<&Path>,
     descriptor: Option<u32>,
     keys: &Path,
@@ -289,7 +289,7 @@ impl IdentityOptions {
     }
 
     /// Returns whether an option or variable supplies the acting user's password.
-    pub fn has_password(&self, needed: Option<Role>, new_password: bool) -> bool {
+    pub(crate) fn has_password(&self, needed: Option<Role>, new_password: bool) -> bool {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some()
             || self.officer_password_fd.is_some()
@@ -305,25 +305,25 @@ impl IdentityOptions {
 
     /// Returns whether the options or environment name a user, or supply the default user's password. The default is a
     /// crypto user unless a role is specified, so an exported officer password alone does not count.
-    pub fn has_credentials(&self) -> bool {
+    pub(crate) fn has_credentials(&self) -> bool {
         let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
         self.user.is_some() || self.has_password(role.or(Some(Role::User)), false)
     }
 
     /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
-    pub fn explicit_user_name(&self) -> Option<String> {
+    pub(crate) fn explicit_user_name(&self) -> Option<String> {
         self.user.clone().or_else(|| read_default_pin_variable()?.0)
     }
 
     /// The present password of the user who is logged in.
     #[cfg(unix)]
-    pub fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
+    pub(crate) fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
         self.reuse_or_read_password(&person.password, person.login.role, &person.login.name)
     }
 
     /// Returns a logged-in user's password: `supplied` if this command already read it, else from an option, variable
     /// or prompt.
-    pub fn reuse_or_read_password(
+    pub(crate) fn reuse_or_read_password(
         &self,
         supplied: &Option<Secret>,
         role: Role,
@@ -334,7 +334,7 @@ impl IdentityOptions {
 
     /// Reads the initial password of a token's first officer.
     #[cfg(unix)]
-    pub fn read_activation_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+    pub(crate) fn read_activation_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         // Read each password option at most once, because a file descriptor is empty after the first read.
         let supplied = self.read_officer_password_option().or_else(|| self.read_user_password_option());
         supplied.unwrap_or_else(|| self.read_first_officer_password(slot))
@@ -343,7 +343,7 @@ impl IdentityOptions {
     /// Reads the first officer's password for `strongroom init`. `--password-file` is not used, because in that command
     /// it holds the first crypto user's password.
     #[cfg(unix)]
-    pub fn read_first_officer_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
+    pub(crate) fn read_first_officer_password(&self, slot: &SlotConfig) -> Result<Secret, Failure> {
         if let Some(supplied) = self.read_officer_password_option() {
             return supplied;
         }
@@ -368,7 +368,7 @@ impl IdentityOptions {
     /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
     /// `--password-fd` and `STRONGROOM_PASSWORD` hold the current password, so they are not used for the new one.
     #[cfg(unix)]
-    pub fn new_password(
+    pub(crate) fn new_password(
         &self,
         slot: &SlotConfig,
         file: Option<&Path>,
@@ -478,7 +478,11 @@ fn resolve_actor(
 }
 
 /// Logs in the acting user. In interactive mode, an existing login is reused.
-pub fn log_in(context: &mut Context, needed: Option<Role>, new_password: bool) -> Result<LoggedIn, Failure> {
+pub(crate) fn log_in(
+    context: &mut Context,
+    needed: Option<Role>,
+    new_password: bool,
+) -> Result<LoggedIn, Failure> {
     let session = context.session()?;
     if let Some(user) = session.logged_in()? {
         let named = &context.options.identity.user;

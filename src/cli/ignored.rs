@@ -15,19 +15,19 @@ use strongroom_base::lock::locked;
 
 /// A parsed command line: the command's name, and the arguments that were typed. Defaults are not part of it.
 #[derive(Clone, Default)]
-pub struct CommandLine {
+pub(crate) struct CommandLine {
     /// The full name without aliases, such as `key suspend`.
-    pub command: String,
+    pub(crate) command: String,
     /// The values of each option by its long name with dashes, and of each positional argument by its id.
     arguments: BTreeMap<String, Vec<OsString>>,
     /// Options that were placed before a subcommand although the subcommand also accepts them, formatted as
     /// `--name=value`. clap does not pass such options on to the subcommand.
-    pub misplaced: Vec<OsString>,
+    pub(crate) misplaced: Vec<OsString>,
 }
 
 impl CommandLine {
     /// Extracts the explicitly passed arguments. `root` must be the command that produced `matches`.
-    pub fn new(root: &Command, matches: &ArgMatches) -> CommandLine {
+    pub(crate) fn new(root: &Command, matches: &ArgMatches) -> CommandLine {
         let (mut line, mut names) = (CommandLine::default(), Vec::new());
         let (mut command, mut matches) = (root, matches);
         let mut inherited = Vec::new();
@@ -260,7 +260,7 @@ static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTree
 
 /// Resets the state for a new command and prints the warnings from [`RULES`]. The warnings are printed before the
 /// command runs, because long-running commands such as `serve` never finish.
-pub fn begin_command(line: &CommandLine) {
+pub(crate) fn begin_command(line: &CommandLine) {
     *locked(&OPTION_STATUSES) =
         line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();
     for rule in RULES {
@@ -273,7 +273,7 @@ pub fn begin_command(line: &CommandLine) {
 
 /// Records whether an option such as `--aad` had an effect. [`print_pending_warnings`] warns if it was passed and no call marked it as
 /// used, so an option that applies to one of several files causes no warning.
-pub fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
+pub(crate) fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
     match locked(&OPTION_STATUSES).get_mut(option) {
         Some(status) if is_used => *status = OptionStatus::Settled,
         Some(status @ OptionStatus::Given) => *status = OptionStatus::Ignored(reason.to_owned()),
@@ -282,7 +282,7 @@ pub fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
 }
 
 /// Writes the pending warnings to standard error.
-pub fn print_pending_warnings() {
+pub(crate) fn print_pending_warnings() {
     for (option, status) in locked(&OPTION_STATUSES).iter_mut() {
         if let OptionStatus::Ignored(reason) = status {
             print_stderr(format_args!("strongroom: {option} has no effect: {reason}.\n"));

@@ -26,7 +26,7 @@ use strongroom_token::Access;
                   keep the user's keys (the default). If you type the passwords at a terminal, you are asked for it; \
                   otherwise --reset-policy or `reset_policy` in the slot's configuration decides."
 )]
-pub struct Init {
+pub(crate) struct Init {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = parse_token_label)]
     label: String,

@@ -20,7 +20,7 @@ use strongroom_model::config;
 #[command(
     after_help = "With commands from a pipe or a file, all lines run, and the exit code is 1 if any of them failed."
 )]
-pub struct Interactive {
+pub(crate) struct Interactive {
     /// Keep no history.
     #[arg(long)]
     no_history: bool,

@@ -1,27 +1,27 @@
 //! `strongroom key`: creates, imports, wraps, lists and shares keys.
 
 mod algorithm;
-pub mod attributes;
+pub(crate) mod attributes;
 mod create;
 mod describe;
-pub mod find;
-pub mod generate;
-pub mod import;
+pub(crate) mod find;
+pub(crate) mod generate;
+pub(crate) mod import;
 mod lifecycle;
 mod list;
 mod method;
-pub mod names;
+pub(crate) mod names;
 mod refusal;
 #[cfg(unix)]
 mod replicate;
 mod result;
 mod rotate;
-pub mod state;
+pub(crate) mod state;
 mod transport;
 mod versions;
 mod wrap;
 
-pub use result::write_public_data;
+pub(crate) use result::write_public_data;
 
 use crate::Run;
 use crate::context::Context;
@@ -37,7 +37,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List the keys you own, those shared with you, and public keys.
     ///
     /// The ID column is CKA_UNIQUE_ID. On a terminal there is also a KEY ID column: the CKA_ID that pkcs11-tool and
@@ -127,7 +127,7 @@ pub enum Command {
 
 /// The arguments of `key share` and `key unshare`: a key, and the users whose access changes.
 #[derive(clap::Args)]
-pub struct SharingOptions {
+pub(crate) struct SharingOptions {
     /// The key's label or its id.
     key: String,
     /// The users (CU).
@@ -147,7 +147,7 @@ impl SharingOptions {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum FileEncoding {
+pub(crate) enum FileEncoding {
     Pem,
 }
 

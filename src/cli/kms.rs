@@ -26,7 +26,7 @@ use strongroom_xks::operations;
 use strongroom_xks::store::{UserView, XksKeyStore};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Serve requests from KMS over HTTPS, until SIGTERM.
     Serve(serve::Serve),
     /// Create a key store, and write the file to upload in the KMS console.

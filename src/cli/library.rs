@@ -15,7 +15,7 @@ use strongroom_model::config::base_directory;
 
 /// Install the PKCS#11 library where programs find it. Needed after `cargo install`.
 #[derive(clap::Args)]
-pub struct InstallLibrary {
+pub(crate) struct InstallLibrary {
     /// Install below this directory. Default: /usr/local for root, ~/.local for others.
     #[arg(long, value_name = "FOLDER")]
     prefix: Option<PathBuf>,

@@ -1,6 +1,6 @@
 //! `login` and `logout`: log in for the interactive mode, or for a limited time in this terminal.
 
-pub mod terminal;
+pub(crate) mod terminal;
 
 use crate::Run;
 use crate::context::Context;
@@ -13,7 +13,7 @@ use std::time::Duration;
 const MAX_LOGIN_DURATION: Duration = Duration::from_secs(12 * 3600);
 
 #[derive(clap::Args)]
-pub struct LogIn {
+pub(crate) struct LogIn {
     /// The user [default: --user, or the slot's default user or officer].
     name: Option<String>,
     /// The role of the user.
@@ -34,7 +34,7 @@ fn time(text: &str) -> Result<Duration, String> {
 }
 
 #[derive(clap::Args)]
-pub struct LogOut {}
+pub(crate) struct LogOut {}
 
 impl Run for LogIn {
     fn run(&self, context: &mut Context) -> CommandResult {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use strongroom_model::mechanism::{Mechanism, all, table};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List every mechanism and the operations that it supports.
     List {
         /// Print the Markdown table of docs/reference/mechanisms.md.
@@ -94,14 +94,14 @@ const KEY_TYPE_NAMES: [(&str, u64); 31] = [
 const CURVE_448_KEY_TYPE_NAMES: [(&str, u64); 2] = [("ed448", CKK_EC_EDWARDS), ("x448", CKK_EC_MONTGOMERY)];
 
 /// Returns the names of a key type. If the type covers two curves, the name of the larger curve comes last.
-pub fn key_type_names(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
+pub(crate) fn key_type_names(number: u64) -> impl DoubleEndedIterator<Item = &'static str> {
     let words =
         KEY_TYPE_NAMES.iter().chain(&CURVE_448_KEY_TYPE_NAMES).filter(move |(_, known)| *known == number);
     words.map(|(word, _)| *word)
 }
 
 /// Parses a name from [`key_type_names`], ignoring case.
-pub fn parse_key_type_name(word: &str) -> Option<u64> {
+pub(crate) fn parse_key_type_name(word: &str) -> Option<u64> {
     let found = KEY_TYPE_NAMES
         .iter()
         .chain(&CURVE_448_KEY_TYPE_NAMES)
@@ -110,7 +110,7 @@ pub fn parse_key_type_name(word: &str) -> Option<u64> {
 }
 
 /// The mechanism with this name or number: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`, `0x250`.
-pub fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
+pub(crate) fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
     let normalize =
         |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();
     let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());

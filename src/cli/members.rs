@@ -5,7 +5,7 @@ mod epochs;
 mod records;
 mod report;
 mod status;
-pub mod versions;
+pub(crate) mod versions;
 
 use crate::Run;
 use crate::context::Context;
@@ -23,7 +23,7 @@ use strongroom_replication::{ReplicationError, join};
 use strongroom_token::{ApprovedJoin, JoinRequest, PendingJoin};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Make this token the first member of a cluster. Needs an officer.
     Init {
         /// This host's name among the members [default: the host's].
@@ -96,7 +96,7 @@ impl Run for Command {
 }
 
 /// Returns the etcd settings of this slot.
-pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
+pub(crate) fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
         Failure::new("No etcd is configured for this slot.").next(
             "add a [slot.cluster] section with endpoints, ca, certificate and key; docs/configuration.md has an \
@@ -106,7 +106,7 @@ pub fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
 }
 
 /// Converts an etcd error or a local error into a `Failure`.
-pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
+pub(crate) fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
         ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
         ReplicationError::Etcd(fault) => Failure::new(what)
@@ -129,12 +129,12 @@ fn map_not_a_member_error(error: Error) -> Failure {
     }
 }
 
-pub fn name_or_hostname(name: Option<String>) -> String {
+pub(crate) fn name_or_hostname(name: Option<String>) -> String {
     let of_host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.unwrap_or_else(|| of_host().trim().to_owned())
 }
 
-pub fn map_invalid_name_error(error: Error) -> Failure {
+pub(crate) fn map_invalid_name_error(error: Error) -> Failure {
     match error {
         Error::ArgumentsBad => {
             Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
@@ -146,7 +146,7 @@ pub fn map_invalid_name_error(error: Error) -> Failure {
 
 /// Fails if etcd already has data of this token under the configured prefix. Two clusters of one token must not share a
 /// prefix.
-pub fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
+pub(crate) fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(), Failure> {
     let failed = |stop| {
         build_replication_error(
             "Could not check whether etcd already has this token; nothing was created.",
@@ -261,7 +261,7 @@ fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> Comma
 /// Prints this host's fingerprint and the `cluster approve` command, with `option` appended, and waits until an officer
 /// runs that command on a member. Then asks for the confirmation code, which proves that the response came from that
 /// member.
-pub fn await_approval<'a>(
+pub(crate) fn await_approval<'a>(
     joining: &'a PendingJoin,
     etcd: &ClusterConfig,
     wait: u64,

@@ -3,11 +3,11 @@
 //! failure, and 2 for a usage error.
 
 #[cfg(unix)]
-pub mod service_log;
+pub(crate) mod service_log;
 
 #[cfg(unix)]
-pub use service_log::{log_line, start_service_log, start_service_log_with};
-pub use strongroom_base::path::quoted;
+pub(crate) use service_log::{log_line, start_service_log, start_service_log_with};
+pub(crate) use strongroom_base::path::quoted;
 
 use crate::suggestions;
 use serde::Serialize;
@@ -26,10 +26,10 @@ use strongroom_base::problem::Problem;
 use strongroom_base::text::{escape_json, needs_escape, printable_lines};
 use unicode_width::UnicodeWidthStr;
 
-pub type CommandResult = Result<Output, Failure>;
+pub(crate) type CommandResult = Result<Output, Failure>;
 
 /// The output of a successful command: JSON data, and its human-readable layout.
-pub struct Output {
+pub(crate) struct Output {
     data: Value,
     layout: Layout,
 }
@@ -42,11 +42,12 @@ enum Layout {
     Text(String),
     Bytes(Vec<u8>),
     /// Prints nothing, even with --json.
+    #[cfg_attr(windows, expect(dead_code))]
     Silent,
 }
 
 /// Formats a Unix timestamp in seconds as RFC 3339, UTC.
-pub fn format_timestamp(seconds: u64) -> String {
+pub(crate) fn format_timestamp(seconds: u64) -> String {
     let at = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH);
     humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string()
 }
@@ -58,19 +59,19 @@ fn to_json_value(value: impl Serialize) -> Value {
 
 impl Output {
     /// Shows a single value, with one field per line.
-    pub fn record(value: impl Serialize) -> Output {
+    pub(crate) fn record(value: impl Serialize) -> Output {
         Output { data: to_json_value(value), layout: Layout::Record }
     }
 
     /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
-    pub fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
+    pub(crate) fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
         // Build the map by hand, because `json!` would copy the rows.
         let named = serde_json::Map::from_iter([(name.to_owned(), to_json_value(rows))]);
         Output { data: Value::Object(named), layout: Layout::Rows(name.into()) }
     }
 
     /// Like `rows`, but the table shows different rows from the JSON.
-    pub fn rows_with_table<T: Serialize, P: Serialize>(
+    pub(crate) fn rows_with_table<T: Serialize, P: Serialize>(
         name: &str,
         rows: Vec<T>,
         table_rows: Vec<P>,
@@ -80,12 +81,12 @@ impl Output {
     }
 
     /// Shows a message, or `value` with --json.
-    pub fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
+    pub(crate) fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
         Output { data: to_json_value(value), layout: Layout::Text(add_token_options(sentence.into())) }
     }
 
     /// Appends a line to the human-readable message.
-    pub fn append_line(mut self, sentence: impl Into<String>) -> Output {
+    pub(crate) fn append_line(mut self, sentence: impl Into<String>) -> Output {
         if let Layout::Text(text) = &mut self.layout {
             *text += &format!("\n{}", add_token_options(sentence.into()));
         }
@@ -93,7 +94,7 @@ impl Output {
     }
 
     /// Adds a field to the JSON output.
-    pub fn with(mut self, field: &str, value: Value) -> Output {
+    pub(crate) fn with(mut self, field: &str, value: Value) -> Output {
         if let Value::Object(fields) = &mut self.data {
             fields.insert(field.to_owned(), value);
         }
@@ -101,23 +102,24 @@ impl Output {
     }
 
     /// Creates an output that prints `text` unchanged.
-    pub fn text(text: impl Into<String>) -> Output {
+    pub(crate) fn text(text: impl Into<String>) -> Output {
         let text = text.into();
         Output { data: Value::from(text.as_str()), layout: Layout::Text(text) }
     }
 
     /// Writes raw bytes, or `value` with --json.
-    pub fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
+    pub(crate) fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
         Output { data: to_json_value(value), layout: Layout::Bytes(bytes) }
     }
 
     /// Creates an empty output, for a command that has already printed everything itself.
-    pub fn silent() -> Output {
+    #[cfg(unix)]
+    pub(crate) fn silent() -> Output {
         Output { data: Value::Null, layout: Layout::Silent }
     }
 
     /// Renders the output in its human-readable form.
-    pub fn render_text(&self) -> Vec<u8> {
+    pub(crate) fn render_text(&self) -> Vec<u8> {
         let text = match &self.layout {
             Layout::Record => record(&self.data),
             Layout::Rows(name) => match self.data[name].as_array() {
@@ -197,7 +199,7 @@ static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
 
 /// Sets the configuration and slot that suggested commands refer to from now on.
-pub fn set_token_options(config: Option<&Path>, slot: Option<u64>) {
+pub(crate) fn set_token_options(config: Option<&Path>, slot: Option<u64>) {
     let config = config.map(|path| ("--config", quoted(path)));
     let slot = slot.map(|slot| ("--slot", slot.to_string()));
     *locked(&TOKEN_OPTIONS) = [config, slot].into_iter().flatten().collect();
@@ -223,7 +225,7 @@ fn add_token_options(text: String) -> String {
 }
 
 /// The error of a failed command: what happened, and what to do next.
-pub struct Failure {
+pub(crate) struct Failure {
     problem: Problem,
     /// Output to show along with the failure.
     shown: Option<Box<Output>>,
@@ -232,54 +234,55 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub fn new(what: impl Into<String>) -> Failure {
+    pub(crate) fn new(what: impl Into<String>) -> Failure {
         Problem::new(what).into()
     }
 
     /// Creates a usage error, for an invalid command line.
-    pub fn usage(what: impl Into<String>) -> Failure {
+    pub(crate) fn usage(what: impl Into<String>) -> Failure {
         Problem::usage(what).into()
     }
 
     /// Creates a failure with an exit code but no message, for a command that has already printed its errors.
     #[cfg(unix)]
-    pub fn reported() -> Failure {
+    pub(crate) fn reported() -> Failure {
         Failure::new("")
     }
 
     /// Overrides the exit code, for example for monitoring systems.
-    pub fn code(self, code: u8) -> Failure {
+    pub(crate) fn code(self, code: u8) -> Failure {
         Failure { problem: Problem { exit_code: code, ..self.problem }, ..self }
     }
 
     /// Adds a cause, which is printed on a separate line.
-    pub fn because(self, reason: impl ToString) -> Failure {
+    pub(crate) fn because(self, reason: impl ToString) -> Failure {
         Failure { problem: self.problem.because(reason), ..self }
     }
 
     /// Sets the advice on what to do next.
-    pub fn next(self, next: impl Into<String>) -> Failure {
+    pub(crate) fn next(self, next: impl Into<String>) -> Failure {
         Failure { problem: self.problem.next(add_token_options(next.into())), ..self }
     }
 
     /// Adds output that is printed before the error message.
-    pub fn with_output(mut self, output: Output) -> Failure {
+    pub(crate) fn with_output(mut self, output: Output) -> Failure {
         self.shown = Some(Box::new(output));
         self
     }
 
     /// Prints this output, which describes the failure, instead of the error message.
-    pub fn replace_message_with(self, output: Output) -> Failure {
+    #[cfg(unix)]
+    pub(crate) fn replace_message_with(self, output: Output) -> Failure {
         Failure { replaces_message: true, ..self.with_output(output) }
     }
 
     /// Adds the name of the affected file to the failure.
-    pub fn about(self, file: &str) -> Failure {
+    pub(crate) fn about(self, file: &str) -> Failure {
         Failure { problem: self.problem.about(file), ..self }
     }
 
     /// Returns the message without its full stop, and the advice.
-    pub fn message_and_advice(&self) -> (String, String) {
+    pub(crate) fn message_and_advice(&self) -> (String, String) {
         (
             self.problem.message.trim_end_matches('.').to_owned(),
             self.problem.advice.clone().unwrap_or_default(),
@@ -288,7 +291,7 @@ impl Failure {
 
     /// Formats the failure as one line, for a command that continues with other files. Drains the messages that the
     /// library logged since the last call, and includes them as causes.
-    pub fn to_single_line(&self) -> String {
+    pub(crate) fn to_single_line(&self) -> String {
         self.problem.to_line(&reasons())
     }
 
@@ -339,7 +342,7 @@ impl From<Error> for Failure {
 }
 
 /// Shows the outcome of a command, and returns the exit code.
-pub fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
+pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
     #[cfg(unix)]
     service_log::report_suppressed();
     let reasons = reasons();
@@ -371,7 +374,7 @@ pub fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
 }
 
 /// Prints clap's help or usage error. `line` does not include the program name.
-pub fn print_usage_error(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
+pub(crate) fn print_usage_error(mut error: clap::Error, line: &[String], json: bool) -> ExitCode {
     suggestions::add_suggestion(&mut error, line);
     if !error.use_stderr() {
         check_written(error.print().and_then(|()| std::io::stdout().flush()));
@@ -390,12 +393,12 @@ pub fn print_usage_error(mut error: clap::Error, line: &[String], json: bool) ->
 }
 
 /// Prints JSON as one line on standard output. Returns whether the write succeeded (see [`check_written`]).
-pub fn print_json_line(json: impl Display) -> bool {
+pub(crate) fn print_json_line(json: impl Display) -> bool {
     print(escape_json(&format!("{json}\n")).as_bytes())
 }
 
 /// Writes to standard output. Returns whether the write succeeded (see [`check_written`]).
-pub fn print(bytes: &[u8]) -> bool {
+pub(crate) fn print(bytes: &[u8]) -> bool {
     let mut out = std::io::stdout().lock();
     check_written(out.write_all(bytes).and_then(|()| out.flush()))
 }
@@ -408,7 +411,7 @@ static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
 /// Records the result of a write to standard output, and returns whether it succeeded. An error makes the command fail
 /// when it finishes ([`print_command_result`]), except for a broken pipe (`| head`).
-pub fn check_written(written: std::io::Result<()>) -> bool {
+pub(crate) fn check_written(written: std::io::Result<()>) -> bool {
     let Err(error) = written else { return true };
     if error.kind() != ErrorKind::BrokenPipe {
         locked(&WRITE_ERROR).get_or_insert(error);
@@ -427,7 +430,7 @@ fn exit_code(code: u8) -> ExitCode {
 }
 
 /// Writes a part of a long result to standard output.
-pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print_part(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)
         .map_err(|error| Failure::new(format!("The result is not complete: standard output: {error}.")))
@@ -435,14 +438,14 @@ pub fn print_part(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Returns whether standard output may use colours (<https://no-color.org>). The classic Windows console is excluded,
 /// because it would print the escape codes literally.
-pub fn supports_colour() -> bool {
+pub(crate) fn supports_colour() -> bool {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let is_capable = std::env::var("TERM").is_ok_and(|name| name != "dumb") || is_set("WT_SESSION");
     std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
 }
 
 /// Writes a message to standard error, ignoring write errors.
-pub fn print_stderr(text: impl Display) {
+pub(crate) fn print_stderr(text: impl Display) {
     let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
 }
 
@@ -450,12 +453,12 @@ pub fn print_stderr(text: impl Display) {
 static LOGGED_MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Queues a notice for standard error. The command's output must be complete without it.
-pub fn queue_notice(text: String) {
+pub(crate) fn queue_notice(text: String) {
     locked(&LOGGED_MESSAGES).push(text);
 }
 
 /// Drains the messages logged since the last call, without consecutive duplicates.
-pub fn reasons() -> Vec<String> {
+pub(crate) fn reasons() -> Vec<String> {
     let mut reasons = std::mem::take(&mut *locked(&LOGGED_MESSAGES));
     reasons.dedup();
     reasons
@@ -481,7 +484,7 @@ impl log::Log for CollectingLogger {
 }
 
 /// Installs the logger that collects the library's messages for the command's output.
-pub fn install_collecting_logger() {
+pub(crate) fn install_collecting_logger() {
     let _ = log::set_logger(&CollectingLogger);
     log::set_max_level(log::LevelFilter::Warn);
 }

@@ -13,7 +13,7 @@ use tempfile::{Builder, NamedTempFile};
 
 /// What a file holds, which decides the permissions of a new one.
 #[derive(Clone, Copy)]
-pub enum FileSensitivity {
+pub(crate) enum FileSensitivity {
     /// Public data: public keys, certificates, requests, signatures and ciphertexts. The permissions follow the umask.
     Public,
     /// Only the owner may read the file.
@@ -30,12 +30,12 @@ impl FileSensitivity {
 }
 
 /// Creates a file that must not exist yet.
-pub fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
+pub(crate) fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
     contents.options().create_new(true).open(path).map_err(|error| build_write_error(path, &error))
 }
 
 /// Writes a file that must not exist yet. After an error no partial file stays, so the command can be repeated.
-pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
     let mut file = create_new(path, contents)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     drop(file);
@@ -46,7 +46,7 @@ pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result
 }
 
 /// Explains why an output file could not be written.
-pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
         return Failure::new(format!("{name} is a directory.")).next("specify a file, not a directory.");
@@ -63,7 +63,7 @@ pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Refuses an output file that the configuration depends on: overwriting it would lose keys, or the access to them.
-pub fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
+pub(crate) fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
     match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
         Some((_, what)) => {
             Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
@@ -118,7 +118,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
 
-pub enum PendingFile {
+pub(crate) enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
     Temporary(NamedTempFile, PathBuf),
     /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
@@ -127,12 +127,12 @@ pub enum PendingFile {
 
 impl PendingFile {
     /// Starts writing a file with [`FileSensitivity::Secret`].
-    pub fn new(path: &Path) -> io::Result<PendingFile> {
+    pub(crate) fn new(path: &Path) -> io::Result<PendingFile> {
         PendingFile::with_contents(path, FileSensitivity::Secret)
     }
 
     /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it.
-    pub fn for_output(
+    pub(crate) fn for_output(
         context: &mut Context,
         path: &Path,
         contents: FileSensitivity,
@@ -169,7 +169,7 @@ impl PendingFile {
     }
 
     /// Syncs the temporary file and renames it over the target.
-    pub fn commit(self) -> io::Result<()> {
+    pub(crate) fn commit(self) -> io::Result<()> {
         match self {
             PendingFile::Temporary(temporary, path) => {
                 temporary.as_file().sync_all()?;

@@ -10,7 +10,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 
 #[derive(clap::Args)]
-pub struct Parameters {
+pub(crate) struct Parameters {
     /// The IV or counter block in hex. It is then not stored in the ciphertext [default: a random IV, prepended to the
     /// ciphertext].
     #[arg(long, value_name = "HEX", value_parser = hex)]
@@ -37,10 +37,10 @@ pub struct Parameters {
 
 /// The value of a command-line option that is written in hex.
 #[derive(Clone)]
-pub struct Bytes(pub Vec<u8>);
+pub(crate) struct Bytes(pub(crate) Vec<u8>);
 
 /// Parses a hex string, which may contain colons and begin with `0x`.
-pub fn hex(text: &str) -> Result<Bytes, String> {
+pub(crate) fn hex(text: &str) -> Result<Bytes, String> {
     parse_hex(text).map(Bytes).ok_or_else(|| "this is not hex with an even number of digits".into())
 }
 
@@ -49,7 +49,7 @@ fn normalize_name(name: &str) -> String {
 }
 
 /// Parses the name of a hash function, ignoring case, dashes and underscores.
-pub fn hash(name: &str) -> Result<Hash, String> {
+pub(crate) fn hash(name: &str) -> Result<Hash, String> {
     let found =
         Hash::ALL.into_iter().find(|hash| normalize_name(&format!("{hash:?}")) == normalize_name(name));
     found.ok_or_else(|| {
@@ -58,7 +58,7 @@ pub fn hash(name: &str) -> Result<Hash, String> {
 }
 
 /// Returns the hash function in a mechanism name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
-pub fn hash_in_mechanism_name(mechanism: &Mechanism) -> Option<Hash> {
+pub(crate) fn hash_in_mechanism_name(mechanism: &Mechanism) -> Option<Hash> {
     let name = normalize_name(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
     // The longest name wins: SHA512_256 begins with SHA512.
     let is_prefix = |hash: &Hash| name.starts_with(&normalize_name(&format!("{hash:?}")));
@@ -82,16 +82,16 @@ fn iv_length(shape: ParamShape) -> usize {
 }
 
 /// A mechanism's parameters, with its IV.
-pub struct PreparedParams {
-    pub params: Params,
+pub(crate) struct PreparedParams {
+    pub(crate) params: Params,
     /// A new IV to prepend to the ciphertext. If it is all zeros, the token generates the IV.
-    pub fresh_iv: Vec<u8>,
+    pub(crate) fresh_iv: Vec<u8>,
 }
 
 impl Parameters {
     /// Builds the parameters. When decrypting without --iv, reads the IV from the start of `data`. With `token_ivs`,
     /// the token replaces an all-zero AES-GCM IV with one that it generates.
-    pub fn of(
+    pub(crate) fn of(
         &self,
         mechanism: &Mechanism,
         purpose: Purpose,

@@ -7,7 +7,7 @@ use std::path::Path;
 use strongroom_model::config::Config;
 
 /// Returns the problem and its remedy if opening the token's file is denied.
-pub fn diagnose(token: &Path) -> Option<(String, String)> {
+pub(crate) fn diagnose(token: &Path) -> Option<(String, String)> {
     if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
         return None;
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::fmt::Write;
 use std::time::Duration;
 
-pub struct Progress {
+pub(crate) struct Progress {
     bar: ProgressBar,
 }
 
@@ -19,7 +19,7 @@ fn write_time_left(state: &ProgressState, out: &mut dyn Write) {
 
 impl Progress {
     /// `what` names the things that are counted, such as records.
-    pub fn new(what: impl Into<Cow<'static, str>>) -> Progress {
+    pub(crate) fn new(what: impl Into<Cow<'static, str>>) -> Progress {
         let bar = ProgressBar::no_length().with_message(what);
         let template = "{wide_bar} {pos} of {len} {msg}{left}";
         // The template is valid, so the fallback to indicatif's default style is never used.
@@ -29,13 +29,13 @@ impl Progress {
     }
 
     /// Sets the progress to `done` out of `total`.
-    pub fn update(&mut self, done: u64, total: u64) {
+    pub(crate) fn update(&mut self, done: u64, total: u64) {
         self.bar.set_length(total);
         self.bar.set_position(done);
     }
 
     /// Removes the bar from the screen.
-    pub fn finish(self) {
+    pub(crate) fn finish(self) {
         self.bar.finish_and_clear();
     }
 }

@@ -5,12 +5,12 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr, stdin};
 
 /// Returns whether standard input is a terminal, so that the user can be prompted.
-pub fn is_interactive() -> bool {
+pub(crate) fn is_interactive() -> bool {
     stdin().is_terminal()
 }
 
 /// Prompts for a line and returns it trimmed. Returns an empty string if nothing can be read.
-pub fn prompt_line(question: impl Display) -> String {
+pub(crate) fn prompt_line(question: impl Display) -> String {
     let mut response = String::new();
     print_stderr(question);
     let read = stderr().flush().and_then(|()| stdin().read_line(&mut response));
@@ -18,6 +18,6 @@ pub fn prompt_line(question: impl Display) -> String {
 }
 
 /// Prompts for confirmation. Anything but `yes` or `y` counts as no.
-pub fn confirm(question: impl Display) -> bool {
+pub(crate) fn confirm(question: impl Display) -> bool {
     matches!(&*prompt_line(question), "yes" | "y")
 }

@@ -15,7 +15,7 @@ const DESTINATION_PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
 
 /// The destination token, and the user who logs in to it.
 #[derive(clap::Args)]
-pub struct ReplicationDestination {
+pub(crate) struct ReplicationDestination {
     /// The destination's slot number [default: 0, with --to-config].
     #[arg(long, value_name = "NUMBER", required_unless_present = "to_config")]
     to_slot: Option<u64>,
@@ -32,7 +32,7 @@ pub struct ReplicationDestination {
 
 impl ReplicationDestination {
     /// Opens the destination token. Fails if it cannot be used.
-    pub fn token(&self, context: &mut Context) -> Result<Token, Failure> {
+    pub(crate) fn token(&self, context: &mut Context) -> Result<Token, Failure> {
         let number = self.to_slot.unwrap_or(0);
         let slots = match &self.to_config {
             Some(path) => Config::read(path)?.slots,
@@ -55,7 +55,7 @@ impl ReplicationDestination {
     }
 
     /// Logs in to the destination token.
-    pub fn log_in(&self, token: &Token, source_user: &LocalLogin) -> Result<Arc<Login>, Failure> {
+    pub(crate) fn log_in(&self, token: &Token, source_user: &LocalLogin) -> Result<Arc<Login>, Failure> {
         let (name_from_variable, of_variable) =
             pin_from_env(DESTINATION_PIN_VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
         let name =
@@ -83,11 +83,11 @@ impl ReplicationDestination {
     }
 }
 
-pub fn write_access(login: &Arc<Login>) -> Access<'_> {
+pub(crate) fn write_access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 0 }
 }
 
-pub fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
+pub(crate) fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
     let unchanged = format!("{what} was not replicated; nothing was changed.");
     move |error| match error {
         Error::ActionProhibited | Error::ArgumentsBad | Error::FunctionFailed => Failure::new(&*unchanged),
@@ -99,7 +99,11 @@ pub fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
     }
 }
 
-pub fn replicate_user(context: &mut Context, name: &str, to: &ReplicationDestination) -> CommandResult {
+pub(crate) fn replicate_user(
+    context: &mut Context,
+    name: &str,
+    to: &ReplicationDestination,
+) -> CommandResult {
     let other = to.token(context)?;
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;

@@ -11,7 +11,7 @@ use strongroom_base::error::Error;
 use strongroom_token::{Access, ShareholderStatus, Token, UserInfo};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Ask the other officers to approve a user's password reset, or to admit a new officer to the reset quorum.
     ///
     /// When enough officers have approved a reset, `user set-password` completes it.

@@ -15,7 +15,7 @@ use strongroom_model::config::{PassphraseSource, SealConfig};
 use strongroom_token::SealState;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List all seals, and which of them this configuration opens the token with. Needs no login.
     Status,
     /// Add a key file, passphrase or credential that opens the token. Needs an officer.
@@ -42,7 +42,7 @@ pub enum Command {
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
-pub struct SealSource {
+pub(crate) struct SealSource {
     /// A key file. It is created with mode 0600 if it does not exist.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,

@@ -2,7 +2,7 @@
 
 mod clients;
 mod host_key;
-pub mod status;
+pub(crate) mod status;
 mod unit;
 
 use crate::Run;
@@ -32,7 +32,7 @@ use strongroom_token::cluster::sync::cluster_sync;
 /// foreground, and reports readiness (sd_notify). systemd may open the socket.
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Serve {
+pub(crate) struct Serve {
     #[command(flatten)]
     typed: RawOptions,
     /// Where programs connect [default: as the configuration says].

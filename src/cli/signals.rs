@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt;
 
 /// Installs handlers for SIGTERM and SIGINT at once, and returns a future that completes when either signal arrives. Must be
 /// called inside a tokio runtime.
-pub fn listen_for_termination() -> io::Result<impl Future<Output = ()>> {
+pub(crate) fn listen_for_termination() -> io::Result<impl Future<Output = ()>> {
     let (receiver, sender) = UnixStream::pair()?;
     receiver.set_nonblocking(true)?;
     let mut receiver = tokio::net::UnixStream::from_std(receiver)?;

@@ -12,7 +12,7 @@ use serde::Serialize;
 use strongroom_model::config::{Address, RemoteSlot};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List the slots of the configuration, and what is in them.
     List,
     /// Show one slot's token.

@@ -7,7 +7,7 @@ use serde::Serialize;
 use strongroom_model::config::RemoteSlot;
 
 #[derive(clap::Args)]
-pub struct Status {}
+pub(crate) struct Status {}
 
 /// The status of a remote token, as any client sees it.
 #[derive(Serialize)]

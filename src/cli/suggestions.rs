@@ -84,7 +84,7 @@ const SUGGESTIONS: &[(&str, &str)] = &[
 ];
 
 /// Replaces clap's spelling-based suggestion with the intended command, keeping the other arguments.
-pub fn add_suggestion(error: &mut Error, line: &[String]) {
+pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
     // The group is taken from clap's usage line: `Usage: strongroom key [OPTIONS] <COMMAND>`.
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     let group = usage.split_whitespace().skip_while(|word| *word != "strongroom").nth(1);

@@ -1,7 +1,7 @@
 //! Linux implementations of platform-specific operations. `windows/system.rs` has the same interface.
 
-pub use std::os::unix::fs::FileExt;
-pub use strongroom_token::store::real_path;
+pub(crate) use std::os::unix::fs::FileExt;
+pub(crate) use strongroom_token::store::real_path;
 
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io;
@@ -12,16 +12,16 @@ use strongroom_model::config::{Config, base_directory};
 use tempfile::NamedTempFile;
 
 /// The name of the administrator account, for messages.
-pub const ADMINISTRATOR: &str = "root";
+pub(crate) const ADMINISTRATOR: &str = "root";
 
 /// The key combination that ends terminal input.
-pub const END_OF_INPUT: &str = "Ctrl-D";
+pub(crate) const END_OF_INPUT: &str = "Ctrl-D";
 
 /// The environment variable for the temporary directory.
-pub const TEMP_DIR_VARIABLE: &str = "TMPDIR";
+pub(crate) const TEMP_DIR_VARIABLE: &str = "TMPDIR";
 
 /// Returns options for writing a file that only its owner can read.
-pub fn private_file() -> OpenOptions {
+pub(crate) fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600);
     options
@@ -29,7 +29,7 @@ pub fn private_file() -> OpenOptions {
 
 /// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account is
 /// not allowed to set that owner.
-pub fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
+pub(crate) fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
     let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
         && fchown(temporary, Some(before.uid()), Some(before.gid())).is_err()
@@ -40,25 +40,25 @@ pub fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
 }
 
 /// Renames a temporary file to `path`, replacing any existing file.
-pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     temporary.persist(path).map(drop).map_err(|error| error.error)
 }
 
-pub fn others_can_write(file: &Metadata) -> bool {
+pub(crate) fn others_can_write(file: &Metadata) -> bool {
     file.mode() & 0o022 != 0
 }
 
-pub fn standard_input() -> io::Result<File> {
+pub(crate) fn standard_input() -> io::Result<File> {
     io::stdin().as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// The length of a file. `None` for a pipe or a device.
-pub fn length(file: &File) -> io::Result<Option<u64>> {
+pub(crate) fn length(file: &File) -> io::Result<Option<u64>> {
     file.metadata().map(|file| file.is_file().then_some(file.len()))
 }
 
 /// Returns the path of the configuration that this account's programs read. Only root changes the system-wide one.
-pub fn default_config_path() -> PathBuf {
+pub(crate) fn default_config_path() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
     let own = base_directory("XDG_CONFIG_HOME", ".config")
         .map(|directory| directory.join("strongroom/config.toml"));
@@ -68,7 +68,7 @@ pub fn default_config_path() -> PathBuf {
 
 /// Returns whether standard error goes to the systemd journal. `JOURNAL_STREAM` holds the device and inode of the
 /// journal's stream. They are compared with those of standard error, which may have been redirected.
-pub fn goes_to_journal() -> bool {
+pub(crate) fn goes_to_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }

@@ -1,10 +1,10 @@
 //! Code shared by the long-running services: building blocks for their systemd units, which run this program with the
 //! current configuration, and their metrics options.
 
-pub mod metrics;
+pub(crate) mod metrics;
 mod unit_command;
 
-pub use unit_command::{RawOptions, UnitCommand};
+pub(crate) use unit_command::{RawOptions, UnitCommand};
 
 use crate::context::Context;
 use crate::output::{Failure, queue_notice};
@@ -19,7 +19,7 @@ use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_su
 
 /// Escapes a path or another word for a unit file. Adds quotes if needed (systemd.syntax(7)), and doubles `%`, which
 /// would begin a specifier (systemd.unit(5)).
-pub fn quote_unit_word(word: &str) -> String {
+pub(crate) fn quote_unit_word(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%$".contains(c);
     let text = word.replace('%', "%%");
     match !text.is_empty() && text.chars().all(is_plain) {
@@ -30,7 +30,7 @@ pub fn quote_unit_word(word: &str) -> String {
 
 /// Formats a command line for `ExecStart=`. Doubles `$` in the arguments, where it would begin a variable, but not in
 /// the program's path (systemd.service(5)).
-pub fn format_exec_start(words: &[String]) -> String {
+pub(crate) fn format_exec_start(words: &[String]) -> String {
     let word = |(index, word): (usize, &String)| match index {
         0 => quote_unit_word(word),
         _ => quote_unit_word(&word.replace('$', "$$")),
@@ -39,7 +39,7 @@ pub fn format_exec_start(words: &[String]) -> String {
 }
 
 /// Rejects a path that a unit file or a crontab cannot hold. A line break would end the setting and begin another.
-pub fn reject_control_characters(path: &str) -> Result<(), Failure> {
+pub(crate) fn reject_control_characters(path: &str) -> Result<(), Failure> {
     if !path.contains(needs_escape) {
         return Ok(());
     }
@@ -51,7 +51,7 @@ pub fn reject_control_characters(path: &str) -> Result<(), Failure> {
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
-pub fn format_token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
+pub(crate) fn format_token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
     let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
     folders.dedup();
@@ -64,7 +64,7 @@ pub fn format_token_directories(context: &mut Context, prefix: &str) -> Result<S
 /// Returns the `[Unit]` lines common to all services. The number of restarts is unlimited, because dependencies may
 /// become available late: accounts, the disks that hold the tokens and the configuration, and others that systemd does
 /// not track.
-pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
+pub(crate) fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
     let mut mounts = format!("RequiresMountsFor={}\n", format_token_directories(context, "")?);
     let config = context.options.config.clone().or_else(Config::default_path);
     if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
@@ -74,26 +74,26 @@ pub fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
 }
 
 /// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
-pub const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
+pub(crate) const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
-pub fn no_restart_lines() -> String {
+pub(crate) fn no_restart_lines() -> String {
     format!("Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n")
 }
 
 /// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
-pub fn mark_as_config_error(failure: Failure) -> Failure {
+pub(crate) fn mark_as_config_error(failure: Failure) -> Failure {
     if is_supervised() { failure.code(EXIT_NO_RESTART) } else { failure }
 }
 
 /// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.
-pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
+pub(crate) fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
     addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
 }
 
 /// Returns the unit lines that load seal keys stored as systemd credentials. Warns if a slot takes its passphrase from
 /// the environment, because the service will not have that variable.
-pub fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
+pub(crate) fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
     let mut lines = BTreeSet::new();
     for slot in slots {
         match &slot.seal {
@@ -115,7 +115,7 @@ pub fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
 ///
 /// `ProtectProc=` and `PrivateUsers=` are omitted, because a service identifies the programs that connect or hold the
 /// token file. `@chown` is allowed, because a service that runs as root must give a token's files to the token's owner.
-pub const HARDENING_LINES: &str = "LimitCORE=0
+pub(crate) const HARDENING_LINES: &str = "LimitCORE=0
 LimitMEMLOCK=infinity
 NoNewPrivileges=yes
 LockPersonality=yes
@@ -138,7 +138,7 @@ SystemCallFilter=@chown
 
 /// Returns the lines that hide the home and temporary directories from a service. Each is omitted if the command line
 /// or the configuration refers to a file there.
-pub fn format_directory_protection_lines(
+pub(crate) fn format_directory_protection_lines(
     context: &mut Context,
     command: &UnitCommand,
 ) -> Result<String, Failure> {
@@ -156,7 +156,7 @@ pub fn format_directory_protection_lines(
 ///
 /// The line is empty if root owns the token, or if there is no token yet and its owner is guessed to be root, which
 /// prints a warning.
-pub fn format_user_line(file: &Path) -> Result<String, Failure> {
+pub(crate) fn format_user_line(file: &Path) -> Result<String, Failure> {
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),
         Err(error) => guess_token_owner(file, &error)?,
@@ -193,7 +193,7 @@ fn guess_token_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure
 }
 
 /// As [`format_user_line`], for a service that others connect to: also warns if root owns the token.
-pub fn format_server_user_line(file: &Path) -> Result<String, Failure> {
+pub(crate) fn format_server_user_line(file: &Path) -> Result<String, Failure> {
     let line = format_user_line(file)?;
     if line.is_empty() && file.exists() {
         queue_notice(

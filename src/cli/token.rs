@@ -10,7 +10,7 @@ use strongroom_model::config::Defaults;
 use strongroom_model::token::Role;
 
 #[derive(clap::Args)]
-pub struct Verify {}
+pub(crate) struct Verify {}
 
 #[derive(Serialize)]
 struct LocalTokenStatus {
@@ -40,7 +40,7 @@ struct LocalTokenStatus {
 }
 
 /// Describes the token, for `status` and `cluster info`.
-pub fn show_local_status(context: &mut Context) -> CommandResult {
+pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
     let (slot, token) = (context.slot()?, context.token()?);
     let unusable = |error| build_unusable_token_error(token, error);
     let info = token.info().map_err(unusable)?;

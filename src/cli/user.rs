@@ -23,7 +23,7 @@ use strongroom_token::ShareholderStatus;
 use strongroom_token::records::host;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List all users, including this host's appliance user (AU). Needs no login.
     ///
     /// PASSWORD is `given` if an officer or `strongroom init` set it, and `own` once the user has changed it.

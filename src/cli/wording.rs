@@ -6,7 +6,7 @@ use strongroom_base::error::Error;
 use strongroom_model::config::{ResetPolicy, SealConfig};
 
 /// A reset policy in a word or two.
-pub fn describe_reset_policy(policy: ResetPolicy) -> String {
+pub(crate) fn describe_reset_policy(policy: ResetPolicy) -> String {
     match policy {
         ResetPolicy::Keeps => "keeps".into(),
         ResetPolicy::Quorum { threshold } => format!("quorum of {threshold}"),
@@ -15,7 +15,7 @@ pub fn describe_reset_policy(policy: ResetPolicy) -> String {
 }
 
 /// Describes a seal: its key file, credential or passphrase.
-pub fn describe_seal(config: &SealConfig) -> String {
+pub(crate) fn describe_seal(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
@@ -24,7 +24,7 @@ pub fn describe_seal(config: &SealConfig) -> String {
 }
 
 /// Returns the advice to keep a copy of the seal.
-pub fn format_seal_advice(config: &SealConfig) -> String {
+pub(crate) fn format_seal_advice(config: &SealConfig) -> String {
     format!(
         "Keep a copy of its seal {} in a safe place: the token does not open without it.",
         describe_seal(config)
@@ -32,7 +32,7 @@ pub fn format_seal_advice(config: &SealConfig) -> String {
 }
 
 /// Converts an error from changing a user into a `Failure`. `unchanged` says what did not happen.
-pub fn map_user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
+pub(crate) fn map_user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {
         Error::PinLenRange => {
             build_password_length_error(context.slot().map_or(4, |slot| slot.min_pin_length))
@@ -45,7 +45,7 @@ pub fn map_user_change_error(context: &mut Context, error: Error, unchanged: &st
 }
 
 /// The failure for a password that is too short or too long.
-pub fn build_password_length_error(min_length: usize) -> Failure {
+pub(crate) fn build_password_length_error(min_length: usize) -> Failure {
     Failure::new(format!(
         "A password must have {min_length} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH

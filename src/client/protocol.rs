@@ -25,7 +25,8 @@ pub fn negotiate_version(client_version: u8) -> Option<u8> {
 }
 
 /// Checks the version byte that a service returned. The error is a human-readable message.
-pub fn check_version(version: u8) -> std::result::Result<(), &'static str> {
+#[cfg(unix)]
+pub(crate) fn check_version(version: u8) -> std::result::Result<(), &'static str> {
     match version {
         VERSION => Ok(()),
         _ if FUTURE_VERSIONS.contains(&version) => {
@@ -106,7 +107,8 @@ impl Writer {
     }
 
     /// Overwrites the first argument of every request, normally with the current server-side session handle.
-    pub fn set_first_argument(&mut self, first: u64) {
+    #[cfg(unix)]
+    pub(crate) fn set_first_argument(&mut self, first: u64) {
         let mut rest = &mut self.bytes[..];
         while let Ok(length) = Reader(rest).count() {
             let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));

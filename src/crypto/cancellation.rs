@@ -20,6 +20,7 @@ pub fn is_serving_client() -> bool {
 }
 
 /// Whether the caller is still waiting for this thread's result.
-pub fn is_caller_waiting() -> bool {
+#[cfg(feature = "aws-lc")]
+pub(crate) fn is_caller_waiting() -> bool {
     CLIENT.with_borrow(|client| client.as_ref().is_none_or(|is_waiting| is_waiting()))
 }

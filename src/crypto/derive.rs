@@ -98,7 +98,7 @@ pub fn x963(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
 }
 
 /// The one-step KDF with a hash (SP 800-56Cr2 §4.1, once SP 800-56A §5.8.1.1): as X9.63's, but the counter comes first.
-pub fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
+pub(crate) fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
     counter_kdf(hash, length, [None, Some(shared), Some(info)])
 }
 

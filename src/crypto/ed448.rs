@@ -9,8 +9,8 @@ use ed448_goldilocks::{PreHasherXof, Signature, SigningKey, VerifyingKey};
 use strongroom_base::error::{Error, Result};
 
 /// The length in bytes of a seed, and of a public key.
-pub const KEY_LENGTH: usize = 57;
-pub const SIGNATURE_LENGTH: usize = 114;
+pub(crate) const KEY_LENGTH: usize = 57;
+pub(crate) const SIGNATURE_LENGTH: usize = 114;
 
 pub struct PrivateKey(SigningKey);
 pub struct PublicKey(VerifyingKey);

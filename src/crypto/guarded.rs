@@ -44,7 +44,7 @@ unsafe impl Send for Block {}
 // SAFETY: as above; shared references only read.
 unsafe impl Sync for Block {}
 
-pub struct Arena {
+pub(crate) struct Arena {
     /// Free blocks of each class, as addresses.
     free: [Vec<usize>; SIZE_CLASSES],
     /// The start and length of each mapping, sorted by address. Not a map, whose nodes would be scattered among blocks
@@ -190,7 +190,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// The VmFlags line of the mapping that holds an address.
-    pub fn flags(address: usize) -> String {
+    pub(crate) fn flags(address: usize) -> String {
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let mut inside = false;
         for line in maps.lines() {

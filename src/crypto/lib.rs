@@ -21,7 +21,7 @@ pub mod der;
 pub mod derive;
 pub mod dh;
 pub mod ec;
-pub mod ed448;
+pub(crate) mod ed448;
 pub mod edwards;
 #[cfg(unix)]
 pub mod guarded;
@@ -54,7 +54,7 @@ mod wire;
 pub mod xcbc;
 
 #[cfg(feature = "aws-lc")]
-pub mod aws_lc;
+pub(crate) mod aws_lc;
 #[cfg(all(test, feature = "aws-lc"))]
 mod differential;
 #[cfg(any(test, feature = "testing"))]

@@ -56,9 +56,6 @@ impl Set {
 /// Length of a seed in bytes.
 pub const SEED: usize = 32;
 
-/// The longest context in bytes.
-pub const MAX_CONTEXT_LENGTH: usize = 255;
-
 /// The message representative μ, which is what a key signs.
 pub type Representative = [u8; 64];
 
@@ -125,8 +122,7 @@ macro_rules! messages {
             self.facts.set
         }
 
-        /// Starts a pure (not pre-hashed) message. Returns `MechanismParamInvalid` for a context over
-        /// [`MAX_CONTEXT_LENGTH`].
+        /// Starts a pure (not pre-hashed) message. Returns `MechanismParamInvalid` for a context over 255 bytes.
         pub fn message(&self, context: &[u8]) -> Result<MuHasher> {
             self.facts.message(context)
         }

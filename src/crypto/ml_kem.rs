@@ -45,7 +45,8 @@ impl Set {
     }
 
     /// Returns the encapsulation key embedded in a decapsulation key, which must have the right length.
-    pub fn embedded_public_key(self, expanded: &[u8]) -> &[u8] {
+    #[cfg(feature = "aws-lc")]
+    pub(crate) fn embedded_public_key(self, expanded: &[u8]) -> &[u8] {
         &expanded[384 * self.rank()..][..self.public_length()]
     }
 

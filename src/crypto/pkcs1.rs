@@ -10,7 +10,7 @@ use subtle::{Choice, ConditionallySelectable, ConstantTimeEq, ConstantTimeGreate
 /// pseudorandom message derived from `rejection_key` and `ciphertext`, so that neither the result nor the timing
 /// reveals it. `rejection_key` is a secret of the RSA key, derived from d. `lengths` lists the valid message lengths
 /// (empty: any); a message of another length is rejected in the same way.
-pub fn unpad_implicit(
+pub(crate) fn unpad_implicit(
     block: &Secret,
     rejection_key: &[u8; 32],
     ciphertext: &[u8],
@@ -64,7 +64,7 @@ fn synthetic_message(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secre
 }
 
 /// Pads `data` for signing with EMSA-PKCS1-v1_5 (§9.2), without hashing it: 00 01 ff… 00 data.
-pub fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
+pub(crate) fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
     let start = data_start(data, length)?;
     let mut block = vec![0xff; length];
     block[..2].copy_from_slice(&[0, 1]);
@@ -75,7 +75,7 @@ pub fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
 
 /// Extracts the data from a block that [`pad_type_1`] produced. Parsing is strict: the padding must be at least eight
 /// ff bytes, followed by 00. The block is public, so this need not take constant time.
-pub fn unpad_type_1(block: &[u8]) -> Option<&[u8]> {
+pub(crate) fn unpad_type_1(block: &[u8]) -> Option<&[u8]> {
     let padded = block.strip_prefix(&[0, 1])?;
     let (padding, data) = padded.split_at(padded.iter().position(|byte| *byte != 0xff)?);
     let data = data.strip_prefix(&[0])?;
@@ -83,7 +83,7 @@ pub fn unpad_type_1(block: &[u8]) -> Option<&[u8]> {
 }
 
 /// RSAES-PKCS1-v1_5 (§7.2.1): 00 02, random bytes without zeros, 00, data.
-pub fn pad_type_2(data: &[u8], length: usize) -> Result<Secret> {
+pub(crate) fn pad_type_2(data: &[u8], length: usize) -> Result<Secret> {
     let start = data_start(data, length)?;
     let mut block = Secret::random(length)?;
     for byte in &mut block[2..start - 1] {
@@ -104,7 +104,7 @@ fn data_start(data: &[u8], length: usize) -> Result<usize> {
 }
 
 /// EME-OAEP encoding (§7.1.1): fills `block`, as long as the modulus, with `data` and a random seed.
-pub fn pad_oaep(hash: Hash, mgf: Hash, label: &[u8], data: &[u8], block: &mut [u8]) -> Result<()> {
+pub(crate) fn pad_oaep(hash: Hash, mgf: Hash, label: &[u8], data: &[u8], block: &mut [u8]) -> Result<()> {
     let size = hash.length();
     if block.len() < 2 * size + 2 || data.len() > block.len() - 2 * size - 2 {
         return Err(Error::DataLenRange);
@@ -122,7 +122,7 @@ pub fn pad_oaep(hash: Hash, mgf: Hash, label: &[u8], data: &[u8], block: &mut [u
 }
 
 /// EME-OAEP decoding (§7.1.2) in constant time; every fault is the same `EncryptedDataInvalid`.
-pub fn unpad_oaep(hash: Hash, mgf: Hash, label: &[u8], mut block: Secret) -> Result<Secret> {
+pub(crate) fn unpad_oaep(hash: Hash, mgf: Hash, label: &[u8], mut block: Secret) -> Result<Secret> {
     let size = hash.length();
     if block.len() < 2 * size + 2 {
         return Err(Error::EncryptedDataInvalid);
@@ -147,7 +147,7 @@ pub fn unpad_oaep(hash: Hash, mgf: Hash, label: &[u8], mut block: Secret) -> Res
 }
 
 /// EMSA-PSS encoding (§9.1.1) of a digest into `block`, as long as the modulus of `bits` bits.
-pub fn pad_pss(
+pub(crate) fn pad_pss(
     hash: Hash,
     mgf: Hash,
     salt_length: usize,

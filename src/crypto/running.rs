@@ -11,8 +11,8 @@ use zeroize::{Zeroize, Zeroizing};
 use super::aws_lc::sha;
 #[cfg(not(feature = "aws-lc"))]
 mod sha {
-    pub use sha1::Sha1;
-    pub use sha2::{Sha224, Sha256, Sha384, Sha512, Sha512_224, Sha512_256};
+    pub(crate) use sha1::Sha1;
+    pub(crate) use sha2::{Sha224, Sha256, Sha384, Sha512, Sha512_224, Sha512_256};
 }
 
 /// One arm per hash: the variant, the type that computes it, and whether its state can be saved.
@@ -42,11 +42,11 @@ macro_rules! for_each_hash {
 mod saved {
     use super::{Error, Result, SerializableState, Zeroizing};
 
-    pub fn save(state: &impl SerializableState) -> Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn save(state: &impl SerializableState) -> Result<Zeroizing<Vec<u8>>> {
         Ok(Zeroizing::new(state.serialize().to_vec()))
     }
 
-    pub fn load<S: SerializableState>(state: &mut S, saved: &[u8]) -> Result<()> {
+    pub(crate) fn load<S: SerializableState>(state: &mut S, saved: &[u8]) -> Result<()> {
         let saved = saved.try_into().map_err(|_| Error::SavedStateInvalid)?;
         *state = S::deserialize(saved).map_err(|_| Error::SavedStateInvalid)?;
         Ok(())
@@ -57,11 +57,11 @@ mod saved {
 mod unsaved {
     use super::{Error, Result, Zeroizing};
 
-    pub fn save<S>(_: &S) -> Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn save<S>(_: &S) -> Result<Zeroizing<Vec<u8>>> {
         Err(Error::StateUnsaveable)
     }
 
-    pub fn load<S>(_: &mut S, _: &[u8]) -> Result<()> {
+    pub(crate) fn load<S>(_: &mut S, _: &[u8]) -> Result<()> {
         Err(Error::SavedStateInvalid)
     }
 }
@@ -156,7 +156,7 @@ const fn block_length(hash: Hash) -> usize {
 
 impl<C: IncrementalHash> Hmac<C> {
     /// Creates an HMAC from a fresh digest `start`, whose block size `block` is at most 144 bytes.
-    pub fn with_digest(start: &C, block: usize, key: &[u8]) -> Self {
+    pub(crate) fn with_digest(start: &C, block: usize, key: &[u8]) -> Self {
         let mut short = Zeroizing::new(Vec::new());
         if key.len() > block {
             let mut digest = start.clone();

@@ -5,7 +5,7 @@ use super::guarded::heap;
 
 /// Runs `f` on the current stack if enough of it remains, and otherwise on a newly allocated one. If that cannot be
 /// allocated, uses the current stack, which may just suffice.
-pub fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
+pub(crate) fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
     const MIN_REMAINING: usize = 256 * 1024;
     // Rust's default thread stack size, because unoptimised builds need more stack.
     const NEW_STACK_SIZE: usize = 2 * 1024 * 1024;

@@ -29,12 +29,12 @@ const LAST_PBES1_OID_ARC: u32 = 11;
 const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
-pub fn truncated_file_error(path: &Path, detail: &str) -> Problem {
+pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
     import_error(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
 }
 
 /// Checks that the bytes are exactly one complete element.
-pub fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+pub(crate) fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     match ber::split_first_element(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
@@ -79,11 +79,11 @@ pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Pr
 }
 
 /// Returns the error for a key with an unsupported algorithm or curve.
-pub fn unsupported_key_error(path: &Path, what: &str) -> Problem {
+pub(crate) fn unsupported_key_error(path: &Path, what: &str) -> Problem {
     import_error(path, &format!("it is {what}, which is not supported")).next(SUPPORTED_KEYS_ADVICE)
 }
 
-pub fn multi_prime_error(path: &Path) -> Problem {
+pub(crate) fn multi_prime_error(path: &Path) -> Problem {
     import_error(path, "its RSA key has more than two primes")
         .next("generate a new key in Strongroom: such a key cannot be converted.")
 }

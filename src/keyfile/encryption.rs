@@ -32,7 +32,7 @@ const SUPPORTED_MAC_HASHES: [Hash; 7] =
 
 /// The reason why password-based decryption or MAC verification failed.
 #[derive(Debug, PartialEq, Eq)]
-pub enum DecryptionError {
+pub(crate) enum DecryptionError {
     Unsupported,
     /// Deriving a key would take too long or too much memory.
     KdfTooExpensive,
@@ -43,7 +43,7 @@ pub enum DecryptionError {
 impl DecryptionError {
     /// Converts this into a user-facing error for the file at `path`. `unsupported` builds the error for an unsupported
     /// encryption scheme.
-    pub fn into_problem(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
+    pub(crate) fn into_problem(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
         match self {
             DecryptionError::Unsupported => unsupported(),
             DecryptionError::KdfTooExpensive => {
@@ -55,7 +55,7 @@ impl DecryptionError {
 }
 
 /// A password-based encryption scheme, parsed from an AlgorithmIdentifier.
-pub enum PbeScheme<'a> {
+pub(crate) enum PbeScheme<'a> {
     Pbes2(Box<pkcs5::pbes2::Parameters>),
     /// One of the legacy ciphers that PKCS#12 itself defines.
     Pkcs12 {
@@ -66,7 +66,7 @@ pub enum PbeScheme<'a> {
 }
 
 impl<'a> PbeScheme<'a> {
-    pub fn read(der: &'a [u8]) -> Result<PbeScheme<'a>, DecryptionError> {
+    pub(crate) fn read(der: &'a [u8]) -> Result<PbeScheme<'a>, DecryptionError> {
         let parse_pkcs12 = || {
             let mut scheme = Reader::new(der).sequence()?;
             let &[cipher] = scheme.take_tlv(OID)?.strip_prefix(PKCS12_PBE_OID_PREFIX)? else { return None };
@@ -92,7 +92,7 @@ impl<'a> PbeScheme<'a> {
         if is_affordable { Ok(scheme) } else { Err(DecryptionError::KdfTooExpensive) }
     }
 
-    pub fn decrypt(&self, ciphertext: &[u8], password: &[u8]) -> Result<Secret, DecryptionError> {
+    pub(crate) fn decrypt(&self, ciphertext: &[u8], password: &[u8]) -> Result<Secret, DecryptionError> {
         match self {
             PbeScheme::Pbes2(parameters) => parameters
                 .decrypt(password, ciphertext)
@@ -132,7 +132,7 @@ fn decrypt_rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
 }
 
 /// Removes the padding (RFC 8018 §6.1.1). Returns `None` if it is invalid.
-pub fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
+pub(crate) fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
     let padding = usize::from(*text.last()?);
     let length = text.len().checked_sub(padding)?;
     let is_padding =
@@ -200,7 +200,11 @@ fn pkcs12_kdf(
 }
 
 /// Verifies the MAC of a PKCS#12 file. `mac` holds the fields of its MacData.
-pub fn verify_mac(mut mac: Reader<'_>, content: &[u8], password: &[u8]) -> Result<(), DecryptionError> {
+pub(crate) fn verify_mac(
+    mut mac: Reader<'_>,
+    content: &[u8],
+    password: &[u8],
+) -> Result<(), DecryptionError> {
     let mut read = || {
         let mut info = mac.sequence()?;
         let (algorithm, expected) = (info.sequence()?, info.take(OCTET_STRING)?);

@@ -47,7 +47,7 @@ enum JwkFile<'a> {
 }
 
 /// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
-pub fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
+pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
     let keys = match serde_json::from_str(text).ok()? {
         JwkFile::Set { keys } | JwkFile::List(keys) => keys,
         JwkFile::One(key) => vec![key],

@@ -26,7 +26,7 @@ const SUPPORTED_CIPHERS: [(&str, usize, usize); 6] = [
 ];
 
 /// Decrypts the contents of a PEM block whose `DEK-Info` header has the value `header`. Returns well-formed DER.
-pub fn decrypt(
+pub(crate) fn decrypt(
     path: &Path,
     header: &str,
     ciphertext: &[u8],

@@ -14,7 +14,7 @@ pub mod pem;
 mod pkcs12;
 pub mod read;
 mod ssh;
-pub mod unsupported_formats;
+pub(crate) mod unsupported_formats;
 pub mod validation;
 pub mod x509;
 pub mod x509_names;

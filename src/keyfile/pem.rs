@@ -10,8 +10,8 @@ use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_crypto::{Edwards, Secret};
 use strongroom_model::config;
 
-pub const BEGIN_MARKER: &str = "-----BEGIN ";
-pub const END_MARKER: &str = "-----END ";
+pub(crate) const BEGIN_MARKER: &str = "-----BEGIN ";
+pub(crate) const END_MARKER: &str = "-----END ";
 const MARKER_DASHES: &str = "-----";
 
 /// Returns the normalised text of a file, or `None` if it contains no PEM. Strips whitespace around lines and e-mail

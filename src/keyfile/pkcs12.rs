@@ -14,7 +14,7 @@ use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 
 /// The tag `[0]`, which wraps content whose type is given by the preceding OID.
-pub const CONTENT: u8 = 0xa0;
+pub(crate) const CONTENT: u8 = 0xa0;
 const SET: u8 = 0x31;
 const BMP_STRING: u8 = 0x1e;
 
@@ -36,7 +36,7 @@ const LOCAL_KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x
 const AES_OID_PREFIX: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
 /// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
-pub fn is_pkcs12(der: &[u8]) -> bool {
+pub(crate) fn is_pkcs12(der: &[u8]) -> bool {
     let version = || Reader::new(der).sequence()?.take(INTEGER);
     version() == Some(&[3])
 }
@@ -231,7 +231,7 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
 }
 
 /// Reads the keys and certificates in a PKCS#12 file.
-pub fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Problem> {
+pub(crate) fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Problem> {
     let bags = verify_and_decrypt_bags(path, &ber::to_der(file), password)?;
     let mut items = Vec::new();
     for bag in &bags {

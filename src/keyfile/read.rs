@@ -21,13 +21,13 @@ use strongroom_model::config;
 const MAX_FILE_SIZE: u64 = 4 << 20;
 
 /// id-RSASSA-PSS (RFC 4055).
-pub const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
+pub(crate) const PSS_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a];
 /// The OID prefix of the PKCS#7 content types (RFC 5652). One more arc selects the type.
 const PKCS7_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07];
 const SIGNED_DATA: &[u8] = &[2];
 
 /// Advice for error messages that lists the supported private key types.
-pub const SUPPORTED_KEYS_ADVICE: &str = "RSA, the NIST and brainpool curves, secp256k1 (curves by name), Ed25519, X25519, Ed448 and X448 can be imported.";
+pub(crate) const SUPPORTED_KEYS_ADVICE: &str = "RSA, the NIST and brainpool curves, secp256k1 (curves by name), Ed25519, X25519, Ed448 and X448 can be imported.";
 
 /// One key or certificate in a file.
 pub struct KeyFileItem {
@@ -104,7 +104,7 @@ impl<'a> PasswordSource<'a> {
         PasswordSource(Box::new(callback))
     }
 
-    pub fn password_for(&mut self, path: &Path) -> Result<Secret, Problem> {
+    pub(crate) fn password_for(&mut self, path: &Path) -> Result<Secret, Problem> {
         self.0(path)
     }
 }
@@ -113,7 +113,7 @@ pub fn import_error(path: &Path, what: &str) -> Problem {
     Problem::new(format!("{}: {what}; nothing was imported from it.", path.display()))
 }
 
-pub fn wrong_password(path: &Path) -> Problem {
+pub(crate) fn wrong_password(path: &Path) -> Problem {
     import_error(path, "the password is wrong").next(
         "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
@@ -404,7 +404,7 @@ fn parse_text(
 }
 
 /// Splits an EncryptedPrivateKeyInfo (RFC 5958 §3) into its AlgorithmIdentifier and its ciphertext.
-pub fn split_encrypted_key_info(der: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_encrypted_key_info(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut outer = Reader::new(der);
     let mut info = outer.sequence()?;
     let (scheme, ciphertext) = (info.take_tlv(SEQUENCE)?, info.take(OCTET_STRING)?);

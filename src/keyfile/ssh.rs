@@ -13,7 +13,7 @@ use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
 /// Parses the contents of an `OPENSSH PRIVATE KEY` block, and decrypts the key if necessary.
-pub fn parse_openssh_private_key(
+pub(crate) fn parse_openssh_private_key(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
@@ -83,7 +83,7 @@ fn is_supported_algorithm(algorithm: &str) -> bool {
 }
 
 /// Parses a PuTTY private key file (`.ppk`).
-pub fn parse_putty_private_key(
+pub(crate) fn parse_putty_private_key(
     path: &Path,
     text: &str,
     passwords: &mut PasswordSource<'_>,
@@ -166,7 +166,7 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
 
 /// Parses the public keys in a `.pub` file, an `authorized_keys_file_is_imported` file or an RFC 4716 file. Returns `None` if there are
 /// none.
-pub fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
+pub(crate) fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
         return Some(

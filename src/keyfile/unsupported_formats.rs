@@ -37,12 +37,12 @@ const fn describe_format(
     UnsupportedFormat { detector, description: what, advice: next }
 }
 
-pub const CSR_LABEL: &str = "CERTIFICATE REQUEST";
-pub const CRL_LABEL: &str = "X509 CRL";
-pub const DSA_PRIVATE_KEY_LABEL: &str = "DSA PRIVATE KEY";
-pub const DH_PARAMETERS_LABEL: &str = "DH PARAMETERS";
-pub const DSA_PARAMETERS_LABEL: &str = "DSA PARAMETERS";
-pub const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
+pub(crate) const CSR_LABEL: &str = "CERTIFICATE REQUEST";
+pub(crate) const CRL_LABEL: &str = "X509 CRL";
+pub(crate) const DSA_PRIVATE_KEY_LABEL: &str = "DSA PRIVATE KEY";
+pub(crate) const DH_PARAMETERS_LABEL: &str = "DH PARAMETERS";
+pub(crate) const DSA_PARAMETERS_LABEL: &str = "DSA PARAMETERS";
+pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
 const CSR_DESCRIPTION: &str = "a certificate request, not a key";
 const CSR_ADVICE: &str = "import the certificate that the CA issues for it.";
@@ -232,7 +232,7 @@ fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) ->
 
 /// Returns the error for a file in a known but unsupported format, or `None` if the format is not recognised. `text` is
 /// the file's content if it is a text file.
-pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
+pub(crate) fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
     let is_incomplete =
         || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
     if text.starts_with(['{', '[']) && is_incomplete() {
@@ -247,7 +247,7 @@ pub fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
 }
 
 /// Returns the error for a file whose format is not recognised at all.
-pub fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
+pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
     if !bytes.trim_ascii().is_empty() && pem::BEGIN_MARKER.as_bytes().starts_with(bytes.trim_ascii()) {
         return truncated_file_error(path, "it ends within its first line");
     } else if bytes.windows(pem::END_MARKER.len()).any(|window| window == pem::END_MARKER.as_bytes()) {
@@ -264,7 +264,7 @@ pub fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
 }
 
 /// Returns the error for a PEM block that cannot be imported.
-pub fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
+pub(crate) fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
     let known = find_format_error(
         path,
         |detector| matches!(detector, PemLabel(unsupported_pem_block_error) if tag.starts_with(unsupported_pem_block_error)),
@@ -275,7 +275,7 @@ pub fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
 }
 
 /// Returns the error for a text whose blocks do not parse as PEM, such as OpenPGP's ASCII armour.
-pub fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
+pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
     let text = pem::text(text).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     if pem::is_truncated(&text) {
@@ -291,7 +291,7 @@ pub fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
 }
 
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
-pub fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
+pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
     import_error(path, what).next(format!("`{command} {} -out new.pem` re-encrypts it.", quoted(path)))
 }

@@ -174,7 +174,7 @@ pub fn format_alternative_name(name: &GeneralName) -> String {
 }
 
 /// Formats an IPv4 or IPv6 address. Input of any other length is formatted as hex.
-pub fn format_address(bytes: &[u8]) -> String {
+pub(crate) fn format_address(bytes: &[u8]) -> String {
     match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
         (Ok(four), _) => IpAddr::from(four).to_string(),
         (_, Ok(sixteen)) => IpAddr::from(sixteen).to_string(),

@@ -22,7 +22,7 @@ const MIN_TEMPLATE_CAPACITY: usize = 6;
 
 /// What a template is for, which determines how strictly it is validated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum TemplatePurpose {
+pub(crate) enum TemplatePurpose {
     /// For creating or changing an object: rejects unknown attributes, and attributes with conflicting values.
     Object,
     /// For a search: an unknown attribute is accepted, and matches nothing.
@@ -33,7 +33,7 @@ pub enum TemplatePurpose {
 ///
 /// # Safety
 /// `list` is NULL or points to `count` attributes. Each `pValue` is NULL or points to `ulValueLen` bytes.
-pub unsafe fn read_template(
+pub(crate) unsafe fn read_template(
     list: *const CK_ATTRIBUTE,
     count: CK_ULONG,
     purpose: TemplatePurpose,
@@ -116,7 +116,7 @@ unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, dep
 ///
 /// # Safety
 /// As for [`template`].
-pub unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u64>> {
+pub(crate) unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u64>> {
     if list.is_null() || count > MAX_ATTRIBUTES {
         return Err(Error::ArgumentsBad);
     }
@@ -173,7 +173,7 @@ unsafe fn declare_value_outputs(
 ///
 /// # Safety
 /// `list` points to one attribute per value, and each `pValue` is NULL or has space for `ulValueLen` bytes.
-pub unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value>>) -> Result<()> {
+pub(crate) unsafe fn write_attributes(list: *mut CK_ATTRIBUTE, values: Vec<Result<Value>>) -> Result<()> {
     let mut result = Ok(());
     for (index, value) in values.into_iter().enumerate() {
         let entry = list.wrapping_add(index);

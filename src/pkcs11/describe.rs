@@ -35,7 +35,7 @@ macro_rules! names {
     };
 }
 
-pub fn format_user_type(kind: CK_USER_TYPE) -> String {
+pub(crate) fn format_user_type(kind: CK_USER_TYPE) -> String {
     names!(kind; CKU_SO CKU_USER CKU_CONTEXT_SPECIFIC)
 }
 
@@ -50,12 +50,12 @@ fn format_key_type(number: CK_KEY_TYPE) -> String {
         CKK_SHA512_HMAC CKK_ML_KEM CKK_ML_DSA CKK_SLH_DSA CKK_HSS)
 }
 
-pub fn mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
+pub(crate) fn mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
     mechanism::find(kind).map_or_else(|_| format!("{kind:#x}"), |row| row.name.to_owned())
 }
 
 /// Formats a mechanism with its parameter, or with the error from parsing the parameter.
-pub fn format_mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
+pub(crate) fn format_mechanism(input: &CK_MECHANISM, params: Result<&Params>) -> String {
     let name = mechanism_name(input.mechanism);
     match params {
         Ok(Params::None) => name,
@@ -126,13 +126,13 @@ fn attribute_name(kind: CK_ATTRIBUTE_TYPE) -> String {
 }
 
 /// Formats a requested attribute with its buffer size, or with NULL for a length query.
-pub fn format_attribute_request(input: &CK_ATTRIBUTE) -> String {
+pub(crate) fn format_attribute_request(input: &CK_ATTRIBUTE) -> String {
     let name = attribute_name(input.type_);
     if input.pValue.is_null() { format!("{name} NULL") } else { format!("{name} {}", input.ulValueLen) }
 }
 
 /// Formats an attribute with its value, or with the error from reading it.
-pub fn format_attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
+pub(crate) fn format_attribute(kind: CK_ATTRIBUTE_TYPE, value: &Result<Value>) -> String {
     let name = attribute_name(kind);
     match value {
         Ok(value) => format!("{name}={}", format_value(kind, value)),

@@ -48,7 +48,7 @@ fn close_inherited_descriptor(inherited: &Descriptor) {
     }
 }
 
-pub fn register_fork_handlers() {
+pub(crate) fn register_fork_handlers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // SAFETY: the handlers are functions of this library, which is never unloaded.

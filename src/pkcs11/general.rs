@@ -9,7 +9,7 @@ use strongroom_token::session::Library;
 pub const MANUFACTURER: &str = "Strongroom";
 /// The hardware and firmware version of slots and tokens. It is the same in every release, so that a token looks the
 /// same through every host.
-pub const HARDWARE_VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
+pub(crate) const HARDWARE_VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
 /// The maximum length of C_Initialize's configuration string, in bytes.
 const MAX_CONFIG_LENGTH: usize = 4096;
 

@@ -155,6 +155,8 @@ macro_rules! c_function {
         /// # Safety
         /// Each pointer must be NULL or valid for its type and length, as PKCS#11 requires.
         $(#[$attribute])?
+        // Only some of these functions are exported by name; programs reach the others through the function lists.
+        #[allow(unreachable_pub)]
         pub unsafe extern "C" fn $name($($argument: $type),*) -> cryptoki_sys::CK_RV {
             $first;
             if $crate::calls_are_intercepted() {

@@ -29,7 +29,7 @@ fn length(length: CK_ULONG) -> Result<usize> {
 ///
 /// # Safety
 /// `pointer` is NULL or points to a `T`.
-pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
+pub(crate) unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
     if pointer.is_null() {
         return Err(Error::ArgumentsBad);
     }
@@ -43,7 +43,7 @@ pub unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
 ///
 /// # Safety
 /// Where the system forbids `process_vm_readv`, the same as for [`read`].
-pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
+pub(crate) unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     /// No system maps memory below this address (`vm.mmap_min_addr`).
     const MIN_MAPPED_ADDRESS: usize = 4096;
     if pointer.addr() < MIN_MAPPED_ADDRESS {
@@ -76,7 +76,7 @@ pub unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
 ///
 /// # Safety
 /// `pointer` is NULL or valid for writing a `T`.
-pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
+pub(crate) unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
     let pointer = translate_address(require_non_null(pointer)?, size_of::<T>(), MemoryAccess::Write)?;
     // SAFETY: the pointer is not NULL, so it is valid for a `T`; the write needs no alignment.
     unsafe { pointer.write_unaligned(value) };
@@ -87,7 +87,7 @@ pub unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
 ///
 /// # Safety
 /// `pointer` is NULL or points to `count` bytes that do not change during the call.
-pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]> {
+pub(crate) unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]> {
     let count = length(count)?;
     if count == 0 {
         return Ok(&[]);
@@ -106,7 +106,7 @@ pub unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]>
 ///
 /// # Safety
 /// As for [`bytes`].
-pub unsafe fn read_pin(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
+pub(crate) unsafe fn read_pin(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
     const MAX_PIN_LENGTH: CK_ULONG = 8192;
     if pointer.is_null() || count > MAX_PIN_LENGTH {
         return Err(Error::ArgumentsBad);
@@ -120,7 +120,7 @@ pub unsafe fn read_pin(pointer: *const u8, count: CK_ULONG) -> Result<Secret> {
 ///
 /// # Safety
 /// As for [`bytes`].
-pub unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
+pub(crate) unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Result<Option<String>> {
     const MAX_NAME_LENGTH: CK_ULONG = 4096;
     if count == 0 {
         return Ok(None);
@@ -142,7 +142,7 @@ pub unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Result<Opti
 ///
 /// # Safety
 /// `input` and `buffer` are NULL or valid for their lengths.
-pub unsafe fn with_output(
+pub(crate) unsafe fn with_output(
     (input, input_length): (*const u8, CK_ULONG),
     buffer: *mut u8,
     buffer_length: *mut CK_ULONG,
@@ -195,7 +195,7 @@ fn overlaps(data: &[u8], buffer: *const u8, capacity: usize) -> bool {
 ///
 /// # Safety
 /// `pointer` is NULL or valid for writing `count` bytes.
-pub unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
+pub(crate) unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a mut [u8]> {
     let count = length(count)?;
     if count == 0 {
         return Ok(&mut []);
@@ -211,7 +211,7 @@ pub unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Result<&'a
 ///
 /// # Safety
 /// `list` is NULL or valid for writing `*count` items.
-pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T]) -> Result<()> {
+pub(crate) unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T]) -> Result<()> {
     // SAFETY: the caller guarantees that the pointers are valid, and the list's capacity is checked before writing.
     unsafe {
         let capacity = read(count)?;
@@ -235,7 +235,7 @@ pub unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, items: &[T
 ///
 /// # Safety
 /// As for [`write_list`].
-pub unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
+pub(crate) unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULONG) -> Result<()> {
     if is_recording() && !list.is_null() {
         // SAFETY: the caller guarantees that `count` is NULL or valid.
         let capacity = unsafe { read(count)? };
@@ -251,7 +251,7 @@ pub unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULONG) -> 
 /// # Safety
 /// `pointer` is NULL or points to a NUL-terminated string. Where the system lets the kernel check the memory, it may
 /// also be an arbitrary integer.
-pub unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
+pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
     const MIN_PAGE_SIZE: usize = 4096;
     if pointer.is_null() {
         return Ok(None);
@@ -278,7 +278,7 @@ pub unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Opt
 ///
 /// # Safety
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
-pub unsafe fn read_text_field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
+pub(crate) unsafe fn read_text_field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
     let pointer = require_non_null(pointer.cast_mut())?;
     // SAFETY: a byte is read only if no earlier byte was zero.
     let bytes = (0..width).map(|index| unsafe { read(pointer.wrapping_add(index).cast_const()) });
@@ -286,7 +286,7 @@ pub unsafe fn read_text_field(pointer: *const u8, width: usize) -> Result<Vec<u8
 }
 
 /// Fits text into a fixed-width field: pads it with spaces, or truncates it at a character boundary.
-pub fn pad_with_spaces<const N: usize>(text: &str) -> [u8; N] {
+pub(crate) fn pad_with_spaces<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
     let end = (0..=text.len().min(N)).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     field[..end].copy_from_slice(&text.as_bytes()[..end]);

@@ -7,12 +7,12 @@ mod kdf;
 mod message;
 mod tls;
 
-pub use kdf::write_additional_key_handles;
-pub use message::{
+pub(crate) use kdf::write_additional_key_handles;
+pub(crate) use message::{
     read_message_mechanism, read_message_params, read_wrap_params, write_nonce_and_tag, write_wrap_nonce,
     write_wrap_nonce_and_tag,
 };
-pub use tls::write_derivation_outputs;
+pub(crate) use tls::write_derivation_outputs;
 
 use super::memory::{bytes, output_buffer, read};
 use super::remote::{declare_in_out, is_recording};
@@ -184,7 +184,7 @@ fn parse_ecdh_kdf(id: CK_EC_KDF_TYPE) -> Result<Option<AgreementKdf>> {
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for `ulParameterLen` bytes.
-pub unsafe fn read_mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
+pub(crate) unsafe fn read_mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mechanism, Params)> {
     let mut params = Params::None;
     // SAFETY: `read_mechanism_into` has the same requirements as this function.
     let row = unsafe { read_mechanism_into(&mut params, input)? };
@@ -196,7 +196,7 @@ pub unsafe fn read_mechanism(input: *const CK_MECHANISM) -> Result<(&'static Mec
 ///
 /// # Safety
 /// As for [`mechanism()`].
-pub unsafe fn read_mechanism_into(
+pub(crate) unsafe fn read_mechanism_into(
     params: &mut Params,
     input: *const CK_MECHANISM,
 ) -> Result<&'static Mechanism> {
@@ -468,7 +468,7 @@ unsafe fn iv_pointer(input: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
+pub(crate) unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
     if let Params::Gcm { iv, .. } = params
         && is_recording()
         && params.has_zero_iv()
@@ -483,7 +483,7 @@ pub unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Params) -> 
 ///
 /// # Safety
 /// `input` is a mechanism that was read before, with a GCM parameter whose IV is as long as `generated`.
-pub unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> Result<()> {
+pub(crate) unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> Result<()> {
     // SAFETY: the caller guarantees that the IV buffer has this length.
     unsafe { output_buffer(iv_pointer(input)?, generated.len() as CK_ULONG)?.copy_from_slice(generated) };
     Ok(())

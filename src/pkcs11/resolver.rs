@@ -31,7 +31,7 @@ unsafe extern "C" {
 }
 
 /// Runs a lookup that asks each name server once, and waits one second for it.
-pub fn with_short_timeout(lookup: &mut dyn FnMut()) {
+pub(crate) fn with_short_timeout(lookup: &mut dyn FnMut()) {
     load_resolv_conf();
     let state = __res_state();
     // SAFETY: `state` points to this thread's resolver state, which begins with these fields and lives as long as the

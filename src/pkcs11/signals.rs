@@ -10,10 +10,10 @@ const SYNCHRONOUS_SIGNALS: [libc::c_int; 6] =
 
 /// Blocks all signals except the synchronous ones in this thread, until the guard is dropped. Threads started in the
 /// meantime inherit the mask. Signals that arrive stay pending.
-pub struct SignalBlockGuard(Option<libc::sigset_t>);
+pub(crate) struct SignalBlockGuard(Option<libc::sigset_t>);
 
 impl SignalBlockGuard {
-    pub fn new() -> SignalBlockGuard {
+    pub(crate) fn new() -> SignalBlockGuard {
         let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::uninit());
         // SAFETY: `sigfillset` initialises `all` before the other calls use it. `before` is read only if
         // `pthread_sigmask` succeeded and so initialised it.

@@ -22,7 +22,7 @@ use strongroom_token::session::tracer;
 const MAX_LINE_LENGTH: usize = 16 << 10;
 
 /// An argument: its name in the function's definition, and its value.
-pub struct TracedArgument {
+pub(crate) struct TracedArgument {
     name: &'static str,
     value: ArgumentValue,
 }
@@ -37,7 +37,7 @@ enum ArgumentValue {
 }
 
 /// The types that a C function's arguments can have.
-pub trait Traced: Copy {
+pub(crate) trait Traced: Copy {
     fn traced(self, name: &'static str) -> TracedArgument;
 }
 
@@ -86,13 +86,13 @@ thread_local! {
 }
 
 #[inline(always)]
-pub fn on() -> bool {
+pub(crate) fn on() -> bool {
     tracer::is_enabled()
 }
 
 /// Records, for the trace, what the call read at an address.
 #[inline(always)]
-pub fn annotate_input<T>(pointer: *const T, text: impl FnOnce() -> String) {
+pub(crate) fn annotate_input<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
         add_annotation(pointer as usize, false, text());
     }
@@ -100,7 +100,7 @@ pub fn annotate_input<T>(pointer: *const T, text: impl FnOnce() -> String) {
 
 /// Records, for the trace, what the call wrote at an address.
 #[inline(always)]
-pub fn annotate_output<T>(pointer: *const T, text: impl FnOnce() -> String) {
+pub(crate) fn annotate_output<T>(pointer: *const T, text: impl FnOnce() -> String) {
     if on() {
         add_annotation(pointer as usize, true, text());
     }
@@ -119,7 +119,7 @@ fn add_annotation(address: usize, result: bool, text: String) {
 /// second time. In that nested call this function returns `None`, so that the C function's body runs.
 #[cold]
 #[inline(never)]
-pub fn traced(
+pub(crate) fn traced(
     name: &'static str,
     arguments: &[TracedArgument],
     reenter: &dyn Fn() -> CK_RV,

@@ -80,7 +80,7 @@ struct ThreadState {
 }
 
 /// Starts the replication thread for a slot. It does not access any file, and does not block.
-pub fn start(slot: &SlotConfig) {
+pub(crate) fn start(slot: &SlotConfig) {
     // Hold the lock until the new thread is in the list, so that a fork finds its token there.
     let mut threads = locked(&REPLICATION_THREADS);
     let spare_index = threads.spare_tokens.iter().position(|token| token.config() == slot);
@@ -103,7 +103,7 @@ pub fn start(slot: &SlotConfig) {
 }
 
 /// Stops all replication threads of this process, and waits for them to exit.
-pub fn stop() {
+pub(crate) fn stop() {
     let threads = locked(&REPLICATION_THREADS).all.clone();
     threads.iter().for_each(|thread| thread.update_state(|state| state.stop = true));
     let until = Instant::now() + SHUTDOWN_TIMEOUT;
@@ -122,7 +122,7 @@ pub fn stop() {
 }
 
 /// Wakes this process's replication thread for the token. Returns whether there is one.
-pub fn wake(token: &Path) -> bool {
+pub(crate) fn wake(token: &Path) -> bool {
     let threads = locked(&REPLICATION_THREADS);
     let Some(thread) = threads.all.iter().find(|thread| thread.token.path() == token) else { return false };
     thread.update_state(|state| state.woken = true);
@@ -130,14 +130,14 @@ pub fn wake(token: &Path) -> bool {
 }
 
 /// Prepares for a fork. Returns the tokens of all threads, and a guard that keeps the thread list locked.
-pub fn before_fork() -> (Vec<&'static Token>, Box<dyn Any>) {
+pub(crate) fn before_fork() -> (Vec<&'static Token>, Box<dyn Any>) {
     let threads = locked(&REPLICATION_THREADS);
     (threads.all.iter().map(|thread| thread.token).collect(), Box::new(threads))
 }
 
 /// In a forked child: forgets the parent's threads. They are not freed, because their locks and handles are still in
 /// the state that they had in the parent.
-pub fn forget_parent_threads() {
+pub(crate) fn forget_parent_threads() {
     let mut threads = locked(&REPLICATION_THREADS);
     std::mem::take(&mut threads.all).into_iter().for_each(std::mem::forget);
 }

@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 ///
 /// tokio creates a socket pair for signals with the first runtime, and every later runtime reads from it. If the
 /// program has closed it, the number may now be one of the program's files, and tokio cannot create a new pair.
-pub fn build(builder: &mut Builder) -> Result<Runtime> {
+pub(crate) fn build(builder: &mut Builder) -> Result<Runtime> {
     static FIRST_RUNTIME_CANARY: OnceLock<DescriptorCanary> = OnceLock::new();
     let mut build = || builder.enable_all().build().map_err(|error| Error::HostMemory.because(error));
     match FIRST_RUNTIME_CANARY.get() {
@@ -34,11 +34,11 @@ pub fn build(builder: &mut Builder) -> Result<Runtime> {
     }
 }
 
-pub struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
+pub(crate) struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
 
 impl DescriptorCanary {
     /// Runs `open` between opening two canary sockets, to guard the descriptors that it creates.
-    pub fn open_around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
+    pub(crate) fn open_around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
         let socket = || {
             let socket = UnixDatagram::unbound()
                 .and_then(|socket| Ok((DescriptorRegistration::register(&socket)?, socket)));
@@ -48,7 +48,7 @@ impl DescriptorCanary {
         Ok((DescriptorCanary(vec![before, socket()?]), opened))
     }
 
-    pub fn is_intact(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.0.iter().all(|(entry, socket)| entry.is_same_file(socket))
     }
 }

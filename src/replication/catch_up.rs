@@ -22,7 +22,7 @@ impl Replica<'_> {
     /// Does a full resync if there is no position, if etcd is a different cluster or was restored from an older
     /// snapshot, or if `needs_full_resync` is set. A full resync also sends the records that etcd lacks. `progress`
     /// receives the number of records read, and the total.
-    pub async fn catch_up(
+    pub(crate) async fn catch_up(
         &mut self,
         client: &mut EtcdClient,
         progress: &mut dyn FnMut(u64, u64),
@@ -125,7 +125,7 @@ impl Replica<'_> {
     }
 
     /// Reads the records of members and epochs.
-    pub async fn read_members(
+    pub(crate) async fn read_members(
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {

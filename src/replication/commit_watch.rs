@@ -16,7 +16,7 @@ use tokio::net::unix::pipe::Receiver;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits for local commits. Contains `None` if no inotify instance is available.
-pub struct CommitWatch(Option<InotifyWatch>);
+pub(crate) struct CommitWatch(Option<InotifyWatch>);
 
 /// An inotify instance that watches the lock file. The field order matters: the registration must be dropped before the
 /// file descriptor is closed.
@@ -38,7 +38,7 @@ impl InotifyWatch {
 impl CommitWatch {
     /// Watches for commits to the token file at `path`, which this process replicates. Must be called inside a tokio
     /// runtime.
-    pub fn new(path: &Path) -> CommitWatch {
+    pub(crate) fn new(path: &Path) -> CommitWatch {
         let watch = InotifyWatch::new(path).inspect_err(|error| {
             log::warn!(
                 "cluster: inotify is unavailable ({error}): polling for local changes every second; raise \
@@ -49,7 +49,7 @@ impl CommitWatch {
     }
 
     /// Waits until something has been committed since the last call.
-    pub async fn wait_for_commit(&self) {
+    pub(crate) async fn wait_for_commit(&self) {
         let Some(InotifyWatch { events: watch, .. }) = &self.0 else {
             return tokio::time::sleep(POLL_INTERVAL).await;
         };

@@ -18,7 +18,7 @@ const COMPACTION_DELAY: Duration = Duration::from_secs(10);
 const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Default)]
-pub struct CompactionSchedule {
+pub(crate) struct CompactionSchedule {
     /// The next scheduled compaction: up to which revision, and when.
     due: Option<(i64, Instant)>,
     /// A sample of etcd's revision from within the last day, and when it was taken.
@@ -37,13 +37,13 @@ impl CompactionSchedule {
     }
 
     /// Schedules a compaction of the history before this revision.
-    pub fn schedule(&mut self, revision: i64) {
+    pub(crate) fn schedule(&mut self, revision: i64) {
         let (newest, due) = self.due.unwrap_or_else(|| (revision, Instant::now() + COMPACTION_DELAY));
         self.due = Some((newest.max(revision), due));
     }
 
     /// Runs the scheduled compaction if it is due. Nothing else depends on it. `revision` is etcd's current revision.
-    pub async fn compact(&mut self, client: &mut EtcdClient, revision: i64) -> Result<(), EtcdError> {
+    pub(crate) async fn compact(&mut self, client: &mut EtcdClient, revision: i64) -> Result<(), EtcdError> {
         if let Some(old) = self.expired_revision(revision, Instant::now()) {
             self.schedule(old);
         }

@@ -22,7 +22,7 @@ use tonic::codegen::http::Uri;
 
 /// How many bytes a connection received and sent.
 #[derive(Default)]
-pub struct TrafficCounters {
+pub(crate) struct TrafficCounters {
     bytes_received: AtomicU64,
     bytes_sent: AtomicU64,
 }
@@ -33,12 +33,12 @@ const MAX_YIELDS: u32 = 64;
 const IDLE_YIELDS_UNTIL_SENT: u32 = 4;
 
 impl TrafficCounters {
-    pub fn bytes_received(&self) -> u64 {
+    pub(crate) fn bytes_received(&self) -> u64 {
         self.bytes_received.load(Ordering::Relaxed)
     }
 
     /// Awaits `response`, and runs `f` on this thread while etcd processes the request.
-    pub async fn run_while_waiting<A, W>(
+    pub(crate) async fn run_while_waiting<A, W>(
         &self,
         response: impl Future<Output = A>,
         f: impl FnOnce() -> W,
@@ -68,7 +68,7 @@ impl TrafficCounters {
 }
 
 /// A TCP connection to etcd. The field order matters: the registration must be dropped before the socket is closed.
-pub struct EtcdStream {
+pub(crate) struct EtcdStream {
     _registration: DescriptorRegistration,
     stream: TcpStream,
     traffic: Arc<TrafficCounters>,
@@ -150,9 +150,9 @@ impl AsyncWrite for EtcdStream {
 }
 
 /// The connector that opens connections for tonic.
-pub struct EtcdConnector {
-    pub lookup_mode: LookupMode,
-    pub traffic: Arc<TrafficCounters>,
+pub(crate) struct EtcdConnector {
+    pub(crate) lookup_mode: LookupMode,
+    pub(crate) traffic: Arc<TrafficCounters>,
 }
 
 impl Service<Uri> for EtcdConnector {

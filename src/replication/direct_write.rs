@@ -35,7 +35,7 @@ const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks that a change can reach a majority of etcd, and returns the write that will send it. Implements
 /// `MajorityWriter::prepare_write`.
-pub fn prepare_majority_write<'a>(
+pub(crate) fn prepare_majority_write<'a>(
     token: &'a Token,
     cluster: &'a ClusterConfig,
     until: Instant,
@@ -145,7 +145,7 @@ fn take_idle_connection(to: &ClusterConfig) -> Option<EtcdConnectionWithRuntime>
 }
 
 /// Closes the connection that this process keeps for its next change.
-pub fn close_idle_connection() {
+pub(crate) fn close_idle_connection() {
     let Some(idle) = IDLE_CONNECTION.try_lock().ok().and_then(|mut idle| idle.take()) else { return };
     if idle.process == std::process::id() {
         idle.connection.close();

@@ -35,7 +35,7 @@ const MAX_ROTATE_ATTEMPTS: usize = 16;
 
 /// This host's progress in moving to the current epoch.
 #[derive(Default)]
-pub struct EpochTransition {
+pub(crate) struct EpochTransition {
     epoch: u32,
     phase: TransitionPhase,
 }
@@ -68,7 +68,7 @@ impl TransitionPhase {
 
 impl EpochTransition {
     /// Performs the next step of the transition. Returns whether another step can follow immediately.
-    pub async fn step(
+    pub(crate) async fn step(
         &mut self,
         host: &mut Replica<'_>,
         client: &mut EtcdClient,

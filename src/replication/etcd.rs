@@ -7,7 +7,7 @@ use prost::{Message, Oneof};
 #[derive(Clone, PartialEq, Message)]
 pub struct ResponseHeader {
     #[prost(uint64, tag = "1")]
-    pub cluster_id: u64,
+    pub(crate) cluster_id: u64,
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
@@ -17,7 +17,7 @@ pub struct KeyValue {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(int64, tag = "3")]
-    pub mod_revision: i64,
+    pub(crate) mod_revision: i64,
     /// The number of writes to the key since it was created.
     #[prost(int64, tag = "4")]
     pub version: i64,
@@ -26,26 +26,26 @@ pub struct KeyValue {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct RangeRequest {
+pub(crate) struct RangeRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
-    pub range_end: Vec<u8>,
+    pub(crate) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub limit: i64,
     #[prost(int64, tag = "4")]
     pub revision: i64,
     #[prost(int32, tag = "5")]
-    pub sort_order: i32,
+    pub(crate) sort_order: i32,
     #[prost(int32, tag = "6")]
-    pub sort_target: i32,
+    pub(crate) sort_target: i32,
     #[prost(int64, tag = "10")]
-    pub min_mod_revision: i64,
+    pub(crate) min_mod_revision: i64,
 }
 
 /// Values of `sort_order` and `sort_target` that sort keys by modification revision, oldest first.
-pub const SORT_ASCENDING: i32 = 1;
-pub const SORT_BY_MOD_REVISION: i32 = 3;
+pub(crate) const SORT_ASCENDING: i32 = 1;
+pub(crate) const SORT_BY_MOD_REVISION: i32 = 3;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeResponse {
@@ -60,7 +60,7 @@ pub struct RangeResponse {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct PutRequest {
+pub(crate) struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -69,26 +69,26 @@ pub struct PutRequest {
 
 /// The response to a put, a delete or a compaction.
 #[derive(Clone, PartialEq, Message)]
-pub struct AckResponse {
+pub(crate) struct AckResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<ResponseHeader>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct DeleteRequest {
+pub(crate) struct DeleteRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub struct CompactionRequest {
+pub(crate) struct CompactionRequest {
     #[prost(int64, tag = "1")]
     pub revision: i64,
 }
 
 /// A condition of a transaction. `result` is always EQUAL (0) here.
 #[derive(Clone, PartialEq, Message)]
-pub struct Compare {
+pub(crate) struct Compare {
     #[prost(int32, tag = "1")]
     pub result: i32,
     #[prost(int32, tag = "2")]
@@ -100,22 +100,22 @@ pub struct Compare {
 }
 
 /// The value of `Compare::target` that compares a key's modification revision.
-pub const COMPARE_MOD_REVISION: i32 = 2;
+pub(crate) const COMPARE_MOD_REVISION: i32 = 2;
 
 #[derive(Clone, PartialEq, Oneof)]
-pub enum CompareWith {
+pub(crate) enum CompareWith {
     #[prost(int64, tag = "6")]
     ModRevision(i64),
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct RequestOp {
+pub(crate) struct RequestOp {
     #[prost(oneof = "Request", tags = "1, 2")]
     pub request: Option<Request>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub enum Request {
+pub(crate) enum Request {
     #[prost(message, tag = "1")]
     Range(RangeRequest),
     #[prost(message, tag = "2")]
@@ -123,7 +123,7 @@ pub enum Request {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct TxnRequest {
+pub(crate) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
     pub compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
@@ -133,13 +133,13 @@ pub struct TxnRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct ResponseOp {
+pub(crate) struct ResponseOp {
     #[prost(oneof = "Response", tags = "1, 2")]
     pub response: Option<Response>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub enum Response {
+pub(crate) enum Response {
     #[prost(message, tag = "1")]
     Range(RangeResponse),
     #[prost(message, tag = "2")]
@@ -147,70 +147,70 @@ pub enum Response {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct TxnResponse {
+pub(crate) struct TxnResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<ResponseHeader>,
     #[prost(bool, tag = "2")]
-    pub succeeded: bool,
+    pub(crate) succeeded: bool,
     #[prost(message, repeated, tag = "3")]
     pub responses: Vec<ResponseOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct WatchRequest {
+pub(crate) struct WatchRequest {
     #[prost(oneof = "WatchRequestUnion", tags = "1")]
-    pub order: Option<WatchRequestUnion>,
+    pub(crate) order: Option<WatchRequestUnion>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub enum WatchRequestUnion {
+pub(crate) enum WatchRequestUnion {
     #[prost(message, tag = "1")]
     Create(WatchCreate),
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct WatchCreate {
+pub(crate) struct WatchCreate {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
-    pub range_end: Vec<u8>,
+    pub(crate) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
-    pub start_revision: i64,
+    pub(crate) start_revision: i64,
     /// Allows etcd to split a response that is too long for one message.
     #[prost(bool, tag = "8")]
-    pub fragment: bool,
+    pub(crate) fragment: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct WatchResponse {
+pub(crate) struct WatchResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<ResponseHeader>,
     #[prost(bool, tag = "4")]
-    pub canceled: bool,
+    pub(crate) canceled: bool,
     #[prost(int64, tag = "5")]
-    pub compact_revision: i64,
+    pub(crate) compact_revision: i64,
     #[prost(string, tag = "6")]
-    pub cancel_reason: String,
+    pub(crate) cancel_reason: String,
     /// The response continues in the next message.
     #[prost(bool, tag = "7")]
-    pub fragment: bool,
+    pub(crate) fragment: bool,
     #[prost(message, repeated, tag = "11")]
-    pub events: Vec<Event>,
+    pub(crate) events: Vec<Event>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Event {
+pub(crate) struct Event {
     /// The event type: 0 for a put, 1 for a delete.
     #[prost(int32, tag = "1")]
     pub kind: i32,
     #[prost(message, optional, tag = "2")]
-    pub kv: Option<KeyValue>,
+    pub(crate) kv: Option<KeyValue>,
 }
 
-pub const EVENT_DELETE: i32 = 1;
+pub(crate) const EVENT_DELETE: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
-pub struct AuthenticateRequest {
+pub(crate) struct AuthenticateRequest {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "2")]
@@ -218,13 +218,13 @@ pub struct AuthenticateRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct AuthenticateResponse {
+pub(crate) struct AuthenticateResponse {
     #[prost(string, tag = "2")]
     pub token: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub struct StatusRequest {}
+pub(crate) struct StatusRequest {}
 
 /// The size and quota of a member's database, in bytes.
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -234,5 +234,5 @@ pub struct StatusResponse {
     /// The database quota in bytes. Zero means that etcd uses its default, or is older than 3.6 and does not report the
     /// quota. A negative value means no limit.
     #[prost(int64, tag = "12")]
-    pub quota: i64,
+    pub(crate) quota: i64,
 }

@@ -3,7 +3,7 @@
 
 use super::connection::{EtcdConnector, TrafficCounters};
 use super::etcd::*;
-pub use super::etcd_errors::EtcdError;
+pub(crate) use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
 use super::name_lookup::LookupMode;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ pub struct EtcdClient {
     /// The member's address, as configured.
     pub endpoint: String,
     /// Counts the bytes of the connection.
-    pub traffic: Arc<TrafficCounters>,
+    pub(crate) traffic: Arc<TrafficCounters>,
     grpc: Grpc<Channel>,
     /// The etcd user name, and the file that holds the password.
     user: Option<(String, PathBuf)>,
@@ -85,7 +85,7 @@ impl EtcdClient {
     }
 
     /// Like `connect`, but `lookup_mode` selects the thread that resolves host names.
-    pub async fn connect_with(config: &ClusterConfig, lookup_mode: LookupMode) -> Result<EtcdClient> {
+    pub(crate) async fn connect_with(config: &ClusterConfig, lookup_mode: LookupMode) -> Result<EtcdClient> {
         let mut last = EtcdError::Unavailable("no etcd endpoint is configured".into());
         for endpoint in &config.endpoints {
             match Self::connect_to(config, endpoint, lookup_mode).await {
@@ -218,7 +218,7 @@ impl EtcdClient {
     }
 
     /// Whether there is a key that begins with `prefix`.
-    pub async fn has_prefix(&mut self, prefix: &[u8]) -> Result<bool> {
+    pub(crate) async fn has_prefix(&mut self, prefix: &[u8]) -> Result<bool> {
         let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
         let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
         let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
@@ -246,7 +246,7 @@ impl EtcdClient {
     }
 
     /// Reads one key as of a revision.
-    pub async fn get_at_revision(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+    pub(crate) async fn get_at_revision(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: key.to_vec(), revision, ..RangeRequest::default() };
         let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
         Ok(response.kvs.into_iter().next())
@@ -267,7 +267,7 @@ impl EtcdClient {
     }
 
     /// Discards the history before a revision. Returns [`EtcdError::Compacted`] if that has already happened.
-    pub async fn compact(&mut self, revision: i64) -> Result<()> {
+    pub(crate) async fn compact(&mut self, revision: i64) -> Result<()> {
         self.call::<_, AckResponse>("/etcdserverpb.KV/Compact", CompactionRequest { revision })
             .await
             .map(drop)

@@ -35,7 +35,7 @@ impl std::fmt::Display for EtcdError {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorClass {
+pub(crate) enum ErrorClass {
     /// This request's records are too large or too many. Other requests can succeed.
     RequestTooLarge,
     /// The response exceeds this host's message size limit.
@@ -78,7 +78,7 @@ const ERROR_CLASSES: [(&str, ErrorClass); 22] = [
     ("corrupt cluster", ErrorClass::NeedsOperator),
 ];
 
-pub fn error_class(status: &Status) -> ErrorClass {
+pub(crate) fn error_class(status: &Status) -> ErrorClass {
     let row = ERROR_CLASSES.iter().find(|(message, _)| status.message().contains(message));
     row.map_or_else(|| classify_by_code(status.code()), |(_, error_class)| *error_class)
 }
@@ -97,7 +97,7 @@ fn classify_by_code(code: Code) -> ErrorClass {
 }
 
 /// Converts a gRPC status into the error for callers, after any re-login has failed to help.
-pub fn to_etcd_error(status: &Status) -> EtcdError {
+pub(crate) fn to_etcd_error(status: &Status) -> EtcdError {
     let reason = || status.message().to_owned();
     match error_class(status) {
         ErrorClass::RequestTooLarge => EtcdError::InvalidRequest(reason()),

@@ -69,7 +69,7 @@ impl HostStatus {
     }
 
     /// Returns the status that a member has published, if it is valid, with its etcd revision.
-    pub fn find_published(
+    pub(crate) fn find_published(
         members: &Membership<'_>,
         values: &[KeyValue],
         member: Id,
@@ -84,7 +84,7 @@ impl HostStatus {
 
     /// Whether this host's audit log still contains the last entry that this status names. If that entry was pruned,
     /// only the log's length is checked.
-    pub fn matches_audit_log(&self, store: &Store) -> Result<bool> {
+    pub(crate) fn matches_audit_log(&self, store: &Store) -> Result<bool> {
         let entries = store.audit_lines(self.audit_entries, 1)?;
         Ok(match entries.first() {
             Some((number, Some(line))) if *number == self.audit_entries => {

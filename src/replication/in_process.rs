@@ -10,7 +10,7 @@ use strongroom_token::Token;
 use strongroom_token::cluster::majority::{MajorityWriter, PendingWrite};
 use strongroom_token::cluster::sync::ClusterSync;
 
-pub struct InProcessReplication;
+pub(crate) struct InProcessReplication;
 
 impl MajorityWriter for InProcessReplication {
     fn prepare_write<'a>(

@@ -68,7 +68,6 @@ pub mod versions;
 mod wire;
 
 pub use error::ReplicationError;
-pub use etcd_client::EtcdError;
 pub use host_status::{HostStatus, current_host_status};
 pub use report::ReplicationMetrics;
 pub use run::{AgentHooks, run};

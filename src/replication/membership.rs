@@ -10,19 +10,19 @@ use strongroom_token::cluster::members;
 use strongroom_token::records::host;
 use strongroom_token::store::{ReadRecords, RecordRow, Store, WriteTransaction};
 
-pub struct Membership<'a> {
+pub(crate) struct Membership<'a> {
     pub token: &'a Token,
     pub store: Arc<Store>,
     pub signer: MemberSigner,
     /// Each member's public key for verifying its signatures.
-    pub signers: BTreeMap<Id, [u8; 32]>,
-    pub etcd_keys: EtcdKeys,
+    pub(crate) signers: BTreeMap<Id, [u8; 32]>,
+    pub(crate) etcd_keys: EtcdKeys,
 }
 
 impl<'a> Membership<'a> {
     /// Loads the membership from the token file. Returns `ActionProhibited` if the token is not a member of a cluster,
     /// or this host was removed from it.
-    pub fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
+    pub(crate) fn new(token: &'a Token, prefix: &str) -> Result<Membership<'a>> {
         let store = token.store()?;
         let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
         if token.was_removed_from_cluster()? {
@@ -35,19 +35,23 @@ impl<'a> Membership<'a> {
     }
 
     /// Whether the token file still belongs to this member. It may have been recreated, or have left the cluster.
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.store.still_holds_opened_token().unwrap_or(false)
             && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))
     }
 
     /// Runs a write transaction for replication. Such a transaction stores records received from other members, or
     /// tracks which records they already have.
-    pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         self.token.write_replicated_changes((&self.store, self.signer.id), f)
     }
 
     /// Verifies and decrypts the record that a member wrote under this etcd key.
-    pub fn unpack_record(&self, key: &[u8], value: &[u8]) -> std::result::Result<RecordRow, ValueRejection> {
+    pub(crate) fn unpack_record(
+        &self,
+        key: &[u8],
+        value: &[u8],
+    ) -> std::result::Result<RecordRow, ValueRejection> {
         wire::unpack_record(&self.store, &self.signers, (&self.etcd_keys, key), value)
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 /// Selects the thread that resolves host names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LookupMode {
+pub(crate) enum LookupMode {
     /// A new helper thread for each lookup.
     HelperThread,
     /// The caller's thread, for programs that may not allow other threads.
@@ -20,7 +20,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 static LOOKUPS_IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-pub async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
     if let Ok(number) = host.parse::<IpAddr>() {
         return Ok(vec![(number, port).into()]);
     }

@@ -4,10 +4,10 @@ use super::etcd::KeyValue;
 use super::etcd_client::{EtcdClient, EtcdError, Result};
 
 /// The default number of records per page.
-pub const PAGE_SIZE: i64 = 2_000;
+pub(crate) const PAGE_SIZE: i64 = 2_000;
 
 /// A paginated read in progress.
-pub struct Paginator {
+pub(crate) struct Paginator {
     prefix: Vec<u8>,
     /// The first key of the next page. `None` after the last page.
     from: Option<Vec<u8>>,
@@ -19,7 +19,7 @@ pub struct Paginator {
     read: u64,
 }
 
-pub struct Page {
+pub(crate) struct Page {
     pub values: Vec<KeyValue>,
     /// The number of keys read so far, including this page, out of `total`. Both counts include keys that the revision
     /// filter leaves out.
@@ -29,27 +29,27 @@ pub struct Page {
 
 impl Paginator {
     /// Starts reading all keys under `prefix`.
-    pub fn new(prefix: Vec<u8>, limit: i64) -> Paginator {
+    pub(crate) fn new(prefix: Vec<u8>, limit: i64) -> Paginator {
         Paginator { from: Some(prefix.clone()), prefix, limit, since: 0, revision: 0, read: 0 }
     }
 
     /// Reads the values as of `revision`. If etcd compacts that revision, continues with the current values.
-    pub fn at_revision(self, revision: i64) -> Paginator {
+    pub(crate) fn at_revision(self, revision: i64) -> Paginator {
         Paginator { revision, ..self }
     }
 
     /// Returns only values that were modified at this revision or later.
-    pub fn modified_since(self, revision: i64) -> Paginator {
+    pub(crate) fn modified_since(self, revision: i64) -> Paginator {
         Paginator { since: revision, ..self }
     }
 
     /// Whether there is another page.
-    pub fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.from.is_some()
     }
 
     /// Reads the next page. Returns `None` after the last one.
-    pub async fn next_page(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
+    pub(crate) async fn next_page(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
         let Some(from) = &self.from else { return Ok(None) };
         // To filter by revision, etcd scans all remaining keys, and would do so for each page. So only the first page
         // is filtered by etcd; later pages are filtered here.

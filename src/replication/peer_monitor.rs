@@ -11,10 +11,10 @@ use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus};
 
 /// A member counts as silent after publishing nothing for this long. It normally publishes at least every
 /// `STATUS_INTERVAL` (`run.rs`).
-pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Another member, with its last published status, if any, and the etcd revision of that status.
-pub struct PeerStatus<'a> {
+pub(crate) struct PeerStatus<'a> {
     pub id: Id,
     pub name: &'a str,
     pub status: Option<(i64, HostStatus)>,
@@ -22,7 +22,7 @@ pub struct PeerStatus<'a> {
 
 /// Determines the sync state of the member that published `status`. `local` is this host's status, and `newest` is the
 /// latest revision at which any host wrote a record.
-pub fn classify_member(
+pub(crate) fn classify_member(
     status: Option<&HostStatus>,
     silent: bool,
     local: &HostStatus,
@@ -72,7 +72,7 @@ impl LagCheckpoint {
 
 /// This host's observations of all other members.
 #[derive(Default)]
-pub struct PeerMonitor(BTreeMap<Id, PeerState>);
+pub(crate) struct PeerMonitor(BTreeMap<Id, PeerState>);
 
 /// Returns how long a sync state must persist before it is logged. The delay keeps transient states out of the log.
 fn log_delay(standing: MemberSyncState) -> Duration {
@@ -86,12 +86,12 @@ fn log_delay(standing: MemberSyncState) -> Duration {
 impl PeerMonitor {
     /// Restarts the silence timers after this host has reconnected, since it could not read any status while
     /// disconnected.
-    pub fn restart_silence_timers(&mut self, now: Instant) {
+    pub(crate) fn restart_silence_timers(&mut self, now: Instant) {
         self.0.values_mut().for_each(|state| state.last_update = now);
     }
 
     /// Processes the current statuses of all other members. Returns log lines, each with whether it is a warning.
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         all: &[PeerStatus<'_>],
         local: &HostStatus,
@@ -186,7 +186,7 @@ impl PeerMonitor {
     }
 
     /// Returns the members' states, for other processes on this host to read.
-    pub fn member_states(&self) -> Vec<MemberSyncStatus> {
+    pub(crate) fn member_states(&self) -> Vec<MemberSyncStatus> {
         self.0.values().map(|state| state.public.clone()).collect()
     }
 }

@@ -20,14 +20,14 @@ const WARNING_THRESHOLD_PERCENT: i64 = 75;
 const DEFAULT_ETCD_QUOTA_BYTES: i64 = 2 << 30;
 
 #[derive(Default)]
-pub struct QuotaMonitor {
+pub(crate) struct QuotaMonitor {
     /// The time of the last check.
     checked: Option<Instant>,
 }
 
 impl QuotaMonitor {
     /// Updates the warnings about etcd, at most once a minute.
-    pub async fn check(&mut self, host: &mut Replica<'_>, client: &mut EtcdClient) -> Result<()> {
+    pub(crate) async fn check(&mut self, host: &mut Replica<'_>, client: &mut EtcdClient) -> Result<()> {
         if self.checked.is_some_and(|checked| checked.elapsed() < QUOTA_CHECK_INTERVAL) {
             return Ok(());
         }

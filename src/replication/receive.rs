@@ -30,7 +30,7 @@ struct IncomingRecord {
 
 impl Replica<'_> {
     /// Applies changes from etcd. Each is validated separately; an invalid one is skipped and reported.
-    pub fn apply_changes(&mut self, changes: Vec<KeyChange>) -> Result<()> {
+    pub(crate) fn apply_changes(&mut self, changes: Vec<KeyChange>) -> Result<()> {
         let newest = changes.iter().map(|one| one.revision).max();
         self.report.metrics.newest_revision =
             self.report.metrics.newest_revision.max(newest.unwrap_or_default());
@@ -124,7 +124,7 @@ impl Replica<'_> {
 
     /// Handles an existing value under the etcd key of a new epoch. If the value is invalid, the next attempt
     /// overwrites it.
-    pub fn handle_existing_value(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
+    pub(crate) fn handle_existing_value(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
         let mut revision = 0;
         if let Some(existing) = existing {
             match self.member.unpack_record(key, &existing.value) {
@@ -145,7 +145,7 @@ impl Replica<'_> {
     }
 
     /// Counts and logs a rejected value. `signer` is the member id that the value claims as its signer.
-    pub fn report_rejection(&mut self, key: &[u8], rejection: &ValueRejection, signer: Option<&[u8]>) {
+    pub(crate) fn report_rejection(&mut self, key: &[u8], rejection: &ValueRejection, signer: Option<&[u8]>) {
         self.report.condition.refused += 1;
         self.report.metrics.refused += 1;
         self.etcd.record_rejection(rejection);
@@ -175,7 +175,7 @@ impl Replica<'_> {
 
     /// Stops accepting a removed member's signatures. This host re-signs the member records that the removed member had
     /// signed. Otherwise hosts that were offline would reject those records.
-    pub fn revoke_member(&mut self, member: Id) -> Result<()> {
+    pub(crate) fn revoke_member(&mut self, member: Id) -> Result<()> {
         self.etcd.removed |= member == self.member.signer.id;
         if self.member.signers.remove(&member).is_some() {
             log::info!("cluster: host {member} was removed");
@@ -190,7 +190,7 @@ impl Replica<'_> {
     }
 
     /// Starts trusting the signing key in a member's record.
-    pub fn trust_member(&mut self, member: Option<&RecordRow>) {
+    pub(crate) fn trust_member(&mut self, member: Option<&RecordRow>) {
         let Some(member) = member else { return };
         // A removed member may have replayed its old record. Its signature no longer counts.
         if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
@@ -216,7 +216,7 @@ fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
 }
 
 /// Queues this host's version of a record for sending again, if there is one.
-pub fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
+pub(crate) fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
     if change.full_record(id)?.is_some() { change.add_to_outbox(id) } else { Ok(()) }
 }
 
@@ -284,11 +284,11 @@ fn countersign_member_record(change: &mut WriteTransaction<'_>, incoming: &Incom
 #[cfg(test)]
 impl Replica<'_> {
     /// Returns a record's etcd key and value.
-    pub fn encode_record(&self, row: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
+    pub(crate) fn encode_record(&self, row: &RecordRow) -> Result<(Vec<u8>, Vec<u8>)> {
         self.encode_put(row).map(|put| (put.key, put.value))
     }
 
-    pub fn mark_sent(&self, sent: &[RecordRow]) -> Result<()> {
+    pub(crate) fn mark_sent(&self, sent: &[RecordRow]) -> Result<()> {
         self.member.write(|change| sent.iter().try_for_each(|row| change.mark_replicated(row)))
     }
 }

@@ -16,7 +16,7 @@ use strongroom_token::Member;
 
 /// Returns the names of the other members that do not recognise this host. `statuses` are the members' statuses from
 /// etcd.
-pub fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
+pub(crate) fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Result<Vec<String>> {
     let me = host.member.signer.id;
     // Look up the etcd revision of this host's member record. A member that has not read that far does not count as
     // rejecting this host, because it may still recognise the host later.
@@ -41,7 +41,7 @@ pub fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) -> Resu
 }
 
 /// Fails if any member does not recognise this host.
-pub async fn check_recognised(
+pub(crate) async fn check_recognised(
     host: &Replica<'_>,
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {
@@ -53,7 +53,7 @@ pub async fn check_recognised(
 
 /// Reads the current members, and fails if they would reject this host's writes. Called before this host changes the
 /// membership.
-pub async fn check_members(
+pub(crate) async fn check_members(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {

@@ -13,7 +13,7 @@ use strongroom_token::store::{ReadRecords, ReplicationPosition};
 /// able to accept.
 const SKIPPED_VALUES_ROW: &str = "left-out";
 
-pub struct Replica<'a> {
+pub(crate) struct Replica<'a> {
     pub member: Membership<'a>,
     pub etcd: EtcdView,
     pub report: ReplicationReport,
@@ -21,14 +21,14 @@ pub struct Replica<'a> {
 
 impl<'a> Replica<'a> {
     /// Returns `ActionProhibited` if the token is not a member of a cluster, or this host was removed from it.
-    pub fn new(token: &'a Token, prefix: &str) -> Result<Replica<'a>> {
+    pub(crate) fn new(token: &'a Token, prefix: &str) -> Result<Replica<'a>> {
         let member = Membership::new(token, prefix)?;
         Ok(Replica { etcd: EtcdView::new(&member.store)?, member, report: ReplicationReport::default() })
     }
 
     /// Requests a full resync if an earlier process on this host skipped a value. This process may be able to accept
     /// the value, because the earlier one may have been an older version, or was killed too soon.
-    pub fn resume_from_previous_process(&mut self) -> Result<()> {
+    pub(crate) fn resume_from_previous_process(&mut self) -> Result<()> {
         // The disk space reserve is normally created by the first login, which may never have happened on this host.
         self.member.store.renew_reserve();
         self.etcd.has_skipped_values =
@@ -40,13 +40,13 @@ impl<'a> Replica<'a> {
     }
 
     /// Requests a full resync, which will be logged with this reason.
-    pub fn request_full_resync(&mut self, reason: impl Into<String>) {
+    pub(crate) fn request_full_resync(&mut self, reason: impl Into<String>) {
         self.report.set_resync_reason(reason);
         self.etcd.needs_full_resync = true;
     }
 
     /// Stores the position up to which etcd has been read.
-    pub fn save_position(&mut self, position: ReplicationPosition) -> Result<()> {
+    pub(crate) fn save_position(&mut self, position: ReplicationPosition) -> Result<()> {
         if self.member.store.position()? != position {
             self.member.write(|change| {
                 self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
@@ -59,7 +59,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Fails if this host was removed, or lacks the secret of the present epoch.
-    pub fn check_epoch(&self) -> std::result::Result<(), ReplicationError> {
+    pub(crate) fn check_epoch(&self) -> std::result::Result<(), ReplicationError> {
         match self.etcd.missing_epoch {
             _ if self.etcd.removed => Err(ReplicationError::Removed),
             Some(number) => {

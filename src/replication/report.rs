@@ -15,9 +15,9 @@ pub struct ReplicationMetrics {
     /// Everything up to this revision is in the token file.
     pub applied_revision: i64,
     /// The latest revision at which any host wrote a record, as far as this host has read.
-    pub newest_revision: i64,
+    pub(crate) newest_revision: i64,
     /// The latest revision at which any host wrote a record, according to any member's status.
-    pub cluster_revision: i64,
+    pub(crate) cluster_revision: i64,
     /// etcd's current revision. It also increases for values that are not records.
     pub etcd_revision: i64,
     /// The number of current warnings that etcd may run out of space.
@@ -46,10 +46,10 @@ impl ReplicationMetrics {
 }
 
 /// The replication state that this host reports to other processes, as metrics, and in the log.
-pub struct ReplicationReport {
+pub(crate) struct ReplicationReport {
     pub condition: ReplicationStatus,
     pub metrics: ReplicationMetrics,
-    pub peers: PeerMonitor,
+    pub(crate) peers: PeerMonitor,
     /// Whether etcd is connected, and since when.
     since: Option<(bool, Instant)>,
     /// The reason for the next full resync, if known.
@@ -73,13 +73,13 @@ impl Default for ReplicationReport {
 
 impl ReplicationReport {
     /// Logs a warning, and keeps it as the last error.
-    pub fn warn(&mut self, what: String) {
+    pub(crate) fn warn(&mut self, what: String) {
         let what = printable(&what);
         log::warn!("cluster: {what}");
         self.condition.last_error = what;
     }
 
-    pub fn connected(&mut self, endpoint: &str) {
+    pub(crate) fn connected(&mut self, endpoint: &str) {
         let now = Instant::now();
         let away = self.since.filter(|(connected, _)| !connected).map(|(_, since)| now - since);
         let after = away.map(|away| format!(", after {}", format_seconds(away))).unwrap_or_default();
@@ -89,7 +89,7 @@ impl ReplicationReport {
     }
 
     /// Logs why etcd is unreachable, once per disconnection.
-    pub fn log_disconnected(&mut self, reason: &str) {
+    pub(crate) fn log_disconnected(&mut self, reason: &str) {
         let now = Instant::now();
         let after = match self.since {
             Some((false, _)) => return,
@@ -101,17 +101,17 @@ impl ReplicationReport {
     }
 
     /// Sets the reason that the next call of `log_full_resync` logs.
-    pub fn set_resync_reason(&mut self, reason: impl Into<String>) {
+    pub(crate) fn set_resync_reason(&mut self, reason: impl Into<String>) {
         self.resync_reason = Some(reason.into());
     }
 
     /// Logs the start of a full resync.
-    pub fn log_full_resync(&mut self, reason: &str) {
+    pub(crate) fn log_full_resync(&mut self, reason: &str) {
         let reason = self.resync_reason.take().unwrap_or_else(|| reason.to_owned());
         log::info!("cluster: starting a full resync: {reason}");
     }
 
-    pub fn log_caught_up(&self, received: u64, took: Duration, revision: i64) {
+    pub(crate) fn log_caught_up(&self, received: u64, took: Duration, revision: i64) {
         log::info!(
             "cluster: caught up: {received} records received in {}, up to revision {revision}",
             format_seconds(took)
@@ -119,7 +119,7 @@ impl ReplicationReport {
     }
 
     /// Counts a rejected value, and returns whether the rate limit allows logging it.
-    pub fn should_log_rejection(&mut self) -> bool {
+    pub(crate) fn should_log_rejection(&mut self) -> bool {
         let now = Instant::now();
         let (_, count) = match &mut self.refused {
             Some(minute) if now - minute.0 < Duration::from_secs(60) => minute,
@@ -138,7 +138,7 @@ impl ReplicationReport {
 /// Returns why a full resync is needed, or `None` if it is not. `requested` says whether a resync was requested
 /// explicitly. `position` says which etcd cluster this host last read, and how far. `cluster_id` and `revision`
 /// describe the etcd that is connected now.
-pub fn full_resync_reason(
+pub(crate) fn full_resync_reason(
     requested: bool,
     position: strongroom_token::store::ReplicationPosition,
     cluster_id: u64,
@@ -160,7 +160,7 @@ fn format_seconds(time: Duration) -> String {
 }
 
 /// The current Unix time, in seconds.
-pub fn unix_time_now() -> u64 {
+pub(crate) fn unix_time_now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

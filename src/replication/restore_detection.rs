@@ -13,7 +13,7 @@ const WITNESS_ROW: &str = "witness";
 
 /// Identifies a value that etcd had at a given revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EtcdWitness {
+pub(crate) struct EtcdWitness {
     pub revision: i64,
     /// A truncated hash of the value. Values are encrypted with random salts, so no two are the same.
     hash: [u8; 8],
@@ -27,11 +27,11 @@ fn truncated_sha256(value: &[u8]) -> [u8; 8] {
 }
 
 impl EtcdWitness {
-    pub fn new(key: &[u8], value: &[u8], revision: i64) -> EtcdWitness {
+    pub(crate) fn new(key: &[u8], value: &[u8], revision: i64) -> EtcdWitness {
         EtcdWitness { revision, hash: truncated_sha256(value), key: key.to_vec() }
     }
 
-    pub fn load(store: &Store) -> Result<Option<EtcdWitness>> {
+    pub(crate) fn load(store: &Store) -> Result<Option<EtcdWitness>> {
         Ok(store.local_value(WITNESS_ROW)?.as_deref().and_then(Self::decode))
     }
 
@@ -41,7 +41,7 @@ impl EtcdWitness {
         Some(EtcdWitness { revision: i64::from_le_bytes(*revision), hash: *hash, key: key.to_vec() })
     }
 
-    pub fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+    pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         change.set_local(WITNESS_ROW, &[&self.revision.to_le_bytes(), &self.hash[..], &self.key].concat())
     }
 
@@ -51,7 +51,7 @@ impl EtcdWitness {
 
     /// Checks whether etcd has the value, currently or in its history. Also returns false if that revision has been
     /// compacted.
-    pub async fn exists_in(&self, client: &mut EtcdClient) -> etcd_client::Result<bool> {
+    pub(crate) async fn exists_in(&self, client: &mut EtcdClient) -> etcd_client::Result<bool> {
         let now = client.get(&self.key).await?;
         if self.matches(now.as_ref()) {
             return Ok(true);

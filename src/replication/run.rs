@@ -106,7 +106,7 @@ async fn acquire_agent_locks(
 }
 
 /// Replicates a token until `stopped` completes.
-pub async fn replicate(
+pub(crate) async fn replicate(
     token: &Token,
     config: &ClusterConfig,
     agent: &impl AgentHooks,

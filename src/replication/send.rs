@@ -40,7 +40,7 @@ struct SentBatch {
 
 impl Replica<'_> {
     /// Sends the oldest records of the outbox. Returns whether there may be more.
-    pub async fn send_outbox(
+    pub(crate) async fn send_outbox(
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<bool, ReplicationError> {
@@ -118,7 +118,7 @@ impl Replica<'_> {
         Ok(batch)
     }
 
-    pub fn encode_put(&self, row: &RecordRow) -> Result<ConditionalPut> {
+    pub(crate) fn encode_put(&self, row: &RecordRow) -> Result<ConditionalPut> {
         let key = self.member.etcd_keys.key_for_record(row);
         let value = wire::encrypt_and_sign(
             &self.member.store,
@@ -155,7 +155,7 @@ impl Replica<'_> {
 
     /// Sends the records of current and removed members ahead of all others. Returns [`EtcdError::Refused`] if etcd does
     /// not accept one.
-    pub async fn send_members(
+    pub(crate) async fn send_members(
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {

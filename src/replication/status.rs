@@ -47,7 +47,7 @@ pub struct ClusterOverview {
 
 /// Reads the other members' statuses, and publishes this host's if it has changed or is older than `interval`. Success
 /// also proves that etcd has a quorum. Returns [`ReplicationError::NotRecognised`] if other members reject this host's writes.
-pub async fn publish_host_status(
+pub(crate) async fn publish_host_status(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     last: &mut Option<(Instant, HostStatus)>,

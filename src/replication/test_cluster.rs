@@ -11,20 +11,20 @@ use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Role;
 use strongroom_token::{Access, Login, PendingJoin, Token};
 
-pub const HOST_COUNT: usize = 3;
-pub const OFFICER_PASSWORD: &[u8] = b"officer-1";
-pub const USER_NAMES: [&str; 2] = ["alice", "bob"];
+pub(crate) const HOST_COUNT: usize = 3;
+pub(crate) const OFFICER_PASSWORD: &[u8] = b"officer-1";
+pub(crate) const USER_NAMES: [&str; 2] = ["alice", "bob"];
 
-pub fn access_for_login(login: &Arc<Login>) -> Access<'_> {
+pub(crate) fn access_for_login(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
 }
 
-pub fn text(kind: u64, text: &str) -> Template {
+pub(crate) fn text(kind: u64, text: &str) -> Template {
     vec![(kind, Value::Bytes(text.as_bytes().to_vec()))]
 }
 
 /// Builds an AES key object whose CKA_ID is the name of a test history.
-pub fn build_aes_key(history: &str, label: &str, private: bool) -> Object {
+pub(crate) fn build_aes_key(history: &str, label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_PRIVATE, Value::Bool(private)),
@@ -44,13 +44,13 @@ pub fn build_aes_key(history: &str, label: &str, private: bool) -> Object {
 }
 
 /// Three hosts that share one token, with an officer and two users.
-pub struct TestCluster {
+pub(crate) struct TestCluster {
     _directories: Vec<tempfile::TempDir>,
     pub tokens: Vec<Token>,
 }
 
 impl TestCluster {
-    pub fn new(reset_policy: ResetPolicy) -> TestCluster {
+    pub(crate) fn new(reset_policy: ResetPolicy) -> TestCluster {
         // Use a RAM disk if there is one, because each change is synced to disk.
         let directory = || tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let directories: Vec<_> = (0..HOST_COUNT).map(|_| directory()).collect();
@@ -83,12 +83,12 @@ impl TestCluster {
         hosts
     }
 
-    pub fn log_in_officer(&self, host: usize) -> Arc<Login> {
+    pub(crate) fn log_in_officer(&self, host: usize) -> Arc<Login> {
         self.tokens[host].log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap()
     }
 
     /// Delivers all records to all hosts, until none has more to send.
-    pub fn replicate_all(&self) {
+    pub(crate) fn replicate_all(&self) {
         let mut hosts: Vec<_> =
             self.tokens.iter().map(|token| Replica::new(token, "here/").unwrap()).collect();
         for revision in 1.. {

@@ -31,7 +31,7 @@ const MIN_SIGNATURES_FOR_PARALLEL_VERIFY: usize = 200;
 
 /// The reason why a value from etcd is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ValueRejection {
+pub(crate) enum ValueRejection {
     /// The value is corrupt or forged: no member wrote this value under this etcd key.
     Invalid(&'static str),
     /// This host does not know the signer as a member. The signer's member record may still arrive.
@@ -67,7 +67,7 @@ impl fmt::Display for ValueRejection {
 
 /// Builds and parses the etcd keys of one token.
 #[derive(Clone)]
-pub struct EtcdKeys {
+pub(crate) struct EtcdKeys {
     prefix: String,
     token: String,
     /// The prefixes of records, members and epochs.
@@ -75,7 +75,7 @@ pub struct EtcdKeys {
 }
 
 impl EtcdKeys {
-    pub fn new(prefix: &str, token: Id) -> EtcdKeys {
+    pub(crate) fn new(prefix: &str, token: Id) -> EtcdKeys {
         let directory = |name| format!("{prefix}{token}/{name}/").into_bytes();
         EtcdKeys {
             prefix: prefix.to_owned(),
@@ -85,23 +85,23 @@ impl EtcdKeys {
     }
 
     /// The prefix of everything that hosts watch.
-    pub fn watch_prefix(&self) -> Vec<u8> {
+    pub(crate) fn watch_prefix(&self) -> Vec<u8> {
         format!("{}{}/", self.prefix, self.token).into_bytes()
     }
 
-    pub fn members_prefix(&self) -> Vec<u8> {
+    pub(crate) fn members_prefix(&self) -> Vec<u8> {
         self.prefixes[1].clone()
     }
 
-    pub fn records_prefix(&self) -> Vec<u8> {
+    pub(crate) fn records_prefix(&self) -> Vec<u8> {
         self.prefixes[0].clone()
     }
 
-    pub fn epochs_prefix(&self) -> Vec<u8> {
+    pub(crate) fn epochs_prefix(&self) -> Vec<u8> {
         self.prefixes[2].clone()
     }
 
-    pub fn key_for(&self, kind: RecordKind, id: Id) -> Vec<u8> {
+    pub(crate) fn key_for(&self, kind: RecordKind, id: Id) -> Vec<u8> {
         let directory = match kind {
             RecordKind::Member => self.members_prefix(),
             RecordKind::Epoch => self.epochs_prefix(),
@@ -111,7 +111,7 @@ impl EtcdKeys {
     }
 
     /// The etcd key of a record. The tombstone of a removed member keeps the key of the member's record.
-    pub fn key_for_record(&self, whole: &RecordRow) -> Vec<u8> {
+    pub(crate) fn key_for_record(&self, whole: &RecordRow) -> Vec<u8> {
         let header = &whole.record.header;
         self.key_for(
             if header.is_tombstone_of(RecordKind::Member) { RecordKind::Member } else { header.kind },
@@ -120,35 +120,35 @@ impl EtcdKeys {
     }
 
     /// Parses the record id from an etcd key. Returns `None` if it is not a record key of this token.
-    pub fn parse_record_id(&self, key: &[u8]) -> Option<Id> {
+    pub(crate) fn parse_record_id(&self, key: &[u8]) -> Option<Id> {
         self.prefixes.iter().find_map(|directory| key.strip_prefix(&directory[..])).and_then(Id::parse)
     }
 
-    pub fn statuses_prefix(&self) -> Vec<u8> {
+    pub(crate) fn statuses_prefix(&self) -> Vec<u8> {
         format!("{}status/{}/", self.prefix, self.token).into_bytes()
     }
 
-    pub fn status_key(&self, member: Id) -> Vec<u8> {
+    pub(crate) fn status_key(&self, member: Id) -> Vec<u8> {
         [self.statuses_prefix(), member.to_string().into_bytes()].concat()
     }
 }
 
 /// The prefix of join requests. The keys of join requests and responses contain no token id, because a new host learns
 /// it from the response.
-pub fn join_requests_prefix(prefix: &str) -> Vec<u8> {
+pub(crate) fn join_requests_prefix(prefix: &str) -> Vec<u8> {
     format!("{prefix}join/").into_bytes()
 }
 
-pub fn join_request_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
+pub(crate) fn join_request_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}join/{fingerprint}").into_bytes()
 }
 
-pub fn join_response_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
+pub(crate) fn join_response_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}welcome/{fingerprint}").into_bytes()
 }
 
 /// This host's member id, and the private key that signs its values.
-pub struct MemberSigner {
+pub(crate) struct MemberSigner {
     pub id: Id,
     pub key: PrivateKey,
 }
@@ -165,7 +165,12 @@ fn is_epoch_independent(key: &[u8]) -> bool {
 }
 
 /// Encrypts and signs a value that will be stored under this etcd key.
-pub fn encrypt_and_sign(store: &Store, signer: &MemberSigner, key: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn encrypt_and_sign(
+    store: &Store,
+    signer: &MemberSigner,
+    key: &[u8],
+    plain: &[u8],
+) -> Result<Vec<u8>> {
     let epoch = (!is_epoch_independent(key)).then(|| store.ring().current_epoch());
     let sealed = store.encrypt_for_members((ENCRYPTION_LABEL, epoch), key, plain)?;
     let (tail, has_epoch_number) = match epoch {
@@ -184,7 +189,7 @@ fn epoch_number(tail: &[u8]) -> Option<u32> {
 }
 
 /// Whether a value claims to be encrypted under the current epoch. Does not verify it.
-pub fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool {
+pub(crate) fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool {
     let present = store.ring().current_epoch();
     let epoch_number = split_value(value).and_then(|(.., tail)| epoch_number(tail));
     is_epoch_independent(key) || present == 1 || epoch_number == Some(present)
@@ -203,7 +208,7 @@ fn decrypt_value(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool
 }
 
 /// Encodes a record's plaintext: the format version (1 byte), then the record.
-pub fn encode_plaintext(row: &RecordRow) -> Vec<u8> {
+pub(crate) fn encode_plaintext(row: &RecordRow) -> Vec<u8> {
     [&[FORMAT_VERSION][..], &row.encode()].concat()
 }
 
@@ -227,7 +232,7 @@ fn verify_batch_parallel(signed: &[Signed<'_>]) -> bool {
 
 /// Batch-verifies the signatures of many values. For each value with a valid one, returns whether the signed data has
 /// an epoch number. `None` means that the value must be verified individually.
-pub fn batch_verify(
+pub(crate) fn batch_verify(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     changes: &[&KeyChange],
@@ -256,7 +261,7 @@ pub fn batch_verify(
 }
 
 /// Verifies and decrypts a value that a member wrote.
-pub fn verify_and_decrypt(
+pub(crate) fn verify_and_decrypt(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     key: &[u8],
@@ -302,7 +307,7 @@ fn verify_and_decrypt_with_batch_result(
 }
 
 /// Verifies and decrypts a record that a member wrote.
-pub fn unpack_record(
+pub(crate) fn unpack_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     location: (&EtcdKeys, &[u8]),
@@ -312,7 +317,7 @@ pub fn unpack_record(
 }
 
 /// Like `unpack_record`. `signed` is the result of `batch_verify` for this value.
-pub fn unpack_signed_record(
+pub(crate) fn unpack_signed_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     (etcd_keys, key, signed): (&EtcdKeys, &[u8], Option<bool>),

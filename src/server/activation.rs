@@ -13,7 +13,7 @@ const LISTEN_FDS_START: i32 = 3;
 
 /// Takes the sockets that systemd passed to this process. Later calls return an empty list. The error is the 1-based
 /// position of a descriptor that is not a usable listening Unix socket.
-pub fn take_systemd_listeners() -> Result<Vec<UnixListener>, i32> {
+pub(crate) fn take_systemd_listeners() -> Result<Vec<UnixListener>, i32> {
     static LISTENERS_TAKEN: AtomicBool = AtomicBool::new(false);
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let is_ours =

@@ -29,7 +29,7 @@ const RESPONSE_BYTES_PER_OBJECT: usize = 1024;
 
 /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
 /// request, in bytes.
-pub fn serve(
+pub(crate) fn serve(
     host: &ApplicationHost,
     stream: &mut Stream,
     (caller, counts, quota): (&Caller, &ConnectionCounters, &AccountQuota),

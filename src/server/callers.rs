@@ -17,7 +17,7 @@ pub enum Account {
 
 impl Account {
     /// Returns whether this account could write the token files directly: root, or the service's own account.
-    pub fn is_privileged(&self) -> bool {
+    pub(crate) fn is_privileged(&self) -> bool {
         matches!(self, Account::Unix(uid) if *uid == 0 || *uid == rustix::process::geteuid().as_raw())
     }
 }
@@ -32,7 +32,7 @@ impl std::fmt::Display for Account {
 }
 
 #[derive(Clone)]
-pub struct Caller {
+pub(crate) struct Caller {
     pub account: Account,
     pub process: AuditProcess,
     /// The token users that this caller may log in as. An empty list allows any user.
@@ -43,17 +43,17 @@ pub struct Caller {
 
 /// An enrolled client, and the only slot that it can access.
 #[derive(Clone)]
-pub struct EnrolledClient {
+pub(crate) struct EnrolledClient {
     pub slot: u64,
     pub client: Client,
 }
 
 impl Caller {
-    pub fn local(process: AuditProcess, uid: u32, users: Vec<String>) -> Caller {
+    pub(crate) fn local(process: AuditProcess, uid: u32, users: Vec<String>) -> Caller {
         Caller { account: Account::Unix(uid), process, users, enrolled: None }
     }
 
-    pub fn remote(enrolled: EnrolledClient, users: Vec<String>, address: IpAddr) -> Caller {
+    pub(crate) fn remote(enrolled: EnrolledClient, users: Vec<String>, address: IpAddr) -> Caller {
         let name = enrolled.client.name.clone();
         let process =
             AuditProcess { pid: 0, program: address.to_string(), account: None, client: Some(name.clone()) };
@@ -61,7 +61,7 @@ impl Caller {
     }
 
     /// Creates a PKCS#11 application restricted to this caller's rights.
-    pub fn application<'a>(&self, host: &'a ApplicationHost) -> Result<Application<'a>> {
+    pub(crate) fn application<'a>(&self, host: &'a ApplicationHost) -> Result<Application<'a>> {
         let mut application = host.create_application()?;
         if let Some(enrolled) = &self.enrolled {
             application.restrict_to_slot(enrolled.slot);

@@ -24,15 +24,15 @@ const HOST_COMMON_NAME: &str = "Strongroom host";
 
 /// This host's identity key, which is kept in guarded memory.
 #[derive(Clone)]
-pub struct HostKey(Arc<PrivateKey>);
+pub(crate) struct HostKey(Arc<PrivateKey>);
 
 impl HostKey {
-    pub fn load(token: &Token) -> Result<HostKey> {
+    pub(crate) fn load(token: &Token) -> Result<HostKey> {
         Ok(HostKey(Arc::new(host::signing_key(&*token.store()?)?.ok_or(Error::TokenNotRecognized)?)))
     }
 
     /// Pairs the key with a self-signed certificate, for use by rustls.
-    pub fn into_certified_key(self) -> Result<CertifiedKey> {
+    pub(crate) fn into_certified_key(self) -> Result<CertifiedKey> {
         let certificate = self.issue_certificate(HOST_COMMON_NAME, &self.0.public(), None)?;
         Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
     }
@@ -65,7 +65,7 @@ impl HostKey {
     }
 }
 
-pub fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
+pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
     HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until)
 }
 

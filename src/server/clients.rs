@@ -39,7 +39,7 @@ struct RegistryState {
 }
 
 /// The clients of a service.
-pub struct ClientRegistry {
+pub(crate) struct ClientRegistry {
     max_connections: usize,
     /// The maximum number of connections per account. If several accounts can connect, one account may use only three
     /// quarters of the total limit.
@@ -54,7 +54,7 @@ pub struct ClientRegistry {
 }
 
 /// An admitted connection. Dropping it removes the client from the registry.
-pub struct AdmittedClient<'a> {
+pub(crate) struct AdmittedClient<'a> {
     clients: &'a ClientRegistry,
     id: u64,
     caller: Arc<Caller>,
@@ -64,7 +64,7 @@ pub struct AdmittedClient<'a> {
 
 impl ClientRegistry {
     /// Creates the registry. `accounts` holds the uids of the configured client accounts, in configuration order.
-    pub fn new(config: &ServiceConfig, accounts: &[u32]) -> ClientRegistry {
+    pub(crate) fn new(config: &ServiceConfig, accounts: &[u32]) -> ClientRegistry {
         let named = accounts.iter().zip(&config.clients);
         let accounts = named.map(|(uid, client)| (*uid, client.users.clone())).collect();
         let (max_connections, is_alone) =
@@ -84,7 +84,7 @@ impl ClientRegistry {
     }
 
     /// Returns the caller for a local process. If its account may not connect, logs that and returns `None`.
-    pub fn identify_local_caller(&self, process: AuditProcess, uid: u32) -> Option<Caller> {
+    pub(crate) fn identify_local_caller(&self, process: AuditProcess, uid: u32) -> Option<Caller> {
         let users = match &self.accounts {
             None => Some(Vec::new()),
             Some(accounts) => {
@@ -102,7 +102,7 @@ impl ClientRegistry {
 
     /// Admits a connection that the current thread will serve. If a connection limit is reached, logs that and returns
     /// `None`.
-    pub fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
+    pub(crate) fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
         let (is_privileged, counts) =
@@ -144,13 +144,13 @@ impl ClientRegistry {
         Some(AdmittedClient { clients: self, id, caller, counts, quota })
     }
 
-    pub fn max_login_age(&self) -> Option<Duration> {
+    pub(crate) fn max_login_age(&self) -> Option<Duration> {
         self.max_login_age
     }
 
     /// Returns one tab-separated line per client: connection time, account, pid, program, number of calls, and
     /// logged-in users.
-    pub fn format_client_list(&self) -> String {
+    pub(crate) fn format_client_list(&self) -> String {
         let line = |client: &ConnectedClient| {
             let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
             let program = process.program.replace(char::is_control, " ");
@@ -162,7 +162,7 @@ impl ClientRegistry {
     }
 
     /// Returns the usage metrics so far, including open connections.
-    pub fn usage(&self) -> BTreeMap<UsageGroup, UsageTotals> {
+    pub(crate) fn usage(&self) -> BTreeMap<UsageGroup, UsageTotals> {
         let state = self.state.lock();
         let mut all = state.usage.clone();
         for client in state.clients.values() {
@@ -174,7 +174,7 @@ impl ClientRegistry {
     }
 
     /// Returns the connections of a slot's enrolled clients.
-    pub fn enrolled_connections_for_slot(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
+    pub(crate) fn enrolled_connections_for_slot(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
         let state = self.state.lock();
         let is_at_slot = |enrolled: &EnrolledClient| enrolled.slot == slot;
         let all =
@@ -183,12 +183,12 @@ impl ClientRegistry {
     }
 
     /// Returns whether the service is shutting down.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.state.lock().closed
     }
 
     /// Closes all connections, and waits up to `SHUTDOWN_TIMEOUT` for calls in progress.
-    pub fn disconnect_all(&self) {
+    pub(crate) fn disconnect_all(&self) {
         let mut state = self.state.lock();
         state.closed = true;
         for client in state.clients.values() {
@@ -209,31 +209,31 @@ impl RegistryState {
 }
 
 impl AdmittedClient<'_> {
-    pub fn caller(&self) -> &Caller {
+    pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    pub fn counts(&self) -> &ConnectionCounters {
+    pub(crate) fn counts(&self) -> &ConnectionCounters {
         &self.counts
     }
 
-    pub fn quota(&self) -> &AccountQuota {
+    pub(crate) fn quota(&self) -> &AccountQuota {
         &self.quota
     }
 
-    pub fn max_login_age(&self) -> Option<Duration> {
+    pub(crate) fn max_login_age(&self) -> Option<Duration> {
         self.clients.max_login_age()
     }
 
     /// Registers the library instance that serves this client.
-    pub fn set_library(&self, library: &'static Library) {
+    pub(crate) fn set_library(&self, library: &'static Library) {
         if let Some(client) = self.clients.state.lock().clients.get_mut(&self.id) {
             client.library = Some(library);
         }
     }
 
     /// Returns whether the connection is closing because the service is shutting down.
-    pub fn is_shutting_down(&self) -> bool {
+    pub(crate) fn is_shutting_down(&self) -> bool {
         self.clients.is_closed()
     }
 }

@@ -39,19 +39,19 @@ pub struct UsageGroup {
 pub struct UsageTotals {
     /// The number of open connections.
     pub connected: u64,
-    pub accepted: u64,
+    pub(crate) accepted: u64,
     pub refused: u64,
     /// The number of completed calls. `failed` counts those that returned an error.
     pub calls: u64,
     pub failed: u64,
     pub logins: u64,
     /// The CPU time spent on calls.
-    pub cpu_time: Duration,
+    pub(crate) cpu_time: Duration,
 }
 
 impl ConnectionCounters {
     /// Creates the counters for a connection served by the current thread.
-    pub fn for_current_thread() -> ConnectionCounters {
+    pub(crate) fn for_current_thread() -> ConnectionCounters {
         let thread = std::fs::read_link("/proc/thread-self").ok();
         let thread = thread.map(|thread| PathBuf::from("/proc").join(thread).join("stat"));
         let none = || AtomicU64::new(0);
@@ -59,7 +59,7 @@ impl ConnectionCounters {
     }
 
     /// Counts a completed call. `CKR_BUFFER_TOO_SMALL` is a length query, not a failure.
-    pub fn record_call(&self, name: &str, code: CK_RV) {
+    pub(crate) fn record_call(&self, name: &str, code: CK_RV) {
         self.calls.fetch_add(1, Relaxed);
         match code {
             CKR_OK if matches!(name, "C_Login" | "C_LoginUser") => self.logins.fetch_add(1, Relaxed),
@@ -73,7 +73,7 @@ impl ConnectionCounters {
     }
 
     /// Returns the CPU time of the connection's thread, with a resolution of 10 ms. Can be called from any thread.
-    pub fn cpu_time(&self) -> Duration {
+    pub(crate) fn cpu_time(&self) -> Duration {
         /// The kernel's clock tick, on all supported platforms.
         const CLOCK_TICK: Duration = Duration::from_millis(10);
         let stat = self.thread.as_ref().and_then(|thread| std::fs::read_to_string(thread).ok());
@@ -86,7 +86,7 @@ impl ConnectionCounters {
 }
 
 /// Returns the exact CPU time of the current thread.
-pub fn current_thread_cpu_time() -> Duration {
+pub(crate) fn current_thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
@@ -102,7 +102,7 @@ impl UsageTotals {
 }
 
 /// Returns the group under which a program is counted, given the existing groups.
-pub fn select_usage_group(
+pub(crate) fn select_usage_group(
     all: &BTreeMap<UsageGroup, UsageTotals>,
     account: &Account,
     program: &str,

@@ -26,8 +26,10 @@ pub mod socket;
 pub mod supervision;
 pub mod undumpable;
 
-pub use activation::take_systemd_listeners;
-pub use callers::{Account, EnrolledClient};
-pub use counters::{UsageGroup, UsageTotals};
-pub use quota::{MemoryCharge, max_client_threads, usable_memory};
+pub(crate) use activation::take_systemd_listeners;
+pub use callers::Account;
+pub(crate) use callers::EnrolledClient;
+pub(crate) use counters::{UsageGroup, UsageTotals};
+pub use quota::usable_memory;
+pub(crate) use quota::{MemoryCharge, max_client_threads};
 pub use server::Server;

@@ -17,7 +17,7 @@ const CLIENT_THREAD_STACK_SIZE: usize = 256 << 10;
 /// The maximum memory that a connection uses during its handshake, in bytes.
 const MAX_HANDSHAKE_MEMORY_BYTES: usize = 48 << 10;
 /// How long a connection has to authenticate.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before retrying `accept` after a transient error, such as running out of file descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -58,7 +58,10 @@ impl Admission {
     }
 
     /// Serves a connection on a new thread, or closes it if no thread is available.
-    pub fn spawn_client_thread(&'static self, serve: impl FnOnce() -> io::Result<()> + Send + 'static) {
+    pub(crate) fn spawn_client_thread(
+        &'static self,
+        serve: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) {
         let (running, guard) =
             (self.threads.fetch_add(1, Ordering::Relaxed), ThreadCountGuard(&self.threads));
         let thread_main = move || {
@@ -92,7 +95,7 @@ pub fn run_listener(listener: impl Future<Output = io::Result<()>>) -> io::Resul
 }
 
 /// Accepts the next connection, retrying after transient errors. Fails only if the listening socket is broken.
-pub async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match accept().await {
             Err(error) if is_transient(&error) => log::warn!("a connection could not be accepted: {error}"),

@@ -33,7 +33,7 @@ const ABANDONED_LOGIN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_ABANDONED_LOGINS: usize = 1000;
 
 #[derive(Default)]
-pub struct Applications {
+pub(crate) struct Applications {
     /// The applications that further connections may join, by id.
     all: Mutex<HashMap<u64, Weak<SharedApplication>>>,
     /// The resumable logins of clients that disconnected without logging out, oldest first.
@@ -90,7 +90,7 @@ impl Applications {
 
     /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits
     /// a request, in bytes.
-    pub fn serve(
+    pub(crate) fn serve(
         &self,
         host: &'static ApplicationHost,
         stream: &mut Stream,

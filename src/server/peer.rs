@@ -8,7 +8,7 @@ use strongroom_token::audit::AuditProcess;
 
 /// Returns the connecting process and its uid. The pid is 0 if the peer is in a container whose processes are not
 /// visible here. This calls libc directly, because rustix treats that pid as an error and drops the uid.
-pub fn peer_process_and_uid(stream: &UnixStream) -> Result<(AuditProcess, u32)> {
+pub(crate) fn peer_process_and_uid(stream: &UnixStream) -> Result<(AuditProcess, u32)> {
     let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
     let expected_length = size_of_val(&peer) as libc::socklen_t;
     let mut length = expected_length;

@@ -12,7 +12,7 @@ use strongroom_crypto::memory_limit;
 /// The maximum number of concurrent calls per account and CPU. Further calls wait.
 const CONCURRENT_CALLS_PER_CPU: usize = 8;
 
-pub struct AccountQuota {
+pub(crate) struct AccountQuota {
     owner: QuotaOwner,
     /// Limits the account's concurrent calls. `None` means that there is no limit.
     permits: Option<Semaphore>,
@@ -28,12 +28,12 @@ pub struct CallPermit<'a>(Option<&'a Semaphore>);
 
 /// The quotas of all accounts that have connected since startup.
 #[derive(Default)]
-pub struct AccountQuotas(BTreeMap<Account, Arc<AccountQuota>>);
+pub(crate) struct AccountQuotas(BTreeMap<Account, Arc<AccountQuota>>);
 
 impl AccountQuotas {
     /// Returns an account's quota, creating it on first use. Once the memory owner ids run out, further accounts share
     /// the last one.
-    pub fn of(&mut self, account: &Account) -> Arc<AccountQuota> {
+    pub(crate) fn of(&mut self, account: &Account) -> Arc<AccountQuota> {
         let next = QuotaOwner::try_from(self.0.len() + 1 + usize::from(EXEMPT_FROM_TOTAL))
             .unwrap_or(MAX_OWNER)
             .min(MAX_OWNER);
@@ -49,17 +49,17 @@ impl AccountQuotas {
 
 impl AccountQuota {
     /// Returns the quota of root and the service's account, which other accounts cannot exhaust.
-    pub fn privileged() -> AccountQuota {
+    pub(crate) fn privileged() -> AccountQuota {
         AccountQuota { owner: EXEMPT_FROM_TOTAL, permits: None }
     }
 
     /// Charges this thread's future allocations to the account.
-    pub fn charge_current_thread(&self) {
+    pub(crate) fn charge_current_thread(&self) {
         quota::set_thread_owner(self.owner);
     }
 
     /// Waits until the account may begin another call.
-    pub fn acquire_call_permit(&self) -> CallPermit<'_> {
+    pub(crate) fn acquire_call_permit(&self) -> CallPermit<'_> {
         if let Some(permits) = &self.permits {
             let mut free = permits.free.lock();
             permits.freed.wait_while(&mut free, |free| *free == 0);
@@ -71,7 +71,7 @@ impl AccountQuota {
 
 impl CallPermit<'_> {
     #[cfg(test)]
-    pub fn without_limit() -> CallPermit<'static> {
+    pub(crate) fn without_limit() -> CallPermit<'static> {
         CallPermit(None)
     }
 }
@@ -86,13 +86,13 @@ impl Drop for CallPermit<'_> {
 }
 
 /// Limits the total memory of all clients to `mib` MiB, and each account to three quarters of that.
-pub fn limit_memory(mib: u32) {
+pub(crate) fn limit_memory(mib: u32) {
     let all = (mib as usize) << 20;
     quota::enable(all / 4 * 3, all);
 }
 
 /// Half of the memory that this host or container has, in MiB.
-pub fn half_of_memory_mib() -> u32 {
+pub(crate) fn half_of_memory_mib() -> u32 {
     let host = rustix::system::sysinfo();
     let host = host.totalram as u64 * u64::from(host.mem_unit);
     let all = memory_limit::limit().map_or(host, |limit| limit.min(host));
@@ -101,10 +101,10 @@ pub fn half_of_memory_mib() -> u32 {
 }
 
 /// An amount of memory charged to the clients' total until this value is dropped.
-pub struct MemoryCharge(isize);
+pub(crate) struct MemoryCharge(isize);
 
 impl MemoryCharge {
-    pub fn of(bytes: usize) -> MemoryCharge {
+    pub(crate) fn of(bytes: usize) -> MemoryCharge {
         quota::add_to_total(bytes.cast_signed());
         MemoryCharge(bytes.cast_signed())
     }
@@ -129,7 +129,7 @@ pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
 }
 
 /// Returns how many idle connections, each with a thread, fit into half of the process or cgroup memory limit.
-pub fn max_client_threads(stack_size: usize) -> usize {
+pub(crate) fn max_client_threads(stack_size: usize) -> usize {
     /// The buffers of an idle connection, and the part of its stack that is in use.
     const RESIDENT_BYTES_PER_CONNECTION: u64 = 80 << 10;
     /// The memory that the service maps when no client is connected, in bytes.

@@ -5,7 +5,7 @@ use strongroom_base::error::{Error, Reasons};
 
 /// Returns whether this error's details describe the caller's input. Details of other errors describe the host, such as
 /// its files.
-pub fn is_caused_by_caller_input(error: Error) -> bool {
+pub(crate) fn is_caused_by_caller_input(error: Error) -> bool {
     !matches!(
         error,
         Error::DeviceError
@@ -20,7 +20,7 @@ pub fn is_caused_by_caller_input(error: Error) -> bool {
 }
 
 /// Returns the details to send with an error response. An account that can read the token files gets all of them.
-pub fn filter_reasons_for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
+pub(crate) fn filter_reasons_for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
     let shown = |(error, reason): &'a (Error, String)| match *error {
         error if caller.account.is_privileged() => Some((error, &**reason)),
         // Withhold the details of a failed login, because they would reveal which users exist.

@@ -14,7 +14,7 @@ use strongroom_pkcs11::remote::reply;
 use strongroom_token::session::application::Application;
 use strongroom_token::{SealedObject, Token, boot_id, idempotency};
 
-pub struct RequestExecutor<'a> {
+pub(crate) struct RequestExecutor<'a> {
     application: &'a Application<'static>,
     client: &'a AdmittedClient<'a>,
     /// Identifies the caller when session objects are sealed, so that only the same caller can restore them.
@@ -22,7 +22,7 @@ pub struct RequestExecutor<'a> {
     /// Whether the previous request logged in or set a new PIN.
     pin_just_verified: bool,
     /// The resumable login files created for this connection.
-    pub login_files: Vec<PathBuf>,
+    pub(crate) login_files: Vec<PathBuf>,
 }
 
 /// Returns the scope to which a caller's sealed session objects are bound. They can be restored until an enrolled
@@ -37,7 +37,10 @@ fn sealing_scope(caller: &Caller) -> Vec<u8> {
 }
 
 impl<'a> RequestExecutor<'a> {
-    pub fn new(application: &'a Application<'static>, client: &'a AdmittedClient<'a>) -> RequestExecutor<'a> {
+    pub(crate) fn new(
+        application: &'a Application<'static>,
+        client: &'a AdmittedClient<'a>,
+    ) -> RequestExecutor<'a> {
         RequestExecutor {
             application,
             client,
@@ -49,7 +52,7 @@ impl<'a> RequestExecutor<'a> {
 
     /// Executes a request, writes its response and returns its return code. Fails with `HostMemory` if nothing was
     /// executed or written.
-    pub fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
+    pub(crate) fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
         use Function::*;
         let pin_just_verified = std::mem::take(&mut self.pin_just_verified);
         let Some(function) = Function::from_name(request.name) else {

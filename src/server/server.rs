@@ -128,7 +128,7 @@ impl Server {
 
     /// Serves an enrolled client until it disconnects or is revoked. The stream must have a timeout, which is lifted
     /// after the first byte.
-    pub fn serve_remote_client(
+    pub(crate) fn serve_remote_client(
         &'static self,
         mut stream: Stream,
         enrolled: EnrolledClient,

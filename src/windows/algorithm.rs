@@ -6,7 +6,7 @@ use strongroom_model::object::{Template, Value};
 use windows_sys::Win32::Foundation::{NTE_BAD_TYPE, NTE_NOT_SUPPORTED};
 use windows_sys::Win32::Security::Cryptography::*;
 
-pub struct Algorithm {
+pub(crate) struct Algorithm {
     pub name: &'static str,
     pub group: &'static str,
     /// The curve's CNG name and its CKA_EC_PARAMS. Both are empty for RSA.
@@ -21,7 +21,7 @@ const fn ecdsa(name: &'static str, curve: (&'static str, &'static [u8]), bits: u
     Algorithm { name, group: "ECDSA", curve, lengths: [bits, bits, 0, bits], magic }
 }
 
-pub static ALGORITHMS: [Algorithm; 4] = [
+pub(crate) static ALGORITHMS: [Algorithm; 4] = [
     Algorithm {
         name: "RSA",
         group: "RSA",
@@ -40,19 +40,19 @@ pub static ALGORITHMS: [Algorithm; 4] = [
 ];
 
 /// Checks for the generic algorithm name `ECDSA`, whose curve is set later as a property of the new key.
-pub fn is_generic(name: &str) -> bool {
+pub(crate) fn is_generic(name: &str) -> bool {
     name.eq_ignore_ascii_case("ECDSA")
 }
 
 impl Algorithm {
     /// Looks up an algorithm by its CNG name. The generic `ECDSA` selects the default curve, P-256.
-    pub fn from_name(name: &str) -> Result<&'static Algorithm> {
+    pub(crate) fn from_name(name: &str) -> Result<&'static Algorithm> {
         let name = if is_generic(name) { "ECDSA_P256" } else { name };
         ALGORITHMS.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
     }
 
     /// Returns the ECDSA algorithm for a curve. Windows has two names for each curve, such as `nistP256` and `secP256r1`.
-    pub fn with_curve(curve: &str) -> Result<&'static Algorithm> {
+    pub(crate) fn with_curve(curve: &str) -> Result<&'static Algorithm> {
         let has_curve = |algorithm: &&Algorithm| {
             let names = [algorithm.curve.0, &format!("secP{}r1", algorithm.lengths[0])];
             !algorithm.is_rsa() && names.iter().any(|name| name.eq_ignore_ascii_case(curve))
@@ -61,11 +61,11 @@ impl Algorithm {
     }
 
     /// Returns the algorithm for a CKA_KEY_TYPE and CKA_EC_PARAMS, or `None` if the provider does not support it.
-    pub fn from_key_type(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
+    pub(crate) fn from_key_type(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
         ALGORITHMS.iter().find(|algorithm| algorithm.key_type() == key_type && algorithm.curve.1 == curve)
     }
 
-    pub fn is_rsa(&self) -> bool {
+    pub(crate) fn is_rsa(&self) -> bool {
         self.curve.1.is_empty()
     }
 
@@ -73,13 +73,13 @@ impl Algorithm {
         if self.is_rsa() { CKK_RSA } else { CKK_EC }
     }
 
-    pub fn operations(&self) -> u32 {
+    pub(crate) fn operations(&self) -> u32 {
         NCRYPT_SIGNATURE_OPERATION | if self.is_rsa() { NCRYPT_ASYMMETRIC_ENCRYPTION_OPERATION } else { 0 }
     }
 
     /// Returns the key pair generation mechanism, and the attribute of the public template that sets the key length or the
     /// curve.
-    pub fn generation_mechanism(&self, bits: u32) -> (u64, (u64, Value)) {
+    pub(crate) fn generation_mechanism(&self, bits: u32) -> (u64, (u64, Value)) {
         match self.is_rsa() {
             true => (CKM_RSA_PKCS_KEY_PAIR_GEN, (CKA_MODULUS_BITS, Value::Ulong(bits.into()))),
             false => (CKM_EC_KEY_PAIR_GEN, (CKA_EC_PARAMS, Value::Bytes(self.curve.1.to_vec()))),
@@ -87,7 +87,7 @@ impl Algorithm {
     }
 }
 
-pub struct PublicKey {
+pub(crate) struct PublicKey {
     pub algorithm: &'static Algorithm,
     /// For RSA the public exponent and the modulus, for ECDSA the x and y coordinates. All are big-endian.
     parts: [Vec<u8>; 2],
@@ -96,7 +96,7 @@ pub struct PublicKey {
 impl PublicKey {
     /// Builds an RSA key from the exponent and the modulus, or an EC key from the point at the end of the
     /// SubjectPublicKeyInfo `info`. Returns `None` if a component is missing.
-    pub fn new(
+    pub(crate) fn new(
         algorithm: &'static Algorithm,
         (exponent, modulus): (&[u8], &[u8]),
         info: &[u8],
@@ -112,7 +112,7 @@ impl PublicKey {
         parts.iter().all(|part| !part.is_empty()).then_some(PublicKey { algorithm, parts })
     }
 
-    pub fn bits(&self) -> u32 {
+    pub(crate) fn bits(&self) -> u32 {
         match &self.parts[1][..] {
             modulus @ [first, ..] if self.algorithm.is_rsa() => {
                 8 * modulus.len() as u32 - first.leading_zeros()
@@ -122,12 +122,12 @@ impl PublicKey {
     }
 
     /// The length of a signature or a ciphertext, in bytes.
-    pub fn output_length(&self) -> usize {
+    pub(crate) fn output_length(&self) -> usize {
         self.parts[1].len() * if self.algorithm.is_rsa() { 1 } else { 2 }
     }
 
     /// Encodes the key as a blob of the given type, for `NCryptExportKey`.
-    pub fn to_blob(&self, blob_type: &str) -> Result<Vec<u8>> {
+    pub(crate) fn to_blob(&self, blob_type: &str) -> Result<Vec<u8>> {
         let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
         let ([first, second], magic) = (&self.parts, self.algorithm.magic);
         let header = match (blob_type, self.algorithm.is_rsa()) {
@@ -154,7 +154,7 @@ impl PublicKey {
     }
 
     /// Returns the template of a session object with this public key, for verification and encryption.
-    pub fn template(&self) -> Template {
+    pub(crate) fn template(&self) -> Template {
         let ([first, second], bytes) = (&self.parts, |bytes: &[u8]| Value::Bytes(bytes.to_vec()));
         let mut template = vec![
             (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),

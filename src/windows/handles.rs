@@ -12,26 +12,26 @@ use std::sync::{Arc, Mutex};
 use strongroom_base::lock::locked;
 use windows_sys::Win32::Foundation::{NTE_INVALID_HANDLE, NTE_NO_MEMORY};
 
-pub struct HandleTable<T>(Mutex<BTreeMap<usize, Arc<T>>>);
+pub(crate) struct HandleTable<T>(Mutex<BTreeMap<usize, Arc<T>>>);
 
-pub static PROVIDERS: HandleTable<Provider> = HandleTable(Mutex::new(BTreeMap::new()));
-pub static KEYS: HandleTable<Key> = HandleTable(Mutex::new(BTreeMap::new()));
+pub(crate) static PROVIDERS: HandleTable<Provider> = HandleTable(Mutex::new(BTreeMap::new()));
+pub(crate) static KEYS: HandleTable<Key> = HandleTable(Mutex::new(BTreeMap::new()));
 
 #[derive(Default)]
-pub struct Provider {
+pub(crate) struct Provider {
     /// The PIN that the application set on this provider handle.
     pub pin: Mutex<Option<String>>,
 }
 
 impl Provider {
-    pub fn token(&self) -> Result<Arc<Token>> {
+    pub(crate) fn token(&self) -> Result<Arc<Token>> {
         let pin = locked(&self.pin).clone();
         Token::from_config(pin)
     }
 }
 
 impl<T> HandleTable<T> {
-    pub fn add(&self, value: T) -> Result<usize> {
+    pub(crate) fn add(&self, value: T) -> Result<usize> {
         static NEXT_HANDLE: AtomicUsize = AtomicUsize::new(0x5352_0000);
         let handle =
             NEXT_HANDLE.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| next.checked_add(1));
@@ -40,11 +40,11 @@ impl<T> HandleTable<T> {
         Ok(handle)
     }
 
-    pub fn find(&self, handle: usize) -> Result<Arc<T>> {
+    pub(crate) fn find(&self, handle: usize) -> Result<Arc<T>> {
         locked(&self.0).get(&handle).cloned().ok_or(NTE_INVALID_HANDLE)
     }
 
-    pub fn free(&self, handle: usize) -> Result<()> {
+    pub(crate) fn free(&self, handle: usize) -> Result<()> {
         locked(&self.0).remove(&handle).map(drop).ok_or(NTE_INVALID_HANDLE)
     }
 }

@@ -16,7 +16,7 @@ use strongroom_model::{Purpose, mechanism};
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 
-pub struct Key {
+pub(crate) struct Key {
     /// The name that the application passed: a label or a CKA_UNIQUE_ID. Empty for an ephemeral key, which cannot be
     /// finalised.
     pub name: String,
@@ -27,14 +27,14 @@ pub struct Key {
 }
 
 #[derive(Clone)]
-pub enum KeyState {
+pub(crate) enum KeyState {
     Unfinalized(KeyBuilder),
     Finalized(Arc<KeyPair>),
 }
 
 /// The properties of a new key, collected until `NCryptFinalizeKey` generates it.
 #[derive(Clone)]
-pub struct KeyBuilder {
+pub(crate) struct KeyBuilder {
     /// The token on which the key will be generated, or `None` for an ephemeral (unnamed) key.
     pub token: Option<Arc<Token>>,
     pub algorithm: &'static Algorithm,
@@ -47,7 +47,7 @@ pub struct KeyBuilder {
     pub overwrites: bool,
 }
 
-pub struct KeyPair {
+pub(crate) struct KeyPair {
     token: Arc<Token>,
     /// The handle of the private key, or of the public key if there is no PIN.
     handle: u64,
@@ -156,7 +156,7 @@ fn public_key_info_of_counterpart(
 }
 
 /// Lists the labels and algorithms of all supported keys, sorted and without duplicates.
-pub fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
+pub(crate) fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
     let mut all = token.run(RetryPolicy::Always, |session| {
         let mut all = Vec::new();
         for key in find(token, session, None)? {
@@ -175,7 +175,7 @@ pub fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
 }
 
 impl KeyPair {
-    pub fn open(token: Arc<Token>, name: &str) -> Result<KeyPair> {
+    pub(crate) fn open(token: Arc<Token>, name: &str) -> Result<KeyPair> {
         let found = token.run(RetryPolicy::Always, |session| find_by_name(&token, session, name))?;
         KeyPair::read(token, found.ok_or(NTE_BAD_KEYSET)?)
     }
@@ -202,7 +202,7 @@ impl KeyPair {
     }
 
     /// Signs or decrypts with the private key.
-    pub fn run_private_operation(&self, purpose: Purpose, operation: &Operation) -> Result<Vec<u8>> {
+    pub(crate) fn run_private_operation(&self, purpose: Purpose, operation: &Operation) -> Result<Vec<u8>> {
         require_pin(&self.token)?;
         self.token.run(RetryPolicy::Always, |session| {
             start(session, purpose, operation, self.handle)?;
@@ -213,13 +213,13 @@ impl KeyPair {
         })
     }
 
-    pub fn encrypt(&self, operation: &Operation) -> Result<Vec<u8>> {
+    pub(crate) fn encrypt(&self, operation: &Operation) -> Result<Vec<u8>> {
         self.run_public_operation(Purpose::Encrypt, operation, |session| {
             session.one_shot(Purpose::Encrypt, operation.data.clone())
         })
     }
 
-    pub fn verify(&self, operation: &Operation, signature: Vec<u8>) -> Result<()> {
+    pub(crate) fn verify(&self, operation: &Operation, signature: Vec<u8>) -> Result<()> {
         self.run_public_operation(Purpose::Verify, operation, |session| {
             session.verify_whole(operation.data.clone(), signature.clone())
         })
@@ -243,7 +243,7 @@ impl KeyPair {
     /// Destroys the private key and its public key. Deleting the active version destroys all versions. Deleting a retired or
     /// pending version destroys only that version, so that removing an old certificate with its key does not affect the key
     /// in use.
-    pub fn delete(&self) -> Result<()> {
+    pub(crate) fn delete(&self) -> Result<()> {
         require_pin(&self.token)?;
         delete(&self.token, self.handle)
     }
@@ -271,7 +271,7 @@ fn delete(token: &Token, key: u64) -> Result<()> {
 }
 
 impl KeyState {
-    pub fn token(&self) -> Option<&Token> {
+    pub(crate) fn token(&self) -> Option<&Token> {
         match self {
             KeyState::Unfinalized(builder) => builder.token.as_deref(),
             KeyState::Finalized(pair) => Some(&pair.token),
@@ -287,14 +287,14 @@ impl KeyBuilder {
     }
 
     /// Returns the existing keys with this name. Fails with `NTE_EXISTS` if there are any and overwriting was not requested.
-    pub fn conflicting_keys(&self, name: &str) -> Result<Vec<u64>> {
+    pub(crate) fn conflicting_keys(&self, name: &str) -> Result<Vec<u64>> {
         let (token, label) = (self.token()?, (CKA_LABEL, name.as_bytes()));
         let found = token.run(RetryPolicy::Always, |session| find(token, session, Some(label)))?;
         if found.is_empty() || self.overwrites { Ok(found) } else { Err(NTE_EXISTS) }
     }
 
     /// Generates the key pair on the token. Keys that it overwrites are deleted only after the new key exists.
-    pub fn finalize(&self, name: &str) -> Result<KeyPair> {
+    pub(crate) fn finalize(&self, name: &str) -> Result<KeyPair> {
         let token = self.token()?;
         require_pin(token)?;
         let conflicting_keys = self.conflicting_keys(name)?;
@@ -324,19 +324,19 @@ impl KeyBuilder {
 }
 
 impl Key {
-    pub fn new(name: String, flags: u32, state: KeyState) -> Key {
+    pub(crate) fn new(name: String, flags: u32, state: KeyState) -> Key {
         Key { name, is_machine_key: flags & NCRYPT_MACHINE_KEY_FLAG != 0, state: Mutex::new(state) }
     }
 
     /// Returns the key pair, or `NTE_BAD_KEY_STATE` if the key is not finalised.
-    pub fn pair(&self) -> Result<Arc<KeyPair>> {
+    pub(crate) fn pair(&self) -> Result<Arc<KeyPair>> {
         match &*locked(&self.state) {
             KeyState::Finalized(pair) => Ok(Arc::clone(pair)),
             KeyState::Unfinalized(_) => Err(NTE_BAD_KEY_STATE),
         }
     }
 
-    pub fn finalize(&self) -> Result<()> {
+    pub(crate) fn finalize(&self) -> Result<()> {
         let mut state = locked(&self.state);
         let KeyState::Unfinalized(builder) = &*state else { return Err(NTE_BAD_KEY_STATE) };
         *state = KeyState::Finalized(Arc::new(builder.finalize(&self.name)?));
@@ -344,7 +344,7 @@ impl Key {
     }
 
     /// Sets the PIN for later operations. A finalised key is reopened, so a wrong PIN is reported immediately.
-    pub fn set_pin(&self, pin: Option<String>) -> Result<()> {
+    pub(crate) fn set_pin(&self, pin: Option<String>) -> Result<()> {
         match &mut *locked(&self.state) {
             KeyState::Unfinalized(KeyBuilder { token: None, .. }) => {}
             KeyState::Unfinalized(builder) => builder.token = Some(Token::from_config(pin)?),

@@ -13,10 +13,10 @@ use windows_sys::Win32::Security::Cryptography::*;
 use windows_sys::core::{PCWSTR, PWSTR};
 
 /// The maximum length of a name, in UTF-16 code units.
-pub const MAX_NAME_LENGTH: usize = 512;
+pub(crate) const MAX_NAME_LENGTH: usize = 512;
 
 /// Encodes a string as null-terminated UTF-16.
-pub fn to_wide(text: &str) -> Vec<u16> {
+pub(crate) fn to_wide(text: &str) -> Vec<u16> {
     text.encode_utf16().chain([0]).collect()
 }
 
@@ -24,7 +24,7 @@ pub fn to_wide(text: &str) -> Vec<u16> {
 ///
 /// # Safety
 /// `text` is null, or points to a null-terminated string.
-pub unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
+pub(crate) unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
     if text.is_null() {
         return Ok(None);
     }
@@ -42,7 +42,7 @@ pub unsafe fn read_string(text: PCWSTR) -> Result<Option<String>> {
 ///
 /// # Safety
 /// As for [`read_string`].
-pub unsafe fn read_name(name: PCWSTR) -> Result<String> {
+pub(crate) unsafe fn read_name(name: PCWSTR) -> Result<String> {
     // SAFETY: the caller guarantees that `name` is null or a null-terminated string.
     unsafe { read_string(name) }?.filter(|name| !name.is_empty()).ok_or(NTE_INVALID_PARAMETER)
 }
@@ -51,7 +51,7 @@ pub unsafe fn read_name(name: PCWSTR) -> Result<String> {
 ///
 /// # Safety
 /// `bytes` is null, or valid for reading `length` bytes.
-pub unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
+pub(crate) unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
     match length {
         0 => Ok(Vec::new()),
         _ if bytes.is_null() || length > NCRYPT_MAX_PROPERTY_DATA => Err(NTE_INVALID_PARAMETER),
@@ -64,7 +64,7 @@ pub unsafe fn read_bytes(bytes: *const u8, length: u32) -> Result<Vec<u8>> {
 ///
 /// # Safety
 /// `info` is null, or points to the padding info structure that matches `flags`.
-pub unsafe fn read_padding(info: *const c_void, flags: u32) -> Result<Padding> {
+pub(crate) unsafe fn read_padding(info: *const c_void, flags: u32) -> Result<Padding> {
     // SAFETY: the caller guarantees that `info` points to the structure that matches `flags`. In each structure,
     // `pszAlgId` is null or a null-terminated string.
     unsafe {
@@ -93,21 +93,21 @@ pub unsafe fn read_padding(info: *const c_void, flags: u32) -> Result<Padding> {
 }
 
 /// A non-null output parameter.
-pub struct OutPointer<T>(*mut T);
+pub(crate) struct OutPointer<T>(*mut T);
 
 impl<T> OutPointer<T> {
     /// # Safety
     /// `pointer` is null, or valid for reading and writing a `T` until the call returns.
-    pub unsafe fn new(pointer: *mut T) -> Result<OutPointer<T>> {
+    pub(crate) unsafe fn new(pointer: *mut T) -> Result<OutPointer<T>> {
         if pointer.is_null() { Err(NTE_INVALID_PARAMETER) } else { Ok(OutPointer(pointer)) }
     }
 
-    pub fn write(&self, value: T) {
+    pub(crate) fn write(&self, value: T) {
         // SAFETY: `new` checked that the pointer is not null, and its caller guarantees that it is writable.
         unsafe { self.0.write_unaligned(value) }
     }
 
-    pub fn read(&self) -> T {
+    pub(crate) fn read(&self) -> T {
         // SAFETY: guaranteed by the contract of `new`. This is used only for raw pointers, for which any bit pattern is
         // valid.
         unsafe { self.0.read_unaligned() }
@@ -115,7 +115,7 @@ impl<T> OutPointer<T> {
 }
 
 /// An output buffer, with the output parameter for the result's length. A null buffer is a length query.
-pub struct OutputBuffer {
+pub(crate) struct OutputBuffer {
     buffer: *mut u8,
     capacity: usize,
     length: OutPointer<u32>,
@@ -124,12 +124,12 @@ pub struct OutputBuffer {
 impl OutputBuffer {
     /// # Safety
     /// Until the call returns, `buffer` is null or valid for writing `capacity` bytes, and `length` is null or writable.
-    pub unsafe fn new(buffer: *mut u8, capacity: u32, length: *mut u32) -> Result<OutputBuffer> {
+    pub(crate) unsafe fn new(buffer: *mut u8, capacity: u32, length: *mut u32) -> Result<OutputBuffer> {
         // SAFETY: the caller guarantees that `length` is null or writable.
         Ok(OutputBuffer { buffer, capacity: capacity as usize, length: unsafe { OutPointer::new(length) }? })
     }
 
-    pub fn write(&self, result: &[u8]) -> Result<()> {
+    pub(crate) fn write(&self, result: &[u8]) -> Result<()> {
         self.length.write(result.len() as u32);
         if self.buffer.is_null() {
             return Ok(());
@@ -144,7 +144,7 @@ impl OutputBuffer {
 
     /// Computes and writes a result of `min` to `max` bytes. If the buffer is null or shorter than `min`, reports the length
     /// `max` without computing anything.
-    pub fn write_with(
+    pub(crate) fn write_with(
         &self,
         (min, max): (usize, usize),
         result: impl FnOnce() -> Result<Vec<u8>>,
@@ -190,7 +190,7 @@ impl Allocation {
     }
 }
 
-pub fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
+pub(crate) fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
     let mut allocation = Allocation::default();
     let name = |algorithm: &&Algorithm| NCryptAlgorithmName {
         pszName: allocation.store_string(algorithm.name),
@@ -207,13 +207,13 @@ pub fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptAlgorith
 }
 
 /// Allocates the state of a new enumeration of `keys`.
-pub fn allocate_enumeration(mut keys: Vec<(String, &'static Algorithm)>) -> *mut c_void {
+pub(crate) fn allocate_enumeration(mut keys: Vec<(String, &'static Algorithm)>) -> *mut c_void {
     keys.reverse();
     Allocation { keys, ..Allocation::default() }.register::<u8>(&[]).cast()
 }
 
 /// Allocates the entry for the next key of an enumeration. Fails with `NTE_NO_MORE_ITEMS` at the end.
-pub fn allocate_next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
+pub(crate) fn allocate_next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
     let next = locked(&ALLOCATIONS).get_mut(&state.addr()).ok_or(NTE_INVALID_PARAMETER)?.keys.pop();
     let ((name, algorithm), mut allocation) = (next.ok_or(NTE_NO_MORE_ITEMS)?, Allocation::default());
     let (name, algorithm) = (allocation.store_string(&name), allocation.store_string(algorithm.name));
@@ -225,6 +225,6 @@ pub fn allocate_next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKe
     }]))
 }
 
-pub fn free_buffer(buffer: *mut c_void) -> Result<()> {
+pub(crate) fn free_buffer(buffer: *mut c_void) -> Result<()> {
     locked(&ALLOCATIONS).remove(&buffer.addr()).map(drop).ok_or(NTE_INVALID_PARAMETER)
 }

@@ -7,7 +7,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::mechanism::Params;
 use windows_sys::Win32::Foundation::{NTE_BAD_FLAGS, NTE_INVALID_PARAMETER, NTE_NOT_SUPPORTED};
 
-pub enum Padding {
+pub(crate) enum Padding {
     /// The caller passed no padding info. For RSA this means PKCS#1 v1.5, with the hash inferred from the digest length,
     /// which signtool relies on.
     Unspecified,
@@ -47,7 +47,7 @@ fn hash_for_digest(name: &str, digest: &[u8]) -> Result<Hash> {
 }
 
 /// The mechanism, parameters and input of one cryptographic operation on the token.
-pub struct Operation {
+pub(crate) struct Operation {
     pub mechanism: u64,
     pub parameters: Params,
     pub data: Vec<u8>,
@@ -61,7 +61,7 @@ impl Operation {
 
 impl Padding {
     /// Returns the operation that signs `digest`, or verifies a signature over it.
-    pub fn signature_operation(self, algorithm: &Algorithm, digest: Vec<u8>) -> Result<Operation> {
+    pub(crate) fn signature_operation(self, algorithm: &Algorithm, digest: Vec<u8>) -> Result<Operation> {
         let with_digest_info = |hash: Hash| {
             Operation::without_params(CKM_RSA_PKCS, [hash.digest_info_prefix(), &digest].concat())
         };
@@ -83,7 +83,7 @@ impl Padding {
     }
 
     /// Returns the operation that encrypts or decrypts `data`.
-    pub fn cipher_operation(self, algorithm: &Algorithm, data: Vec<u8>) -> Result<Operation> {
+    pub(crate) fn cipher_operation(self, algorithm: &Algorithm, data: Vec<u8>) -> Result<Operation> {
         match self {
             _ if !algorithm.is_rsa() => Err(NTE_NOT_SUPPORTED),
             Padding::Unspecified | Padding::Pkcs1 { .. } => Operation::without_params(CKM_RSA_PKCS, data),

@@ -21,7 +21,7 @@ const SECURITY_DESCRIPTOR_PROPERTY: &str = "Security Descr";
 const UI_PROPERTIES: [&str; 3] = ["HWND Handle", "Use Context", "SmartCardPinPrompt"];
 
 /// Returns the key usage flags that an RSA or ECDSA key supports.
-pub fn supported_usage(is_rsa: bool) -> u32 {
+pub(crate) fn supported_usage(is_rsa: bool) -> u32 {
     NCRYPT_ALLOW_SIGNING_FLAG | if is_rsa { NCRYPT_ALLOW_DECRYPT_FLAG } else { 0 }
 }
 
@@ -48,7 +48,7 @@ fn is_custom(flags: u32) -> bool {
     flags & NCRYPT_PERSIST_ONLY_FLAG != 0
 }
 
-pub fn get_provider_property(name: &str, flags: u32) -> Result<Vec<u8>> {
+pub(crate) fn get_provider_property(name: &str, flags: u32) -> Result<Vec<u8>> {
     match name {
         _ if is_custom(flags) => Err(NTE_NOT_FOUND),
         "Name" => encode_string(PROVIDER),
@@ -61,7 +61,7 @@ pub fn get_provider_property(name: &str, flags: u32) -> Result<Vec<u8>> {
     }
 }
 
-pub fn set_provider_property(provider: &Provider, name: &str, value: &[u8], flags: u32) -> Result<()> {
+pub(crate) fn set_provider_property(provider: &Provider, name: &str, value: &[u8], flags: u32) -> Result<()> {
     match name {
         PIN_PROPERTY if !is_custom(flags) => *locked(&provider.pin) = decode_pin(value)?,
         _ if UI_PROPERTIES.contains(&name) => {}
@@ -70,7 +70,7 @@ pub fn set_provider_property(provider: &Provider, name: &str, value: &[u8], flag
     Ok(())
 }
 
-pub fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<u8>> {
+pub(crate) fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<u8>> {
     let state = locked(&key.state).clone();
     let (algorithm, bits, usage) = match &state {
         KeyState::Unfinalized(builder) => (builder.algorithm, builder.bits, builder.usage),
@@ -104,7 +104,7 @@ pub fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<u8>> {
     }
 }
 
-pub fn set_key_property(key: &Key, name: &str, value: &[u8], flags: u32) -> Result<()> {
+pub(crate) fn set_key_property(key: &Key, name: &str, value: &[u8], flags: u32) -> Result<()> {
     match name {
         // AD CS and IIS fail if they cannot set a key's security descriptor. The call therefore succeeds but has no
         // effect, because all keys share one security descriptor.

@@ -27,7 +27,7 @@ struct SlotEntry {
 }
 
 /// Returns the first remote slot of the configuration, and the stored PIN: `NAME:PASSWORD`, or only a password.
-pub fn read() -> Result<(RemoteSlot, Option<String>)> {
+pub(crate) fn read() -> Result<(RemoteSlot, Option<String>)> {
     let missing = |reason: String| {
         system::debug_log(reason);
         NTE_DEVICE_NOT_FOUND
@@ -49,7 +49,7 @@ pub fn read() -> Result<(RemoteSlot, Option<String>)> {
 }
 
 /// Logs that this account cannot read `file`, and returns `NTE_PERM`.
-pub fn access_denied(file: &Path) -> HRESULT {
+pub(crate) fn access_denied(file: &Path) -> HRESULT {
     system::debug_log(format_args!(
         "{}: access is denied: `strongroom windows grant ACCOUNT` lets an account read the machine's configuration",
         file.display()
@@ -79,7 +79,7 @@ fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot,
 }
 
 /// Decodes UTF-16LE up to the first null. Returns `None` if it is malformed.
-pub fn decode_utf16(bytes: &[u8]) -> Option<String> {
+pub(crate) fn decode_utf16(bytes: &[u8]) -> Option<String> {
     let (units, []) = bytes.as_chunks() else { return None };
     let units: Vec<u16> =
         units.iter().map(|unit| u16::from_le_bytes(*unit)).take_while(|unit| *unit != 0).collect();

@@ -22,21 +22,21 @@ use zeroize::Zeroize;
 
 /// Pins the DLL until the process exits. Applications may load and unload it for each signature, and its connections must
 /// survive that.
-pub fn pin_module() {
+pub(crate) fn pin_module() {
     let flags = GET_MODULE_HANDLE_EX_FLAG_PIN | GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS;
     // SAFETY: the address lies within this DLL, and is not dereferenced.
     unsafe { GetModuleHandleExW(flags, pin_module as *const u16, &mut null_mut()) };
 }
 
 /// Writes the reason for a failure to the debugger output, because the `NTE_` codes carry little detail.
-pub fn debug_log(reason: impl std::fmt::Display) {
+pub(crate) fn debug_log(reason: impl std::fmt::Display) {
     let line = to_wide(&format!("strongroom-ksp: {reason}\n"));
     // SAFETY: `line` is null-terminated.
     unsafe { OutputDebugStringW(line.as_ptr()) };
 }
 
 /// Reads a user name and the raw password from this account's Credential Manager.
-pub fn read_credential(target: &str) -> Option<(String, Vec<u8>)> {
+pub(crate) fn read_credential(target: &str) -> Option<(String, Vec<u8>)> {
     let mut found = null_mut();
     // SAFETY: the target is null-terminated, and `found` is a valid output pointer.
     if unsafe { CredReadW(to_wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &mut found) } == 0 {
@@ -58,7 +58,7 @@ pub fn read_credential(target: &str) -> Option<(String, Vec<u8>)> {
 
 /// Returns a file's security descriptor in self-relative form, with the parts that `flags` selects. The SACL is never
 /// included, because reading it requires a privilege.
-pub fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
+pub(crate) fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
     const READABLE: u32 = OWNER_SECURITY_INFORMATION | GROUP_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION;
     let parts = if flags & READABLE == 0 { READABLE } else { flags & READABLE };
     let file: Vec<u16> = file.as_os_str().encode_wide().chain([0]).collect();
@@ -72,7 +72,7 @@ pub fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
 
 /// Returns the SubjectPublicKeyInfo of a certificate that is linked to the key `name`. Searches the personal (`MY`) stores
 /// of the current user and the machine.
-pub fn linked_public_key(name: &str) -> Option<Vec<u8>> {
+pub(crate) fn linked_public_key(name: &str) -> Option<Vec<u8>> {
     [CERT_SYSTEM_STORE_CURRENT_USER, CERT_SYSTEM_STORE_LOCAL_MACHINE].into_iter().find_map(|location| {
         let flags = location | CERT_STORE_READONLY_FLAG | CERT_STORE_OPEN_EXISTING_FLAG;
         // SAFETY: the store name is null-terminated.

@@ -20,7 +20,7 @@ use windows_sys::core::{HRESULT, PCWSTR};
 /// # Safety
 /// `table` is null, or valid for writing a pointer.
 #[unsafe(no_mangle)]
-pub unsafe extern "system" fn GetKeyStorageInterface(
+pub(crate) unsafe extern "system" fn GetKeyStorageInterface(
     _name: PCWSTR,
     table: *mut *const NCRYPT_KEY_STORAGE_FUNCTION_TABLE,
     _flags: u32,

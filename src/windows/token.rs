@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_IDLE_SESSIONS: usize = 16;
 
 /// The session pool for one remote slot and one PIN.
-pub struct Token {
+pub(crate) struct Token {
     slot: RemoteSlot,
     pin: Option<String>,
     idle: Mutex<Vec<Connection>>,
@@ -45,7 +45,7 @@ struct ConnectState {
 
 /// Whether a call may be retried when the connection is lost and its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum RetryPolicy {
+pub(crate) enum RetryPolicy {
     Always,
     Never,
 }
@@ -53,7 +53,7 @@ pub enum RetryPolicy {
 impl Token {
     /// Returns the pool for the configured slot and `pin`, or the stored PIN if `pin` is `None`. Pools are shared within the
     /// process, and outlive the application's handles.
-    pub fn from_config(pin: Option<String>) -> Result<Arc<Token>> {
+    pub(crate) fn from_config(pin: Option<String>) -> Result<Arc<Token>> {
         static POOLS: Mutex<Vec<Arc<Token>>> = Mutex::new(Vec::new());
         let (slot, stored_pin) = settings::read()?;
         let (pin, mut pools) = (pin.or(stored_pin), locked(&POOLS));
@@ -66,17 +66,21 @@ impl Token {
     }
 
     /// Returns whether the pool has a PIN. If it does, all of its sessions are logged in.
-    pub fn has_pin(&self) -> bool {
+    pub(crate) fn has_pin(&self) -> bool {
         self.pin.is_some()
     }
 
     /// The path of the file with this client's TLS key.
-    pub fn identity_file(&self) -> Option<&Path> {
+    pub(crate) fn identity_file(&self) -> Option<&Path> {
         self.slot.identity.as_deref()
     }
 
     /// Runs `f` in an idle or new session. If the session is lost and `retry` allows it, runs `f` again in a new one.
-    pub fn run<T>(&self, retry: RetryPolicy, f: impl Fn(&Connection) -> error::Result<T>) -> Result<T> {
+    pub(crate) fn run<T>(
+        &self,
+        retry: RetryPolicy,
+        f: impl Fn(&Connection) -> error::Result<T>,
+    ) -> Result<T> {
         let start_time = Instant::now();
         loop {
             let idle = locked(&self.idle).pop();
@@ -105,7 +109,7 @@ impl Token {
     }
 
     /// Performs the context-specific login for the operation that was just started (CKA_ALWAYS_AUTHENTICATE).
-    pub fn confirm(&self, session: &Connection) -> error::Result<()> {
+    pub(crate) fn confirm(&self, session: &Connection) -> error::Result<()> {
         let (_, password) = self.credentials(session)?;
         if locked(&self.state).is_password_rejected {
             return Err(Error::PinIncorrect);

@@ -17,13 +17,13 @@ const MAX_BUFFER_SIZE: usize = 4 << 20;
 
 /// The details of one request, for the access log and the metrics.
 #[derive(Default)]
-pub struct AccessLogEntry {
+pub(crate) struct AccessLogEntry {
     pub store: Option<String>,
     pub key: Option<String>,
     pub operation: Option<XksOperation>,
     /// Whether the request's signature was verified successfully.
-    pub is_signed: bool,
-    pub caller: KmsCaller,
+    pub(crate) is_signed: bool,
+    pub(crate) caller: KmsCaller,
     pub status: u16,
     pub refusal: Option<XksError>,
 }
@@ -71,7 +71,7 @@ impl AccessLog {
         AccessLog { buffer: Mutex::default(), print, is_within_limit }
     }
 
-    pub fn record_request(&self, client: &str, entry: &AccessLogEntry, elapsed: Duration) {
+    pub(crate) fn record_request(&self, client: &str, entry: &AccessLogEntry, elapsed: Duration) {
         if !entry.is_signed {
             let reason = entry.refusal.map_or("no reason", |refusal| refusal.reason);
             if !(self.is_within_limit)(&format!("requests refused with {} ({reason})", entry.status)) {

@@ -62,7 +62,7 @@ pub struct XksAccount {
     store_cache: Mutex<StoreCache>,
     last_login: Mutex<LastLogin>,
     /// The replay cache for requests to this user's key stores.
-    pub replay_cache: SignatureReplayCache,
+    pub(crate) replay_cache: SignatureReplayCache,
     /// The rules for which AWS principals may use which keys.
     access_rules: Vec<KmsAccessRule>,
 }
@@ -101,7 +101,7 @@ impl XksAccount {
     }
 
     /// Checks whether an AWS principal may use the given key of a key store.
-    pub fn is_key_use_allowed(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
+    pub(crate) fn is_key_use_allowed(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
         principal_may_use_key(&self.access_rules, (store, key), principal.unwrap_or_default())
     }
 
@@ -128,7 +128,7 @@ impl XksAccount {
     }
 
     /// Whether the user is currently logged out.
-    pub fn is_logged_out(&self) -> bool {
+    pub(crate) fn is_logged_out(&self) -> bool {
         matches!(self.library().current_login(self.slot), Ok(None))
     }
 
@@ -182,7 +182,7 @@ impl XksAccount {
     }
 
     /// Runs `f` with a session from the pool, opening a new one if none is idle.
-    pub fn with_session<T>(&self, f: impl FnOnce(u64) -> Result<T>) -> Result<T> {
+    pub(crate) fn with_session<T>(&self, f: impl FnOnce(u64) -> Result<T>) -> Result<T> {
         let free = self.sessions.lock().pop();
         let session = match free {
             Some(session) => session,
@@ -196,7 +196,7 @@ impl XksAccount {
     }
 
     /// Runs `f` with this user's view of the token, logging in again if necessary.
-    pub fn with_user_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
+    pub(crate) fn with_user_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);
         loop {
             let Some(login) = library.current_login(self.slot)? else {
@@ -289,12 +289,12 @@ impl ServedStore {
 
     /// Checks whether every use of this key is audited. Consults only the cache, so it returns false for an uncached
     /// key.
-    pub fn is_audited(&self, key_id: &str) -> bool {
+    pub(crate) fn is_audited(&self, key_id: &str) -> bool {
         self.keys.lock().get(key_id).is_some_and(|(_, key)| key.is_audited)
     }
 
     /// Removes a key from the cache, so that its next use looks it up again.
-    pub fn invalidate_key(&self, key_id: &str) {
+    pub(crate) fn invalidate_key(&self, key_id: &str) {
         self.keys.lock().remove(key_id);
     }
 }

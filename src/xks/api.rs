@@ -12,14 +12,14 @@ use zeroize::Zeroize;
 
 /// Size limits in bytes for a request body and, below, for its fields. KMS sends up to 4,300 bytes of plaintext and
 /// 8,192 bytes of additional authenticated data.
-pub const MAX_BODY_LENGTH: usize = 128 << 10;
+pub(crate) const MAX_BODY_LENGTH: usize = 128 << 10;
 const MAX_TEXT_LENGTH: usize = 64 << 10;
 const MAX_AAD_LENGTH: usize = 32 << 10;
 const MAX_METADATA_LENGTH: usize = 20;
 
 /// The error types of the XKS API. Each has a name and an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum XksErrorKind {
+pub(crate) enum XksErrorKind {
     Validation,
     InvalidState,
     InvalidCiphertext,
@@ -33,7 +33,7 @@ pub enum XksErrorKind {
 }
 
 impl XksErrorKind {
-    pub fn status(self) -> u16 {
+    pub(crate) fn status(self) -> u16 {
         match self {
             XksErrorKind::Validation
             | XksErrorKind::InvalidState
@@ -47,7 +47,7 @@ impl XksErrorKind {
         }
     }
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             XksErrorKind::Validation => "ValidationException",
             XksErrorKind::InvalidState => "InvalidStateException",
@@ -65,19 +65,19 @@ impl XksErrorKind {
 
 /// An error response. KMS shows the reason in its user's log, so it must not contain any data from the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct XksError {
+pub(crate) struct XksError {
     pub kind: XksErrorKind,
     pub reason: &'static str,
 }
 
 impl XksErrorKind {
-    pub const fn because(self, reason: &'static str) -> XksError {
+    pub(crate) const fn because(self, reason: &'static str) -> XksError {
         XksError { kind: self, reason }
     }
 }
 
 /// The proxy is not logged in to the token, because its user's password changed or the user was deleted.
-pub const LOGGED_OUT_ERROR: XksError =
+pub(crate) const LOGGED_OUT_ERROR: XksError =
     XksErrorKind::Internal.because("the proxy cannot log in to its token; its log says what to do");
 
 impl From<Error> for XksError {
@@ -90,7 +90,7 @@ impl From<Error> for XksError {
 }
 
 impl XksError {
-    pub fn body(&self) -> Vec<u8> {
+    pub(crate) fn body(&self) -> Vec<u8> {
         let (name, reason) = (self.kind.name(), self.reason);
         serde_json::json!({ "errorName": name, "errorMessage": reason }).to_string().into_bytes()
     }
@@ -99,7 +99,7 @@ impl XksError {
 /// A string field of a request. It borrows from the body unless it contains JSON escapes, in which case the copy is
 /// zeroized on drop.
 #[derive(Debug)]
-pub struct SensitiveStr<'a>(Cow<'a, str>);
+pub(crate) struct SensitiveStr<'a>(Cow<'a, str>);
 
 impl Drop for SensitiveStr<'_> {
     fn drop(&mut self) {
@@ -148,7 +148,7 @@ struct Metadata<'a> {
 /// The body of any request. Each operation validates the fields that it needs; unknown fields are ignored.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RequestBody<'a> {
+pub(crate) struct RequestBody<'a> {
     #[serde(borrow)]
     request_metadata: Option<Metadata<'a>>,
     plaintext: Option<SensitiveStr<'a>>,
@@ -163,15 +163,15 @@ pub struct RequestBody<'a> {
 
 /// The request ID, KMS operation and AWS principal of a request, for logging.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KmsCaller {
-    pub request_id: String,
+pub(crate) struct KmsCaller {
+    pub(crate) request_id: String,
     pub operation: String,
-    pub principal: Option<String>,
+    pub(crate) principal: Option<String>,
 }
 
 /// The XKS API operation that a URI path selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum XksOperation {
+pub(crate) enum XksOperation {
     Health,
     Metadata,
     Encrypt,
@@ -179,7 +179,7 @@ pub enum XksOperation {
 }
 
 impl XksOperation {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             XksOperation::Health => "health",
             XksOperation::Metadata => "metadata",
@@ -189,14 +189,14 @@ impl XksOperation {
     }
 }
 
-pub struct EncryptRequest {
-    pub plaintext: Secret,
+pub(crate) struct EncryptRequest {
+    pub(crate) plaintext: Secret,
     pub aad: Option<Vec<u8>>,
-    pub wants_integrity_value: bool,
+    pub(crate) wants_integrity_value: bool,
 }
 
-pub struct DecryptRequest {
-    pub ciphertext: Vec<u8>,
+pub(crate) struct DecryptRequest {
+    pub(crate) ciphertext: Vec<u8>,
     pub iv: Vec<u8>,
     pub tag: Vec<u8>,
     pub aad: Option<Vec<u8>>,
@@ -226,14 +226,14 @@ fn required_field<'t>(
 }
 
 impl<'a> RequestBody<'a> {
-    pub fn read(json: &'a [u8]) -> Result<RequestBody<'a>, XksError> {
+    pub(crate) fn read(json: &'a [u8]) -> Result<RequestBody<'a>, XksError> {
         // Discard the parser's error message, which may quote the body.
         serde_json::from_slice(json)
             .map_err(|_| XksErrorKind::Validation.because("the request body is not valid JSON for this API"))
     }
 
     /// Validates `requestMetadata`, and returns the caller's details from it.
-    pub fn caller(&self, operation: XksOperation) -> Result<KmsCaller, XksError> {
+    pub(crate) fn caller(&self, operation: XksOperation) -> Result<KmsCaller, XksError> {
         let metadata = self
             .request_metadata
             .as_ref()
@@ -272,7 +272,7 @@ impl<'a> RequestBody<'a> {
         decode_aad.map(|decode_aad| Ok(decode_base64_field(decode_aad, MAX_AAD_LENGTH)?.to_vec())).transpose()
     }
 
-    pub fn to_encrypt_request(&self) -> Result<EncryptRequest, XksError> {
+    pub(crate) fn to_encrypt_request(&self) -> Result<EncryptRequest, XksError> {
         let plaintext = required_field(&self.plaintext, "plaintext is missing")?;
         self.check_algorithm()?;
         let wants_integrity_value = match self.ciphertext_data_integrity_value_algorithm.as_deref() {
@@ -291,7 +291,7 @@ impl<'a> RequestBody<'a> {
         })
     }
 
-    pub fn to_decrypt_request(&self) -> Result<DecryptRequest, XksError> {
+    pub(crate) fn to_decrypt_request(&self) -> Result<DecryptRequest, XksError> {
         let ciphertext = required_field(&self.ciphertext, "ciphertext is missing")?;
         let iv = required_field(&self.initialization_vector, "initializationVector is missing")?;
         let tag = required_field(&self.authentication_tag, "authenticationTag is missing")?;
@@ -328,7 +328,7 @@ fn encode_base64(bytes: &[u8]) -> String {
 /// The response to an Encrypt request.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EncryptResponse {
+pub(crate) struct EncryptResponse {
     authentication_tag: String,
     ciphertext: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -339,7 +339,7 @@ pub struct EncryptResponse {
 }
 
 impl EncryptResponse {
-    pub fn new(
+    pub(crate) fn new(
         ciphertext: &[u8],
         iv: &[u8],
         tag: &[u8],

@@ -32,7 +32,7 @@ fn run_self_test(view: &UserView) -> Result<()> {
 }
 
 /// Checks an account's health. Fails if the token cannot be read, the user is not logged in, or the self-test fails.
-pub fn check_account_health(account: &XksAccount) -> Result<()> {
+pub(crate) fn check_account_health(account: &XksAccount) -> Result<()> {
     account.with_user_view(|view| {
         view.stores()?;
         run_self_test(view)
@@ -56,7 +56,7 @@ fn peer_status(sync_state: MemberSyncState) -> &'static str {
 }
 
 /// Builds the response to a GetHealthStatus request.
-pub fn build_health_status_response(account: &XksAccount) -> Json {
+pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
     let self_test_result = check_account_health(account);
     if let Err(error) = self_test_result {
         log::warn!("the token's health check failed for {}: {}", account.user, error.cause());

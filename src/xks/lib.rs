@@ -7,7 +7,7 @@
 
 pub mod access_log;
 pub mod accounts;
-pub mod api;
+pub(crate) mod api;
 pub mod credentials;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -57,7 +57,7 @@ fn limit_label_cardinality(seen: &Mutex<BTreeSet<String>>, name: &str) -> String
 }
 
 impl XksMetrics {
-    pub fn record_request(&self, entry: &AccessLogEntry, elapsed: Duration) {
+    pub(crate) fn record_request(&self, entry: &AccessLogEntry, elapsed: Duration) {
         let store = ("store", entry.store.clone().unwrap_or_default());
         let operation = ("operation", entry.operation.map(XksOperation::name).unwrap_or_default().to_owned());
         let error = entry.refusal.map(|refusal| refusal.kind);

@@ -34,7 +34,7 @@ const GCM_NOT_ALLOWED_ERROR: XksError =
     XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS does not include AES-GCM");
 
 /// The key that a request refers to, with its key store and account.
-pub struct RequestedKey<'a> {
+pub(crate) struct RequestedKey<'a> {
     pub account: &'a XksAccount,
     pub store: &'a ServedStore,
     pub key_id: &'a str,
@@ -122,7 +122,7 @@ impl<'a> RequestedKey<'a> {
 
     /// Runs `f` with a key of a store. If that fails because the key was rotated since it was cached, or because the
     /// login ended, looks the key up again and retries, so that a rotation never fails a request.
-    pub fn with_key_and_retry<T>(
+    pub(crate) fn with_key_and_retry<T>(
         account: &'a XksAccount,
         store: &'a ServedStore,
         key_id: &'a str,
@@ -188,7 +188,7 @@ impl<'a> RequestedKey<'a> {
         }
     }
 
-    pub fn encrypt(&self, request: &EncryptRequest) -> std::result::Result<EncryptResponse, XksError> {
+    pub(crate) fn encrypt(&self, request: &EncryptRequest) -> std::result::Result<EncryptResponse, XksError> {
         let (version, key) = self.key.active.ok_or(ONLY_PENDING_VERSION_ERROR)?;
         let (library, metadata) = (self.account.library(), version_metadata(version));
         let aad = request.aad.as_deref().unwrap_or_default();
@@ -210,7 +210,7 @@ impl<'a> RequestedKey<'a> {
         Ok(EncryptResponse::new(ciphertext, &iv, tag, &metadata, Some(&value)))
     }
 
-    pub fn decrypt(&self, request: &DecryptRequest) -> std::result::Result<Secret, XksError> {
+    pub(crate) fn decrypt(&self, request: &DecryptRequest) -> std::result::Result<Secret, XksError> {
         let decrypted = match request.metadata[..] {
             [] => return self.decrypt_with_version(1, request),
             [a, b, c, d] => self.decrypt_with_version(u32::from_be_bytes([a, b, c, d]), request),
@@ -272,7 +272,7 @@ impl<'a> RequestedKey<'a> {
     }
 
     /// Builds the response to a GetKeyMetadata request.
-    pub fn describe_key(&self) -> std::result::Result<Json, XksError> {
+    pub(crate) fn describe_key(&self) -> std::result::Result<Json, XksError> {
         const XKS_KEY_USAGES: [(u64, &str); 7] = [
             (CKA_ENCRYPT, "ENCRYPT"),
             (CKA_DECRYPT, "DECRYPT"),

@@ -21,7 +21,7 @@ const MAX_SIGNATURES_PER_SECOND: usize = 10_000;
 /// The time at which each signature was first seen, indexed by the request's timestamp in seconds and then by the
 /// signature's first 8 bytes.
 #[derive(Default)]
-pub struct SignatureReplayCache(Mutex<BTreeMap<u64, HashMap<[u8; 8], u64>>>);
+pub(crate) struct SignatureReplayCache(Mutex<BTreeMap<u64, HashMap<[u8; 8], u64>>>);
 
 fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
@@ -30,7 +30,7 @@ fn unix_seconds(time: SystemTime) -> u64 {
 impl SignatureReplayCache {
     /// Records a verified signature, and returns true if it was first seen more than `DUPLICATE_WINDOW` ago. `date` is
     /// the request's timestamp.
-    pub fn is_replay(&self, signature: &[u8], date: SystemTime, now: SystemTime) -> bool {
+    pub(crate) fn is_replay(&self, signature: &[u8], date: SystemTime, now: SystemTime) -> bool {
         let Some(prefix) = signature.first_chunk() else { return false };
         let now = unix_seconds(now);
         let mut by_second = self.0.lock();

@@ -26,14 +26,14 @@ const AMBIGUOUS_PATH_ERROR: XksError =
 
 /// A parsed URI path: the key store's prefix, the key ID and the operation.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Route {
+pub(crate) struct Route {
     prefix: String,
     key_id: Option<String>,
     operation: XksOperation,
 }
 
 impl Route {
-    pub fn parse(path: &str) -> Option<Route> {
+    pub(crate) fn parse(path: &str) -> Option<Route> {
         let at = path.rfind(API_PATH)?;
         let (prefix, rest) = (path[..at].trim_start_matches('/').to_owned(), &path[at + API_PATH.len()..]);
         if rest == "health" {
@@ -50,7 +50,7 @@ impl Route {
     }
 }
 
-pub struct Request {
+pub(crate) struct Request {
     head: Parts,
     body: Result<Zeroizing<Vec<u8>>, XksError>,
     target: Result<RequestTarget, XksError>,
@@ -86,7 +86,7 @@ fn find_key_store(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<S
 
 impl Request {
     /// Creates a request from its headers and its body, or the error from reading the body. `route` is the parsed path.
-    pub fn new(
+    pub(crate) fn new(
         accounts: &[XksAccount],
         route: Option<Route>,
         head: Parts,
@@ -101,13 +101,13 @@ impl Request {
     }
 
     /// Checks whether handling the request will block on a disk write, because every use of the key is audited.
-    pub fn blocks_on_disk(&self) -> bool {
+    pub(crate) fn blocks_on_disk(&self) -> bool {
         let Ok(RequestTarget { store, route, .. }) = &self.target else { return false };
         route.key_id.as_ref().is_some_and(|key_id| store.is_audited(key_id))
     }
 
     /// Handles the request, and returns its access log entry and the response.
-    pub fn handle(self, accounts: &[XksAccount]) -> (AccessLogEntry, Result<Vec<u8>, XksError>) {
+    pub(crate) fn handle(self, accounts: &[XksAccount]) -> (AccessLogEntry, Result<Vec<u8>, XksError>) {
         let mut entry = AccessLogEntry::default();
         let result = self.respond(accounts, &mut entry);
         entry.refusal = result.as_ref().err().copied();

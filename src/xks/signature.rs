@@ -11,14 +11,14 @@ use strongroom_crypto::{Hash, Secret};
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "kms-xks-proxy";
 /// The maximum difference between a request's timestamp and the local clock.
-pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+pub(crate) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 const INVALID_SIGNATURE_ERROR: XksError =
     XksErrorKind::AuthenticationFailed.because("the signature or its credentials are wrong");
 
 /// The signature fields parsed from a request's headers, not yet verified.
 #[derive(Debug, PartialEq, Eq)]
-pub struct SignatureHeaders<'a> {
+pub(crate) struct SignatureHeaders<'a> {
     pub access_key_id: &'a str,
     /// The day for which the signing key is derived: YYYYMMDD.
     pub day: &'a str,
@@ -44,7 +44,7 @@ fn parse_amz_date(text: &str) -> Option<SystemTime> {
 
 impl<'a> SignatureHeaders<'a> {
     /// Parses the signature headers. Fails if the region differs or the timestamp is outside the allowed clock skew.
-    pub fn read(
+    pub(crate) fn read(
         headers: &'a HeaderMap,
         region: &str,
         now: SystemTime,
@@ -94,7 +94,13 @@ impl<'a> SignatureHeaders<'a> {
     }
 
     /// Verifies the signature of a POST request without a query string. `key` comes from [`derive_signing_key`].
-    pub fn verify(&self, key: &[u8], path: &str, headers: &HeaderMap, body: &[u8]) -> Result<(), XksError> {
+    pub(crate) fn verify(
+        &self,
+        key: &[u8],
+        path: &str,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Result<(), XksError> {
         let mut request = format!("POST\n{path}\n\n");
         for name in self.headers.split(';') {
             if !headers.contains_key(name) {
@@ -128,13 +134,13 @@ impl<'a> SignatureHeaders<'a> {
 }
 
 /// Returns the error for an unknown access key ID, which is the same as for a wrong signature.
-pub fn unknown_credentials_error() -> XksError {
+pub(crate) fn unknown_credentials_error() -> XksError {
     INVALID_SIGNATURE_ERROR
 }
 
 /// Derives the SigV4 signing key. `date_key` is the HMAC of the date, keyed with `AWS4` followed by the secret access
 /// key.
-pub fn derive_signing_key(date_key: &[u8], region: &str) -> Secret {
+pub(crate) fn derive_signing_key(date_key: &[u8], region: &str) -> Secret {
     let region_key = Secret::from(&Hmac::sha256(date_key, &[region.as_bytes()])[..]);
     let service_key = Secret::from(&Hmac::sha256(&region_key, &[SERVICE.as_bytes()])[..]);
     Secret::from(&Hmac::sha256(&service_key, &[b"aws4_request"])[..])

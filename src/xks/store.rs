@@ -42,7 +42,7 @@ pub struct ListedKey {
     /// The number and handle of the version that is used for encryption ([`UserView::select_encryption_version`]).
     pub active: Option<(u32, Handle)>,
     /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
-    pub is_audited: bool,
+    pub(crate) is_audited: bool,
 }
 
 /// Access to the token through one logged-in user's session.
@@ -159,7 +159,7 @@ impl UserView {
     }
 
     /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
-    pub fn find_credential_keys(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
+    pub(crate) fn find_credential_keys(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
         self.find_owned(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
     }
 

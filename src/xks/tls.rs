@@ -118,13 +118,13 @@ impl ReloadingTlsAcceptor {
     }
 
     /// Checks whether a client may request more than `/ping`: it presented a certificate, or none is required.
-    pub fn is_authorized(&self, client: &ServerConnection) -> bool {
+    pub(crate) fn is_authorized(&self, client: &ServerConnection) -> bool {
         self.files.client_ca.is_none() || client.peer_certificates().is_some()
     }
 
     /// Returns the acceptor for the next connection, reloading the files if they changed. If they are invalid, logs a
     /// warning and keeps the previous configuration.
-    pub fn acceptor(&self) -> TlsAcceptor {
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock();
         if current.checked_at.elapsed() > RELOAD_CHECK_INTERVAL {
             current.checked_at = Instant::now();

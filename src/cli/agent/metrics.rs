@@ -13,10 +13,10 @@ use strongroom_token::store::sync_lock::{self, MemberSyncState};
 
 /// The most recent metrics reported by the agent's loop.
 #[derive(Clone, Default)]
-pub struct LatestMetrics(Arc<Mutex<ReplicationMetrics>>);
+pub(crate) struct LatestMetrics(Arc<Mutex<ReplicationMetrics>>);
 
 impl LatestMetrics {
-    pub fn set(&self, now: ReplicationMetrics) {
+    pub(crate) fn set(&self, now: ReplicationMetrics) {
         *self.0.lock() = now;
     }
 
@@ -26,9 +26,9 @@ impl LatestMetrics {
 }
 
 /// The inputs from which the agent's metrics are collected.
-pub struct AgentMetricsSource {
-    pub token: &'static Token,
-    pub replication: LatestMetrics,
+pub(crate) struct AgentMetricsSource {
+    pub(crate) token: &'static Token,
+    pub(crate) replication: LatestMetrics,
 }
 
 impl metrics::MetricsSource for AgentMetricsSource {

@@ -6,13 +6,13 @@ use crate::output::Output;
 use serde_json::json;
 use strongroom_token::backup::{RestoreNotices, RestoredKeyNotice};
 
-pub fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
+pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
     output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
 }
 
-pub fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
+pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
     // Keys that are unusable after the restore are always listed, even beyond `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =

@@ -18,7 +18,7 @@ use strongroom_token::backup::{
 };
 
 #[derive(clap::Args)]
-pub struct Restore {
+pub(crate) struct Restore {
     /// The backup's file, or its name in `backup list`.
     file: PathBuf,
     #[command(flatten)]

@@ -23,7 +23,7 @@ const UNIT_NAME: &str = "strongroom-backup";
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct ScheduleArgs {
+pub(crate) struct ScheduleArgs {
     #[command(subcommand)]
     command: Option<Subcommand>,
     /// The interval between backups: 1h to 31days, in whole hours.
@@ -52,7 +52,7 @@ enum Subcommand {
 }
 
 #[derive(clap::Args)]
-pub struct Prune {
+pub(crate) struct Prune {
     /// Remove backups that are older than this, in days.
     #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = build_keep_days_parser())]
     keep_days: u32,

@@ -20,7 +20,7 @@ const PASSPHRASE_PROMPT: &str = "Passphrase of the backup";
 
 /// The recipients for which a backup is encrypted.
 #[derive(clap::Args)]
-pub struct RecipientOptions {
+pub(crate) struct RecipientOptions {
     /// A recovery public key to encrypt the backup for. May be repeated.
     #[arg(long, value_name = "PUBLIC KEY")]
     recipient: Vec<String>,
@@ -30,7 +30,7 @@ pub struct RecipientOptions {
 }
 
 impl RecipientOptions {
-    pub fn read(&self) -> Result<Vec<Recipient>, Failure> {
+    pub(crate) fn read(&self) -> Result<Vec<Recipient>, Failure> {
         let mut recipients =
             parse_recovery_keys(&self.recipient)?.into_iter().map(Recipient::Recovery).collect::<Vec<_>>();
         let passphrase = match &self.passphrase_file {
@@ -64,7 +64,7 @@ fn describe_prompt_alternatives(option: &str) -> String {
 }
 
 /// Parses recovery public keys.
-pub fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
+pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
@@ -77,7 +77,7 @@ pub fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure
 
 /// The secret that decrypts a backup.
 #[derive(clap::Args)]
-pub struct BackupSecretOptions {
+pub(crate) struct BackupSecretOptions {
     /// A file with the passphrase [default: STRONGROOM_BACKUP_PASSPHRASE, or it is asked for].
     #[arg(long, value_name = "FILE", conflicts_with = "recovery_key")]
     passphrase_file: Option<PathBuf>,
@@ -87,7 +87,7 @@ pub struct BackupSecretOptions {
 }
 
 impl BackupSecretOptions {
-    pub fn read(&self) -> Result<BackupSecret, Failure> {
+    pub(crate) fn read(&self) -> Result<BackupSecret, Failure> {
         match (&self.recovery_key, &self.passphrase_file) {
             (Some(path), _) => {
                 let next = "use the file that `strongroom backup recovery-key generate` created.";
@@ -108,7 +108,7 @@ impl BackupSecretOptions {
 }
 
 #[derive(clap::Subcommand)]
-pub enum RecoveryKeys {
+pub(crate) enum RecoveryKeys {
     /// Generate a recovery key. Writes the private key to a file for offline storage, and prints the public key. Needs
     /// no login.
     Generate {

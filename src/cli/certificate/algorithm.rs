@@ -54,14 +54,17 @@ fn ecdsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
 }
 
 /// Returns whether the key in this SubjectPublicKeyInfo is of a type that can sign.
-pub fn can_sign(info: &[u8]) -> bool {
+pub(crate) fn can_sign(info: &[u8]) -> bool {
     use PublicKey::*;
     matches!(pkcs8::decode_public(info), Some(Rsa(_) | Ec(..) | Edwards(..) | MlDsa(..) | SlhDsa(..)))
 }
 
 /// Returns the signature algorithm for this mechanism and SubjectPublicKeyInfo, or `None` if X.509 has no such
 /// combination.
-pub fn build_signature_identifier(usage: &MechanismChoice, info: &[u8]) -> Option<AlgorithmIdentifierOwned> {
+pub(crate) fn build_signature_identifier(
+    usage: &MechanismChoice,
+    info: &[u8],
+) -> Option<AlgorithmIdentifierOwned> {
     let hash = usage.signed_hash();
     let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
     match pkcs8::decode_public(info)? {

@@ -29,20 +29,20 @@ const MIN_WARNING_SECONDS: u64 = 7 * SECONDS_PER_DAY;
 /// How many names a warning lists.
 const MAX_NAMES_IN_WARNING: usize = 10;
 
-pub const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
+pub(crate) const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
  (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
  replacement.";
-pub const RENEW_CLIENT_ADVICE: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
+pub(crate) const RENEW_CLIENT_ADVICE: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
  the client. Then revoke the old name (`strongroom serve revoke`).";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.
 #[derive(Clone, Copy)]
-pub struct Lifetime {
+pub(crate) struct Lifetime {
     start: u64,
-    pub end: u64,
+    pub(crate) end: u64,
 }
 
-pub fn unix_seconds(time: SystemTime) -> u64 {
+pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
@@ -56,17 +56,17 @@ fn parse_time(digits: &[u8]) -> Option<u64> {
 }
 
 impl Lifetime {
-    pub fn from_certificate(der: &[u8]) -> Option<Lifetime> {
+    pub(crate) fn from_certificate(der: &[u8]) -> Option<Lifetime> {
         let [start, end] = parse_validity_period(der)?;
         Some(Lifetime { start: parse_time(&start)?, end: parse_time(&end)? })
     }
 
     /// Returns a lifetime that lasts through a key's end date, a `CK_DATE` in UTC.
-    pub fn from_end_date(day: &[u8; 8]) -> Option<Lifetime> {
+    pub(crate) fn from_end_date(day: &[u8; 8]) -> Option<Lifetime> {
         Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
     }
 
-    pub fn has_expired(self, now: SystemTime) -> bool {
+    pub(crate) fn has_expired(self, now: SystemTime) -> bool {
         self.end < unix_seconds(now)
     }
 
@@ -75,14 +75,14 @@ impl Lifetime {
     }
 
     /// Returns whether expiry is near: within a third of the lifetime, clamped to between 7 and 30 days.
-    pub fn expires_soon(self, now: SystemTime) -> bool {
+    pub(crate) fn expires_soon(self, now: SystemTime) -> bool {
         let warning = (self.end.saturating_sub(self.start) / 3)
             .clamp(MIN_WARNING_SECONDS, EXPIRY_WARNING_SECONDS.unsigned_abs());
         self.is_current(now) && self.end - unix_seconds(now) < warning
     }
 
     /// Formats the expiry relative to `now`: `in 3 days`, or `5 hours ago`.
-    pub fn format_relative_expiry(self, now: SystemTime) -> String {
+    pub(crate) fn format_relative_expiry(self, now: SystemTime) -> String {
         let distance = self.end.abs_diff(unix_seconds(now));
         let units = [(SECONDS_PER_DAY, "day"), (SECONDS_PER_HOUR, "hour")];
         let (unit, name) =
@@ -95,7 +95,7 @@ impl Lifetime {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ExpiringKind {
+pub(crate) enum ExpiringKind {
     Certificate,
     Key,
     /// A client that is enrolled at this host.
@@ -108,23 +108,23 @@ pub enum ExpiringKind {
 }
 
 /// A certificate, key or enrolment with an expiry date.
-pub struct ExpiringItem {
-    pub kind: ExpiringKind,
-    pub name: String,
+pub(crate) struct ExpiringItem {
+    pub(crate) kind: ExpiringKind,
+    pub(crate) name: String,
     /// CKA_UNIQUE_ID; empty for clients.
-    pub id: String,
-    pub lifetime: Lifetime,
+    pub(crate) id: String,
+    pub(crate) lifetime: Lifetime,
     /// Whether the item has already been replaced by a newer one, so that its expiry needs no action.
-    pub is_replaced: bool,
+    pub(crate) is_replaced: bool,
 }
 
 /// The attributes that [`build_certificate_items`] needs.
-pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
+pub(crate) const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
     [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_SUBJECT, CKA_PUBLIC_KEY_INFO];
 
 /// Returns the bytes of the attribute at index `at` in a row of an object listing. The result is empty if the object
 /// does not have the attribute.
-pub fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u8] {
+pub(crate) fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u8] {
     row.get(at).and_then(|value| value.as_ref().ok()?.bytes()).unwrap_or_default()
 }
 
@@ -132,7 +132,7 @@ pub fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u8] {
 ///
 /// A certificate is marked as replaced in two cases: its SubjectPublicKeyInfo is in `retired_keys`, or a valid
 /// certificate with the same key and subject expires later and [`can_replace_certificate`] it.
-pub fn build_certificate_items(
+pub(crate) fn build_certificate_items(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
     now: SystemTime,
@@ -162,7 +162,7 @@ pub fn build_certificate_items(
 }
 
 /// Lists the [`build_certificate_items`] visible to a session.
-pub fn list_certificates(
+pub(crate) fn list_certificates(
     session: &Session,
     retired_keys: &[Vec<u8>],
     now: SystemTime,
@@ -177,7 +177,7 @@ pub fn list_certificates(
 
 /// Returns expiry items for the token's invitations, and for the clients that were enrolled for a limited time.
 #[cfg(unix)]
-pub fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
+pub(crate) fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
         let kind =
             if client.invited_until.is_some() { ExpiringKind::Invitation } else { ExpiringKind::Client };
@@ -189,7 +189,7 @@ pub fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<Expi
 
 /// Returns the expiry of this machine's enrolment for a remote slot, read from the certificate in the slot's identity
 /// file. Returns `None` if there is no identity file, or if the certificate never expires.
-pub fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
+pub(crate) fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;
     let certificate = Certificate::parse(&der)
@@ -205,7 +205,7 @@ pub fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, 
 }
 
 /// Names the items that have expired or soon will, for `doctor`. `None` if there are none.
-pub fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
+pub(crate) fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
     let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
         let names = items.iter().filter(|item| applies(item.lifetime, now)).map(
             |ExpiringItem { name, lifetime, .. }| {
@@ -224,7 +224,7 @@ pub fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> Option<
 }
 
 /// Sorts and joins names, replacing those beyond [`MAX_NAMES_IN_WARNING`] with a count.
-pub fn abridge_names(mut names: Vec<String>) -> String {
+pub(crate) fn abridge_names(mut names: Vec<String>) -> String {
     let more = names.len().saturating_sub(MAX_NAMES_IN_WARNING);
     names.sort();
     names.truncate(MAX_NAMES_IN_WARNING);

@@ -17,7 +17,7 @@ use strongroom_model::config;
 use strongroom_model::object::certificate::parse_validity_period;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum DocumentKind {
+pub(crate) enum DocumentKind {
     Certificate,
     Request,
 }
@@ -48,7 +48,10 @@ impl DocumentKind {
 }
 
 /// Reads a file in PEM, DER or plain base64, and returns the DER of the first document whose kind is in `wanted`.
-pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKind, Vec<u8>), Failure> {
+pub(crate) fn read_document(
+    path: &Path,
+    wanted: &[DocumentKind],
+) -> Result<(DocumentKind, Vec<u8>), Failure> {
     let name = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
@@ -98,7 +101,7 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
 }
 
 /// The failure for a file whose document is complete, but cannot be parsed.
-pub fn build_malformed_error(path: &Path, kind: DocumentKind) -> Failure {
+pub(crate) fn build_malformed_error(path: &Path, kind: DocumentKind) -> Failure {
     Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.display_name()))
         .next("ask the sender for a new file.")
 }
@@ -124,7 +127,7 @@ fn is_truncated(der: &[u8]) -> bool {
 
 /// The output options for a certificate or a request.
 #[derive(clap::Args)]
-pub struct Destination {
+pub(crate) struct Destination {
     /// The file to write [default: standard output].
     #[arg(long = "out", alias = "path", value_name = "FILE")]
     path: Option<PathBuf>,
@@ -134,13 +137,13 @@ pub struct Destination {
 }
 
 impl Destination {
-    pub fn is_standard_output(&self) -> bool {
+    pub(crate) fn is_standard_output(&self) -> bool {
         self.path.is_none()
     }
 
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
     /// issued and then lost.
-    pub fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
         self.path.iter().try_for_each(|path| reject_protected_output_path(context, path))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
@@ -152,7 +155,7 @@ impl Destination {
     }
 
     /// Writes PEM. `what` names the document in messages; `data` is the JSON output if there is no file.
-    pub fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
+    pub(crate) fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
         self.check_can_write(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
             return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());

@@ -26,9 +26,9 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 /// A certificate of the token, parsed.
 #[derive(Clone)]
-pub struct StoredCertificate {
-    pub label: String,
-    pub der: Vec<u8>,
+pub(crate) struct StoredCertificate {
+    pub(crate) label: String,
+    pub(crate) der: Vec<u8>,
     unique_id: Vec<u8>,
     parsed: Certificate,
     subject: Name,
@@ -55,21 +55,21 @@ impl StoredCertificate {
         Ok(stored.collect())
     }
 
-    pub fn subject(&self) -> &Name {
+    pub(crate) fn subject(&self) -> &Name {
         &self.subject
     }
 
-    pub fn alternative_names(&self) -> Option<Extension> {
+    pub(crate) fn alternative_names(&self) -> Option<Extension> {
         self.parsed.copy_extension(SubjectAltName::OID)
     }
 
-    pub fn key_identifier(&self) -> Option<OctetString> {
+    pub(crate) fn key_identifier(&self) -> Option<OctetString> {
         self.parsed.decode_extension::<SubjectKeyIdentifier>().ok().flatten().map(|identifier| identifier.0)
     }
 
     /// Returns whether this certificate is for `key`. Only the public key bits are compared, because a certificate may
     /// restrict an RSA key to PSS, which changes the algorithm's OID.
-    pub fn is_for_key(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
+    pub(crate) fn is_for_key(&self, key: &SubjectPublicKeyInfoOwned) -> bool {
         self.parsed.public_key_bits == key.subject_public_key.raw_bytes()
     }
 
@@ -108,12 +108,12 @@ fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Fai
 
 /// Finds a certificate by its label or ID. If no certificate has this name, finds the key with this name and returns
 /// that key's preferred certificate.
-pub fn find_by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub(crate) fn find_by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find_certificate(session, name, false)
 }
 
 /// Like [`find_by_name_or_key`], but fails if the key has several certificates.
-pub fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub(crate) fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find_certificate(session, name, true)
 }
 
@@ -161,7 +161,7 @@ fn find_preferred_certificate<'a>(
 
 /// Returns the certificate to renew for this private key. If the key has no certificate, as after a rotation, returns
 /// the certificate of the newest key version that has one.
-pub fn find_certificate_to_renew(
+pub(crate) fn find_certificate_to_renew(
     session: &Session,
     key: Handle,
 ) -> Result<Option<StoredCertificate>, Failure> {
@@ -189,7 +189,7 @@ pub fn find_certificate_to_renew(
 
 /// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's
 /// certificate is missing from the token.
-pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
+pub(crate) fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
     let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new()).ok_or_else(|| {
         Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("omit --chain.")

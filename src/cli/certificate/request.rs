@@ -22,21 +22,21 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 /// The attribute in which older versions of Windows request extensions.
 const MICROSOFT_EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.4.1.311.2.1.14");
 
-pub struct Request {
-    pub signed: SignedStructure,
-    pub subject: Name,
-    pub public_key: SubjectPublicKeyInfoOwned,
+pub(crate) struct Request {
+    pub(crate) signed: SignedStructure,
+    pub(crate) subject: Name,
+    pub(crate) public_key: SubjectPublicKeyInfoOwned,
     /// The requested extensions, as one encoded list for each extension request in the attributes.
     extensions: Vec<Any>,
 }
 
 impl Request {
-    pub fn read(path: &Path) -> Result<Request, Failure> {
+    pub(crate) fn read(path: &Path) -> Result<Request, Failure> {
         let (kind, der) = file::read_document(path, &[DocumentKind::Request])?;
         Request::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))
     }
 
-    pub fn parse(der: &[u8]) -> Option<Request> {
+    pub(crate) fn parse(der: &[u8]) -> Option<Request> {
         const ATTRIBUTES: u8 = 0xa0;
         let signed = SignedStructure::from_der(Reader::new(der).take_tlv(SEQUENCE)?).ok()?;
         let mut info = Reader::new(signed.to_be_signed.value());
@@ -59,7 +59,7 @@ impl Request {
     }
 
     /// The requested subject alternative names. No other extension is taken from a request.
-    pub fn alternative_names(&self) -> Option<Extension> {
+    pub(crate) fn alternative_names(&self) -> Option<Extension> {
         let lists = self.extensions.iter().filter_map(|list| list.decode_as::<Extensions>().ok());
         let names = lists.flatten().find(|one| one.extn_id == SubjectAltName::OID)?;
         if SubjectAltName::from_der(names.extn_value.as_bytes()).is_err() {
@@ -71,12 +71,12 @@ impl Request {
         Some(names)
     }
 
-    pub fn describe_key(&self) -> String {
+    pub(crate) fn describe_key(&self) -> String {
         verify::describe_key(&self.public_key.to_der().unwrap_or_default())
     }
 
     /// Checks the request's signature, which proves that its sender has the private key.
-    pub fn verify(&self, session: &Session) -> Result<(), Failure> {
+    pub(crate) fn verify(&self, session: &Session) -> Result<(), Failure> {
         match verify::is_signed_by(
             session,
             &self.signed,
@@ -90,7 +90,7 @@ impl Request {
 }
 
 /// The names in a subject alternative name extension, as text.
-pub fn list_names(extension: &Extension) -> Vec<String> {
+pub(crate) fn list_names(extension: &Extension) -> Vec<String> {
     let names = SubjectAltName::from_der(extension.extn_value.as_bytes()).map(|names| names.0);
     names.unwrap_or_default().iter().map(format_alternative_name).collect()
 }

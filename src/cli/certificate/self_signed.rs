@@ -29,7 +29,7 @@ use x509_cert::time::Validity;
 
 /// The options that select the key, the subject and the host names of a new request or certificate.
 #[derive(clap::Args)]
-pub struct SubjectOptions {
+pub(crate) struct SubjectOptions {
     /// The key's label or its id.
     key: String,
     /// The subject, such as "CN=www.example.org,O=Example" [default: that of the key's certificate in the token, else
@@ -138,7 +138,7 @@ impl SubjectOptions {
     }
 }
 
-pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
+pub(crate) fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult {
     let signer = options.open_signer(context)?;
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
@@ -155,7 +155,12 @@ pub fn request(context: &mut Context, options: &SubjectOptions) -> CommandResult
     options.write_pem(context, "CERTIFICATE REQUEST", der)
 }
 
-pub fn self_sign(context: &mut Context, options: &SubjectOptions, days: u64, ca: bool) -> CommandResult {
+pub(crate) fn self_sign(
+    context: &mut Context,
+    options: &SubjectOptions,
+    days: u64,
+    ca: bool,
+) -> CommandResult {
     let signer = options.open_signer(context)?;
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =

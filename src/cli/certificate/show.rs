@@ -149,7 +149,7 @@ fn show_file(path: &Path) -> CommandResult {
 
 /// Shows a certificate or request from a file, or a certificate in the token. If `name` names a file that is neither
 /// a certificate nor a request, the token is searched for that name too.
-pub fn show(context: &mut Context, name: &str) -> CommandResult {
+pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     let path = Path::new(name);
     let (session, found) = if path.exists() && !path.is_dir() {
         let failure = match show_file(path) {
@@ -175,7 +175,7 @@ pub fn show(context: &mut Context, name: &str) -> CommandResult {
 }
 
 /// The summary of a new certificate. Its fields have the same names and formats as in `certificate show`.
-pub struct IssuedSummary {
+pub(crate) struct IssuedSummary {
     subject: String,
     names: Vec<String>,
     serial: String,
@@ -183,7 +183,7 @@ pub struct IssuedSummary {
 }
 
 impl IssuedSummary {
-    pub fn of(der: &[u8]) -> der::Result<IssuedSummary> {
+    pub(crate) fn of(der: &[u8]) -> der::Result<IssuedSummary> {
         let certificate = Certificate::parse(der).ok_or(der::ErrorKind::Failed)?;
         Ok(IssuedSummary {
             subject: format_rfc4514(&certificate.subject),
@@ -197,7 +197,7 @@ impl IssuedSummary {
         })
     }
 
-    pub fn append_to(&self, output: Output) -> Output {
+    pub(crate) fn append_to(&self, output: Output) -> Output {
         output
             .append_line(self.to_string())
             .with("subject", json!(self.subject))

@@ -35,7 +35,7 @@ use x509_cert::name::Name;
 use x509_cert::time::Validity;
 
 #[derive(clap::Args)]
-pub struct Sign {
+pub(crate) struct Sign {
     /// The CA's key: its label or its id.
     key: String,
     /// The file with the request, PEM or DER, as `certificate request` or OpenSSL makes it.
@@ -66,7 +66,7 @@ pub struct Sign {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Use {
+pub(crate) enum Use {
     /// A TLS server.
     Server,
     /// A TLS client.
@@ -101,7 +101,10 @@ fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
 
 /// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
 /// token.
-pub fn load_candidate_certificates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
+pub(crate) fn load_candidate_certificates(
+    session: &Session,
+    file: Option<&Path>,
+) -> Result<Vec<Vec<u8>>, Failure> {
     if let Some(path) = file {
         return Ok(vec![file::read_document(path, &[DocumentKind::Certificate])?.1]);
     }
@@ -223,7 +226,7 @@ fn format_date(time: Duration) -> String {
     format_timestamp(time.as_secs()).chars().take(10).collect()
 }
 
-pub fn sign(context: &mut Context, args: &Sign) -> CommandResult {
+pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let request = Request::read(&args.request)?;
     args.out.check_can_write(context)?;
     let signer = Signer::new(context, &args.key, args.mechanism.as_deref())?;

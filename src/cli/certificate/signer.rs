@@ -26,10 +26,10 @@ use x509_cert::name::Name;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 /// A signing key and its public key.
-pub struct Signer {
-    pub session: Rc<Session>,
-    pub key: Handle,
-    pub info: SubjectPublicKeyInfoOwned,
+pub(crate) struct Signer {
+    pub(crate) session: Rc<Session>,
+    pub(crate) key: Handle,
+    pub(crate) info: SubjectPublicKeyInfoOwned,
     usage: MechanismChoice,
     /// The X.509 signature algorithm that corresponds to `usage`.
     algorithm: AlgorithmIdentifierOwned,
@@ -37,7 +37,7 @@ pub struct Signer {
 
 impl Signer {
     /// Logs in and finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
-    pub fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
+    pub(crate) fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
         let session = context.user_session()?;
         let key = find_private_or_secret(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
@@ -61,14 +61,14 @@ impl Signer {
     }
 
     /// Signs a to-be-signed structure and returns the signed document as DER.
-    pub fn sign_der(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn sign_der(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
         let what = what.to_der().map_err(map_encoding_error)?;
         let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
         SignedStructure::encode_der(&what, self.algorithm.clone(), &signature).map_err(map_encoding_error)
     }
 
     /// Signs a certificate and returns its DER.
-    pub fn sign_certificate(
+    pub(crate) fn sign_certificate(
         &self,
         context: &mut Context,
         content: CertificateFields,
@@ -79,11 +79,11 @@ impl Signer {
 }
 
 /// Maps a DER encoding error, which should never occur here, to a general error.
-pub fn map_encoding_error(_: der::Error) -> Failure {
+pub(crate) fn map_encoding_error(_: der::Error) -> Failure {
     Error::GeneralError.into()
 }
 
-pub fn build_extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
+pub(crate) fn build_extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
 where
     for<'a> (bool, &'a T): ToExtension<Error = der::Error>,
 {
@@ -91,7 +91,7 @@ where
 }
 
 /// The subject alternative names for these host names and addresses, if there are any.
-pub fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
+pub(crate) fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
     let name = |host: &String| match IpAddr::from_str(host) {
         Ok(address) => Ok(GeneralName::from(address)),
         Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(map_encoding_error),
@@ -101,12 +101,12 @@ pub fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Fa
 }
 
 /// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
-pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Extension {
+pub(crate) fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Extension {
     Extension { critical: names.critical || subject.is_empty(), ..names }
 }
 
 /// Computes the standard key identifier: SHA-1 of the public key bits (RFC 5280 §4.2.1.2).
-pub fn compute_key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
+pub(crate) fn compute_key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
     OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec())
         .map_err(map_encoding_error)
 }

@@ -8,18 +8,18 @@ use strongroom_model::object::certificate::{CertificateStatus, parse_validity_pe
 
 /// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
-pub const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
+pub(crate) const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 
-pub const EXPIRED: &str = "expired";
-pub const EXPIRES_SOON: &str = "expires soon";
+pub(crate) const EXPIRED: &str = "expired";
+pub(crate) const EXPIRES_SOON: &str = "expires soon";
 
 /// Formats a certificate's `not_before` or `not_after` as RFC 3339. Earlier times are shown as the start of 1970.
-pub fn format_time(unix_seconds: i64) -> String {
+pub(crate) fn format_time(unix_seconds: i64) -> String {
     format_timestamp(unix_seconds.try_into().unwrap_or_default())
 }
 
 /// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
-pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
+pub(crate) fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
     let (start, end) = (certificate.not_before, certificate.not_after);
     match end - now {
@@ -33,7 +33,7 @@ pub fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
 /// Returns a sort key for choosing among the certificates of one key; the greatest is preferred. The order of
 /// preference is: the valid certificate that expires last, then the future certificate that becomes valid first, then
 /// the most recently expired certificate.
-pub fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
+pub(crate) fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
     let [start, end] = parse_validity_period(der).unwrap_or_default();
     let status = CertificateStatus::of(der, now);
     let future_start = (status == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));

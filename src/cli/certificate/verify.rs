@@ -99,7 +99,7 @@ fn build_unsupported_algorithm_error(oid: &ObjectIdentifier) -> Failure {
 }
 
 /// Returns the name of an OID, or its dotted form if it is unknown.
-pub fn algorithm_name(oid: &ObjectIdentifier) -> String {
+pub(crate) fn algorithm_name(oid: &ObjectIdentifier) -> String {
     DB.by_oid(oid).map_or_else(|| oid.to_string(), str::to_owned)
 }
 
@@ -195,13 +195,17 @@ fn validate_verifying_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedP
 }
 
 /// The type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
-pub fn describe_key(info: &[u8]) -> String {
+pub(crate) fn describe_key(info: &[u8]) -> String {
     validate_public_key(info).map_or_else(|_| "unknown".into(), |key| key.description)
 }
 
 /// Whether the key with this SubjectPublicKeyInfo signed the document. Fails, naming the reason, if the algorithm or the key
 /// is not acceptable.
-pub fn is_signed_by(session: &Session, document: &SignedStructure, info: &[u8]) -> Result<bool, Failure> {
+pub(crate) fn is_signed_by(
+    session: &Session,
+    document: &SignedStructure,
+    info: &[u8],
+) -> Result<bool, Failure> {
     let info = SubjectPublicKeyInfoOwned::from_der(info).map_err(map_encoding_error)?;
     let key = validate_verifying_key(&info)?;
     let algorithm = parse_signature_algorithm(&document.algorithm, &info.algorithm.oid)?;

@@ -32,23 +32,23 @@ impl LocalState {
 }
 
 /// A user logged in to an in-process token, for commands that need its file.
-pub struct LocalLogin {
-    pub login: Arc<Login>,
-    pub session: u64,
+pub(crate) struct LocalLogin {
+    pub(crate) login: Arc<Login>,
+    pub(crate) session: u64,
     /// The password supplied for this command, as in [`LoggedIn`].
-    pub password: Option<Secret>,
+    pub(crate) password: Option<Secret>,
 }
 
 impl LocalLogin {
     /// Returns the login in the form that the token's methods take.
-    pub fn access(&self) -> Access<'_> {
+    pub(crate) fn access(&self) -> Access<'_> {
         Access { login: Some(&self.login), write: true, session: self.session }
     }
 }
 
 impl Context {
     /// Returns a string that uniquely identifies the slot's token on this machine.
-    pub fn token_name(&mut self) -> Result<String, Failure> {
+    pub(crate) fn token_name(&mut self) -> Result<String, Failure> {
         if let Some(remote) = self.remote_slot()? {
             return Ok(format!("{}:{}", remote.display_addresses(), remote.service_slot));
         }
@@ -57,7 +57,7 @@ impl Context {
     }
 
     /// Returns the login that `strongroom login` stored for this terminal. Interactive mode does not use it.
-    pub fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
+    pub(crate) fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
         if self.local_state.terminal_login.is_none() {
             let token = self.token_name().ok().filter(|_| !self.interactive);
             self.local_state.terminal_login =
@@ -67,12 +67,12 @@ impl Context {
     }
 
     /// Disables the terminal login, so that the user comes only from options, the environment or a prompt.
-    pub fn ignore_terminal(&mut self) {
+    pub(crate) fn ignore_terminal(&mut self) {
         self.local_state.terminal_login = Some(None);
     }
 
     /// Returns the slot's configuration. Fails for a remote slot, which is only accessible through a [`Session`].
-    pub fn slot(&mut self) -> Result<SlotConfig, Failure> {
+    pub(crate) fn slot(&mut self) -> Result<SlotConfig, Failure> {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
             let addresses = remote.display_addresses();
@@ -91,7 +91,7 @@ impl Context {
 
     /// Returns the initialised library. The slots' `defaults` settings are meant for applications and are ignored here,
     /// so that a command creates the same objects in every slot.
-    pub fn library(&mut self) -> Result<&'static Library, Failure> {
+    pub(crate) fn library(&mut self) -> Result<&'static Library, Failure> {
         if self.local_state.library.is_none() {
             let mut config = self.config()?.clone();
             config.slots.iter_mut().for_each(|slot| slot.defaults = None);
@@ -102,13 +102,13 @@ impl Context {
     }
 
     /// Returns the slot's token, which may not be initialised yet.
-    pub fn token(&mut self) -> Result<&'static Token, Failure> {
+    pub(crate) fn token(&mut self) -> Result<&'static Token, Failure> {
         let id = self.slot()?.id;
         Ok(self.library()?.token(id)?)
     }
 
     /// Returns the slot's token, or fails if its file does not exist. The token may be damaged.
-    pub fn require_existing_token(&mut self) -> Result<&'static Token, Failure> {
+    pub(crate) fn require_existing_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.token()?;
         if token.file_exists() {
             return Ok(token);
@@ -120,7 +120,7 @@ impl Context {
     }
 
     /// Fails if the slot has a token already, or one that cannot be read.
-    pub fn ensure_no_token(&mut self) -> Result<(), Failure> {
+    pub(crate) fn ensure_no_token(&mut self) -> Result<(), Failure> {
         let token = self.token()?;
         let unusable = |_| {
             Failure::new("A token already exists, but it cannot be used.")
@@ -136,7 +136,7 @@ impl Context {
     }
 
     /// Returns the slot's token, or fails unless it is initialised and usable.
-    pub fn require_ready_token(&mut self) -> Result<&'static Token, Failure> {
+    pub(crate) fn require_ready_token(&mut self) -> Result<&'static Token, Failure> {
         let token = self.require_existing_token()?;
         token.check_ready().map_err(|error| build_unusable_token_error(token, error))?;
         Ok(token)
@@ -152,22 +152,22 @@ impl Context {
 
     /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
     /// command gives to another user, not the officer's own.
-    pub fn log_in_officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
+    pub(crate) fn log_in_officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
         self.log_in_locally(Some(Role::Officer), new_password)
     }
 
     /// Logs in a crypto user.
-    pub fn log_in_crypto_user(&mut self) -> Result<LocalLogin, Failure> {
+    pub(crate) fn log_in_crypto_user(&mut self) -> Result<LocalLogin, Failure> {
         self.log_in_locally(Some(Role::User), false)
     }
 
     /// Logs in the user whom the options name, of either role.
-    pub fn log_in_any_user(&mut self) -> Result<LocalLogin, Failure> {
+    pub(crate) fn log_in_any_user(&mut self) -> Result<LocalLogin, Failure> {
         self.log_in_locally(None, false)
     }
 
     /// Ends the login of this terminal, if it has one.
-    pub fn end_terminal_login(&mut self) {
+    pub(crate) fn end_terminal_login(&mut self) {
         let _ = self.token_name().map(|token| terminal::end(&token));
     }
 
@@ -183,7 +183,7 @@ impl Context {
 }
 
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
-pub fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
+pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
     if let Some((found, next)) = permission_denied::diagnose(token.path()) {
         return Failure::new(format!("{found}.")).next(next);
     }

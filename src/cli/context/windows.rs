@@ -14,18 +14,18 @@ impl LocalState {
 }
 
 impl Context {
-    pub fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
+    pub(crate) fn terminal(&mut self) -> Option<Rc<TerminalLogin>> {
         None
     }
 
-    pub fn end_terminal_login(&mut self) {}
+    pub(crate) fn end_terminal_login(&mut self) {}
 
     pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
         Err(self.not_enrolled())
     }
 
     /// Returns the error for a slot that has no remote hosts configured.
-    pub fn not_enrolled(&mut self) -> Failure {
+    pub(crate) fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
             return Failure::new("This machine is not enrolled as a client of any token yet.")
                 .next("run `serve enroll` on one of the token's hosts; it prints the `strongroom enroll` command to run \

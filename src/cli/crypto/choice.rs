@@ -12,7 +12,7 @@ use strongroom_model::object::{Template, Value};
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
-pub struct KeyChoice {
+pub(crate) struct KeyChoice {
     /// The key's label or its id (CKA_UNIQUE_ID).
     #[arg(value_name = "KEY", conflicts_with_all = ["key_label", "key_id"])]
     name: Option<String>,
@@ -42,7 +42,7 @@ fn operation_verb(purpose: Purpose) -> &'static str {
 }
 
 /// Returns the key of this class from the same key pair, if it exists and is visible to the user.
-pub fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
+pub(crate) fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
     let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
     let Some(Ok(info)) =
         info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
@@ -56,7 +56,7 @@ pub fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option
 impl KeyChoice {
     /// Finds the single matching key of a class that can perform the operation. For a public-key operation where only
     /// the private key matches, returns its public key.
-    pub fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
+    pub(crate) fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
         let Some(name) = &self.name else {
             let text = |text: &String| Value::Bytes(text.clone().into_bytes());
             let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
@@ -101,7 +101,7 @@ impl KeyChoice {
         label.cloned().or(id).unwrap_or_default()
     }
 
-    pub fn to_json(&self) -> Json {
+    pub(crate) fn to_json(&self) -> Json {
         let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
         json!({ "label": self.key_label.as_ref().or(self.name.as_ref()), "id": id })
     }

@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
-pub struct InputOptions {
+pub(crate) struct InputOptions {
     /// The input file [default: standard input].
     #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
     file: Option<PathBuf>,
@@ -29,7 +29,7 @@ pub struct InputOptions {
 const MAX_BUFFERED_INPUT_BYTES: usize = 8 << 20;
 
 /// The remaining input of an operation, after any prefix removed with `take`.
-pub struct InputSource {
+pub(crate) struct InputSource {
     from: InputData,
     /// The input's name in error messages.
     name: String,
@@ -43,11 +43,11 @@ enum InputData {
     Pipe(Vec<u8>, File),
 }
 
-pub fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
+pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
     STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("The input is not valid base64: {e}.")))
 }
 
-pub fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
 }
 
@@ -56,7 +56,7 @@ fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
 }
 
 impl InputOptions {
-    pub fn open(&self) -> Result<InputSource, Failure> {
+    pub(crate) fn open(&self) -> Result<InputSource, Failure> {
         let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
             (Some(text), _) if self.base64 => return decode_base64_argument(text).map(InputSource::from),
             (Some(text), _) => return Ok(InputSource::from(text.clone().into_bytes())),
@@ -101,7 +101,7 @@ impl std::convert::From<Vec<u8>> for InputSource {
 
 impl InputSource {
     /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
-    pub fn length(&self) -> Option<u64> {
+    pub(crate) fn length(&self) -> Option<u64> {
         match &self.from {
             InputData::Memory(data) => Some(data.len() as u64),
             InputData::File(_, start, end) => Some(end - start),
@@ -110,7 +110,7 @@ impl InputSource {
     }
 
     /// Removes and returns the first `length` bytes, or `None` if there are fewer.
-    pub fn take_prefix(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
+    pub(crate) fn take_prefix(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
         let data = match &mut self.from {
             InputData::Memory(data) | InputData::Pipe(data, _) => data,
             InputData::File(file, start, end) => {
@@ -128,7 +128,7 @@ impl InputSource {
     }
 
     /// Returns the entire input if it has at most `limit` bytes.
-    pub fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
+    pub(crate) fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
         if self.length().is_none_or(|length| length > limit as u64) {
             return Ok(None);
         }
@@ -141,7 +141,7 @@ impl InputSource {
     }
 
     /// Returns the last `length` bytes. The input must be at least that long, and not a pipe.
-    pub fn last(&self, length: usize) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn last(&self, length: usize) -> Result<Vec<u8>, Failure> {
         let mut last = vec![0; length];
         match &self.from {
             InputData::File(file, _, end) => file
@@ -155,7 +155,7 @@ impl InputSource {
     }
 
     /// Spools a pipe to an anonymous temporary file, so that it can be read more than once.
-    pub fn spool_to_temporary_file(&mut self) -> Result<(), Failure> {
+    pub(crate) fn spool_to_temporary_file(&mut self) -> Result<(), Failure> {
         if !matches!(self.from, InputData::Pipe(..)) {
             return Ok(());
         }
@@ -178,7 +178,7 @@ impl InputSource {
 
     /// Passes the first `until` bytes of the input to `each`, in chunks of `limit` bytes; only the last chunk may be
     /// shorter. Piped input can be read only once unless it was spooled: a second call sees no data.
-    pub fn for_each_chunk<E: std::convert::From<Failure>>(
+    pub(crate) fn for_each_chunk<E: std::convert::From<Failure>>(
         &mut self,
         limit: usize,
         until: u64,

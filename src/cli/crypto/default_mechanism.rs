@@ -15,20 +15,20 @@ use strongroom_model::object::Value;
 
 /// A mechanism, with the hash that the command applies to its input first, if any.
 #[derive(Clone, Copy)]
-pub struct MechanismChoice {
-    pub mechanism: &'static Mechanism,
+pub(crate) struct MechanismChoice {
+    pub(crate) mechanism: &'static Mechanism,
     /// The hash that the command computes, for a mechanism that signs a digest.
-    pub hash: Option<Hash>,
+    pub(crate) hash: Option<Hash>,
 }
 
 impl MechanismChoice {
     /// Selects a mechanism that receives the input directly, without the command hashing it first.
-    pub fn without_prehash(mechanism: &'static Mechanism) -> MechanismChoice {
+    pub(crate) fn without_prehash(mechanism: &'static Mechanism) -> MechanismChoice {
         MechanismChoice { mechanism, hash: None }
     }
 
     /// Returns the mechanism's input: the data itself, or its digest.
-    pub fn prehash_input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
+    pub(crate) fn prehash_input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
         let Some(hash) = self.hash else { return Ok(data) };
         let mut context = Context::new(hash);
         data.for_each_chunk(1 << 20, u64::MAX, |part| {
@@ -43,12 +43,12 @@ impl MechanismChoice {
     }
 
     /// The hash that is signed: the mechanism's own, or the one that the command computes.
-    pub fn signed_hash(&self) -> Option<Hash> {
+    pub(crate) fn signed_hash(&self) -> Option<Hash> {
         self.hash.or_else(|| hash_in_mechanism_name(self.mechanism))
     }
 
     /// Returns the default signature parameters.
-    pub fn params(&self) -> Params {
+    pub(crate) fn params(&self) -> Params {
         match (self.mechanism.params, self.signed_hash()) {
             (ParamShape::Pss, Some(hash)) => Params::Pss { hash, mgf: hash, salt_length: hash.length() },
             _ => Params::None,
@@ -133,7 +133,11 @@ fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> 
 }
 
 /// Returns the preferred mechanism among those that the key allows.
-pub fn choose_for_key(session: &Session, key: u64, purpose: Purpose) -> Result<MechanismChoice, Failure> {
+pub(crate) fn choose_for_key(
+    session: &Session,
+    key: u64,
+    purpose: Purpose,
+) -> Result<MechanismChoice, Failure> {
     let KeyProfile { key_type, curve, mut allowed } = read_key_profile(session, key)?;
     if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
         // If a public key has no list of allowed mechanisms, use the list of its private key.
@@ -158,7 +162,7 @@ pub fn choose_for_key(session: &Session, key: u64, purpose: Purpose) -> Result<M
 }
 
 /// Pairs an explicit mechanism with the hash that the command must compute first, if any.
-pub fn choose_prehash_for(
+pub(crate) fn choose_prehash_for(
     session: &Session,
     key: u64,
     mechanism: &'static Mechanism,

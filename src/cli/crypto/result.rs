@@ -12,7 +12,7 @@ use std::path::Path;
 /// The maximum number of bytes buffered before output is streamed.
 const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
 
-pub struct OutputSink<'a> {
+pub(crate) struct OutputSink<'a> {
     file: Option<(&'a Path, PendingFile)>,
     /// Buffered output, or the remainder that did not fill a base64 group.
     buffer: Vec<u8>,
@@ -26,7 +26,7 @@ pub struct OutputSink<'a> {
 }
 
 impl<'a> OutputSink<'a> {
-    pub fn new(
+    pub(crate) fn new(
         out: Option<&'a Path>,
         contents: FileSensitivity,
         context: &mut Context,
@@ -42,7 +42,7 @@ impl<'a> OutputSink<'a> {
         Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
     }
 
-    pub fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
         self.length += part.len() as u64;
         if let Some((path, file)) = &mut self.file {
             return file.write_all(part).map_err(|error| build_write_error(path, &error));
@@ -60,7 +60,7 @@ impl<'a> OutputSink<'a> {
 
     /// Completes the output. `name` describes the result and is its key in the JSON `fields`. `remark` is appended to
     /// the message about the file.
-    pub fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+    pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
         let length = self.length;
         if let Some((path, file)) = self.file {
             file.commit().map_err(|error| build_write_error(path, &error))?;

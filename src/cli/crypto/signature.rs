@@ -7,7 +7,7 @@ use strongroom_crypto::{Curve, Hash};
 use strongroom_model::mechanism::Mechanism;
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// The PKCS#11 format: r and s concatenated, each as long as the curve's field.
     Raw,
     /// r and s in DER, as used by OpenSSL, Java and X.509.
@@ -15,13 +15,13 @@ pub enum Format {
 }
 
 /// Returns whether this is an ECDSA mechanism, whose signatures have both encodings.
-pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
+pub(crate) fn is_ecdsa(mechanism: &Mechanism) -> bool {
     mechanism.sign.is_some() && mechanism.keys == [CKK_EC]
 }
 
 /// Rejects `CKM_ECDSA` input whose length is not that of a hash. The mechanism truncates long input, so the rest of a
 /// file would be unsigned.
-pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
+pub(crate) fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
         true => Err(Failure::usage(format!(
             "CKM_ECDSA takes a hash, and {} bytes is not a valid hash length.",
@@ -34,7 +34,7 @@ pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result
 
 impl Format {
     /// Rejects the DER format for any mechanism other than ECDSA, whose signatures alone have two encodings.
-    pub fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
+    pub(crate) fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == Format::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(
                 "--signature-format der applies only to ECDSA; {} has only one format.",
@@ -47,14 +47,14 @@ impl Format {
 }
 
 /// Converts a raw `r || s` signature to DER (RFC 3279 §2.2.3).
-pub fn to_der(raw: &[u8]) -> Vec<u8> {
+pub(crate) fn to_der(raw: &[u8]) -> Vec<u8> {
     let (r, s) = raw.split_at(raw.len() / 2);
     element(SEQUENCE, &[&integer(r), &integer(s)])
 }
 
 /// Converts a DER signature to raw `r || s`. Returns `None` if the input is not a SEQUENCE of two integers, or if an
 /// integer is too long for the curve.
-pub fn from_der(der: &[u8], curve: Curve) -> Option<Vec<u8>> {
+pub(crate) fn from_der(der: &[u8], curve: Curve) -> Option<Vec<u8>> {
     let mut outer = Reader::new(der);
     let mut inner = outer.sequence()?;
     let numbers = [inner.unsigned()?, inner.unsigned()?];

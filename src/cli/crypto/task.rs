@@ -20,7 +20,7 @@ use strongroom_model::token::Role;
 const GCM_TAG_LENGTH: usize = 16;
 
 /// Why an operation ended early: the token refused it, or the data could not be read or written.
-pub enum OperationError {
+pub(crate) enum OperationError {
     Refused(Error),
     Failed(Failure),
 }
@@ -47,10 +47,10 @@ impl From<OperationError> for Failure {
 }
 
 /// A callback that receives the output in chunks.
-pub type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
+pub(crate) type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
-pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
+pub(crate) fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
     let next = match (error, state::compute_key_state(&values, state::date_days_from_now(0))) {
         (Error::KeyFunctionNotPermitted, "suspended") => {
@@ -69,7 +69,7 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
 }
 
 /// Re-authenticates for the operation just started, if its key has `CKA_ALWAYS_AUTHENTICATE`.
-pub fn reauthenticate(
+pub(crate) fn reauthenticate(
     context: &mut Context,
     session: &Session,
     key: u64,
@@ -93,7 +93,7 @@ pub fn reauthenticate(
 }
 
 /// Feeds the input to an operation that has been started, and finishes it.
-pub fn run(
+pub(crate) fn run(
     session: &Session,
     purpose: Purpose,
     source: &mut InputSource,
@@ -129,13 +129,13 @@ fn decrypt_in_two_passes(
 }
 
 /// A prepared operation: its key, mechanism, parameters and input.
-pub struct CryptoTask {
-    pub purpose: Purpose,
-    pub mechanism: &'static Mechanism,
-    pub session: Rc<Session>,
-    pub key: u64,
-    pub source: InputSource,
-    pub started: PreparedParams,
+pub(crate) struct CryptoTask {
+    pub(crate) purpose: Purpose,
+    pub(crate) mechanism: &'static Mechanism,
+    pub(crate) session: Rc<Session>,
+    pub(crate) key: u64,
+    pub(crate) source: InputSource,
+    pub(crate) started: PreparedParams,
 }
 
 impl CryptoTask {
@@ -150,7 +150,7 @@ impl CryptoTask {
     }
 
     /// Signs or encrypts.
-    pub fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
+    pub(crate) fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
         emit(&self.start(context, self.key)?)?;
         Ok(run(&self.session, self.purpose, &mut self.source, emit)?)
     }
@@ -173,7 +173,7 @@ impl CryptoTask {
 
     /// Decrypts with whichever version of the key encrypted the data. Returns that version's name if it is not the
     /// requested one.
-    pub fn decrypt_with_any_version(
+    pub(crate) fn decrypt_with_any_version(
         mut self,
         context: &mut Context,
         emit: OutputCallback<'_>,
@@ -232,7 +232,7 @@ impl CryptoTask {
 
     /// Verifies a signature with a version of the key. The inner result is the verdict; the outer error means that the
     /// version or input cannot be used.
-    pub fn verify(
+    pub(crate) fn verify(
         &mut self,
         context: &mut Context,
         key: u64,

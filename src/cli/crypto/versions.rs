@@ -11,7 +11,7 @@ use strongroom_model::token::Handle;
 
 /// Returns the other versions of a key, newest first. Returns an empty list unless `key` is the active version: a user
 /// who names a retired or pending version wants only that version.
-pub fn list_other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
+pub(crate) fn list_other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>, Failure> {
     let is_retired = read_attribute(session, key, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
     if is_retired || session.predecessor(key)?.is_some() {
         return Ok(Vec::new());
@@ -23,13 +23,13 @@ pub fn list_other_versions(session: &Session, key: Handle) -> Result<Vec<Handle>
 }
 
 /// The label of a version, or its id if it has none.
-pub fn version_label_or_id(session: &Session, version: Handle) -> Result<String, Failure> {
+pub(crate) fn version_label_or_id(session: &Session, version: Handle) -> Result<String, Failure> {
     let label = read_text_attribute(session, version, CKA_LABEL)?;
     if label.is_empty() { read_text_attribute(session, version, CKA_UNIQUE_ID) } else { Ok(label) }
 }
 
 /// Returns whether decryption with this mechanism fails for a wrong key.
-pub fn detects_wrong_key(mechanism: &Mechanism) -> bool {
+pub(crate) fn detects_wrong_key(mechanism: &Mechanism) -> bool {
     matches!(
         mechanism.params,
         ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305 | ParamShape::Oaep

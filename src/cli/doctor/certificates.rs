@@ -9,10 +9,14 @@ use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_token::{Access, Token};
 
-pub use expiry::abridge_names;
+pub(crate) use expiry::abridge_names;
 
 /// Checks for certificates that have expired, will expire soon, or do not match their key.
-pub fn check_certificates(check: String, token: &Token, now: SystemTime) -> impl Iterator<Item = Finding> {
+pub(crate) fn check_certificates(
+    check: String,
+    token: &Token,
+    now: SystemTime,
+) -> impl Iterator<Item = Finding> {
     let mismatched = check_mismatched_certificates(format!("{check} and keys"), token);
     check_expiry(check, token, now).into_iter().chain(mismatched)
 }
@@ -41,7 +45,7 @@ fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding
 
 /// Warns about enrolled clients whose certificates have expired or will expire soon. Invitations are skipped, because
 /// they are valid for only an hour.
-pub fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let mut clients = expiry::list_expiring_clients(token).ok()?;
     clients.retain(|client| client.kind == expiry::ExpiringKind::Client);
     Some(Finding::warning(check, expiry::format_expiry_warning(&clients, now)?, expiry::RENEW_CLIENT_ADVICE))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 const MODULE_NAME_SUBSTRING: &str = "strongroom";
 
-pub fn check_client_programs() -> Vec<Finding> {
+pub(crate) fn check_client_programs() -> Vec<Finding> {
     vec![check_p11_kit(), check_openssl(), check_openssh(), check_java(), check_nss()]
 }
 

@@ -8,7 +8,7 @@ use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
 
 /// Checks this host's connection to its cluster, and reports members that run outdated versions.
-pub fn check_replication(check: String, token: &Token) -> Vec<Finding> {
+pub(crate) fn check_replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = check_outdated_members(format!("{check} versions"), token);
     check_connection(check, token).into_iter().chain(outdated).collect()
 }
@@ -47,7 +47,7 @@ fn check_connection(check: String, token: &Token) -> Option<Finding> {
 }
 
 /// Reports warnings that etcd is running out of space.
-pub fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
+pub(crate) fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
     let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";
     (!warnings.is_empty()).then(|| Finding::warning(check, warnings.join("; "), next))

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::system;
 use strongroom_model::config::Config;
 
-pub fn check_configuration(context: &Context, usable: bool) -> Finding {
+pub(crate) fn check_configuration(context: &Context, usable: bool) -> Finding {
     let path = context.options.config.clone().or_else(Config::default_path);
     let found = match &path {
         Some(path) => path.display().to_string(),

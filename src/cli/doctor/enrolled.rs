@@ -3,7 +3,7 @@
 use super::Finding;
 use strongroom_token::Token;
 
-pub fn unrestricted(check: String, token: &Token) -> Option<Finding> {
+pub(crate) fn unrestricted(check: String, token: &Token) -> Option<Finding> {
     let clients = token.clients().unwrap_or_default().into_iter();
     let unrestricted = clients.filter(|client| client.users.is_empty() && !client.has_expired());
     let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();

@@ -42,7 +42,7 @@ fn module_search_paths() -> Vec<PathBuf> {
     paths
 }
 
-pub fn check_module_installed() -> Finding {
+pub(crate) fn check_module_installed() -> Finding {
     match module_search_paths().into_iter().find(|path| path.is_file()) {
         Some(path) => {
             let path = real_path(&path).unwrap_or(path);
@@ -57,7 +57,11 @@ pub fn check_module_installed() -> Finding {
 }
 
 /// Checks each slot's files and token. `quick` leaves out reading every record.
-pub fn check_slots(context: &mut Context, quick: bool, findings: &mut Vec<Finding>) -> Result<(), Failure> {
+pub(crate) fn check_slots(
+    context: &mut Context,
+    quick: bool,
+    findings: &mut Vec<Finding>,
+) -> Result<(), Failure> {
     let library = context.library()?;
     for slot in context.config()?.slots.clone() {
         let name = |what: &str| format!("slot {}: {what}", slot.id);

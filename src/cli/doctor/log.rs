@@ -51,7 +51,7 @@ fn summarize_errors(text: &str) -> Vec<Finding> {
     known.map(finding).collect()
 }
 
-pub fn check_recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
+pub(crate) fn check_recent_errors(context: &mut Context) -> Result<Vec<Finding>, Failure> {
     let Some(path) = context.config()?.log.clone().filter(|path| path != "stderr") else {
         return Ok(vec![Finding::none(
             "log",

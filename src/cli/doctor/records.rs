@@ -12,7 +12,7 @@ use strongroom_token::audit::format_audit_timestamp;
 use strongroom_token::{Access, Token};
 
 /// Reads every record of the file, as `strongroom verify` does.
-pub fn check_record_integrity(check: String, token: &Token) -> Finding {
+pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.update(done, all));
     progress.finish();
@@ -34,7 +34,7 @@ pub fn check_record_integrity(check: String, token: &Token) -> Finding {
 }
 
 /// Checks for keys that are usable without a login, and for rotations that were never finished.
-pub fn check_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
+pub(crate) fn check_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = check_unfinished_rotations(format!("{check} in rotation"), token, SystemTime::now());
     check_keys_usable_without_login(check, token).into_iter().chain(pending)
 }
@@ -72,7 +72,7 @@ fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Findi
 
 /// Reports private keys that Java does not list because they have no certificate. The check runs only on tokens in
 /// which Java has generated keys, recognisable by private keys that have no public key object.
-pub fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Finding> {
+pub(crate) fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     if token.meets_public_certificates_profile().unwrap_or(true) {
         return None;
     }
@@ -87,7 +87,7 @@ pub fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Findi
 }
 
 /// Checks that the newest backup is intact and as recent as the schedule requires.
-pub fn check_backups(check: String, token: &Token, now: SystemTime) -> Finding {
+pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let folder = backup_directory(token, None);
     let (schedule, newest) = match (token.backup_schedule(), token.find_newest_backups(&folder, now)) {
         (Ok(schedule), Ok(newest)) => (schedule, newest),

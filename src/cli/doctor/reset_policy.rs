@@ -5,7 +5,7 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;
 
 /// Describes the policy. This is never a warning, because the policy cannot be changed after initialisation.
-pub fn describe_reset_policy(check: String, token: &Token) -> Option<Finding> {
+pub(crate) fn describe_reset_policy(check: String, token: &Token) -> Option<Finding> {
     let found = match token.reset_policy().ok()? {
         ResetPolicy::Keeps => "keeps: any one officer can give a user a new password, and then use that user's keys".to_owned(),
         ResetPolicy::Quorum { threshold } => format!(

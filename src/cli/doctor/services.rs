@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
 
-pub fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
+pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
     if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
 }
 
@@ -70,7 +70,7 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
 /// Reports isolation breaches: programs that may connect to this host's service and can also write to its tokens'
 /// files.
 #[cfg(unix)]
-pub fn check_isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
+pub(crate) fn check_isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::isolation::{self, IsolationViolation};
     let breaches = isolation::find_violations(config).into_iter();
     let found = |breach: &IsolationViolation| {

@@ -19,9 +19,9 @@ use tempfile::NamedTempFile;
 const RESERVED_KEY_FILE_BYTES: usize = 8 << 10;
 
 /// An enrolment that is ready to be written. Dropping it leaves the files as they were.
-pub struct EnrolmentPlan {
+pub(crate) struct EnrolmentPlan {
     file: PathBuf,
-    pub slot: RemoteSlot,
+    pub(crate) slot: RemoteSlot,
     key: NamedTempFile,
     change: ConfigChange,
     _lock: Option<File>,
@@ -42,13 +42,13 @@ enum ConfigChange {
 }
 
 /// The files that an enrolment has written.
-pub struct WrittenFiles {
-    pub key: PathBuf,
+pub(crate) struct WrittenFiles {
+    pub(crate) key: PathBuf,
     /// The path of the slot's previous key.
-    pub previous_key: Option<PathBuf>,
+    pub(crate) previous_key: Option<PathBuf>,
 }
 
-pub fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub(crate) fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
@@ -63,7 +63,7 @@ pub fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
 impl EnrolmentPlan {
     /// Checks and prepares everything that the enrolment will write. `wanted` is the slot number on this machine, if
     /// the user chose one.
-    pub fn prepare(
+    pub(crate) fn prepare(
         file: &Path,
         wanted: Option<u64>,
         invitation: &Invitation,
@@ -91,7 +91,7 @@ impl EnrolmentPlan {
         Ok(EnrolmentPlan { file: file.to_owned(), slot, key, change, _lock })
     }
 
-    pub fn write(self, identity: &ClientIdentity) -> Result<WrittenFiles, Failure> {
+    pub(crate) fn write(self, identity: &ClientIdentity) -> Result<WrittenFiles, Failure> {
         let EnrolmentPlan { file, mut slot, mut key, change, _lock } = self;
         match change {
             ConfigChange::ReplaceKey { path, backup } => {
@@ -275,7 +275,7 @@ fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// Replaces a key file, which keeps its owner and permissions.
-pub fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
+pub(crate) fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
     let mut draft = PendingFile::new(path).map_err(map_write_error(path))?;
     draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(map_write_error(path))
 }

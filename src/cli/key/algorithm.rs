@@ -8,11 +8,11 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 
 /// The length of the secret that `key create --type HMAC` makes.
-pub const HMAC_KEY_BYTES: u64 = 32;
+pub(crate) const HMAC_KEY_BYTES: u64 = 32;
 
 /// Returns the algorithm name of a key with these attributes, such as `RSA-3072`. Returns `None` if there is no name
 /// more specific than its `CKA_KEY_TYPE`.
-pub fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Option<String> {
+pub(crate) fn name<'a>(attribute: impl Fn(AttributeType) -> Option<&'a Value>) -> Option<String> {
     let bytes = |kind| attribute(kind).and_then(Value::bytes);
     let number = |kind| match attribute(kind) {
         Some(Value::Ulong(number)) => Some(*number),

@@ -1,6 +1,6 @@
 //! Parses and formats key attributes as text: `NAME=VALUE` as in the CloudHSM CLI, `key set-attribute`, and filters.
 
-pub use strongroom_model::object::AttributeEntry;
+pub(crate) use strongroom_model::object::AttributeEntry;
 
 use super::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
 use super::names;
@@ -29,7 +29,7 @@ use strongroom_model::token::Role;
 const PRINTABLE_STRING_TAG: u8 = 0x13;
 
 #[derive(clap::Args)]
-pub struct SetAttribute {
+pub(crate) struct SetAttribute {
     /// The key's label or id. To trust a user's secret key, an officer must specify its id.
     key: String,
     /// The attribute to change, such as label, extractable or trusted. The prefix CKA_ is optional.
@@ -46,7 +46,7 @@ pub struct SetAttribute {
 }
 
 /// Parses a key class: `private`, `secret-key` and so on.
-pub fn class(text: &str) -> Result<u64, String> {
+pub(crate) fn class(text: &str) -> Result<u64, String> {
     let plain = text.trim_end_matches("-key");
     let found = KEY_CLASSES.iter().find(|(name, _)| *name == plain);
     found.map(|(_, class)| *class).ok_or_else(|| "the class must be private, secret or public".into())
@@ -95,7 +95,7 @@ fn parse_numeric_attribute(kind: AttributeType, text: &str) -> Option<u64> {
 }
 
 /// Parses an attribute's name and textual value.
-pub fn parse(name: &str, text: &str) -> Result<AttributeEntry, String> {
+pub(crate) fn parse(name: &str, text: &str) -> Result<AttributeEntry, String> {
     let (kind, shape) = attribute_by_name(name)?;
     let wrong = |wanted: &str| format!("{name} must be {wanted}, not {text:?}");
     let value = match shape {
@@ -130,7 +130,7 @@ fn parse_name_value(text: &str) -> Result<AttributeEntry, String> {
 
 /// Parses a `NAME=VALUE` attribute for a new key. Rejects `token=false`, because a session key would be destroyed when
 /// the command exits.
-pub fn assignment(text: &str) -> Result<AttributeEntry, String> {
+pub(crate) fn assignment(text: &str) -> Result<AttributeEntry, String> {
     match parse_name_value(text)? {
         (CKA_TOKEN, Value::Bool(false)) => {
             Err("a session key would be destroyed when the command exits".into())
@@ -140,7 +140,7 @@ pub fn assignment(text: &str) -> Result<AttributeEntry, String> {
 }
 
 /// A filter as in CloudHSM's command: `attr.NAME=VALUE` or `key-reference=ID`.
-pub fn parse_filter(text: &str) -> Result<AttributeEntry, String> {
+pub(crate) fn parse_filter(text: &str) -> Result<AttributeEntry, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
         None => {
@@ -171,7 +171,7 @@ fn decode_unprefixed_hex((kind, value): &AttributeEntry) -> Option<Vec<u8>> {
 
 /// Converts filter values that were copied from command output to their stored form: a `CKA_ID` or check value in hex
 /// without `0x`, or a label with escape sequences. A value is left unchanged if an object matches it literally.
-pub fn resolve_printed_values(
+pub(crate) fn resolve_printed_values(
     session: &Session,
     filter: &[AttributeEntry],
 ) -> Result<Vec<AttributeEntry>, Failure> {
@@ -193,7 +193,7 @@ pub fn resolve_printed_values(
 }
 
 /// Formats a value for display.
-pub fn format_value(value: &Value) -> String {
+pub(crate) fn format_value(value: &Value) -> String {
     match value {
         Value::Bool(flag) => flag.to_string(),
         Value::Ulong(number) => number.to_string(),

@@ -20,7 +20,7 @@ use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::token::Role;
 
 #[derive(clap::Args)]
-pub struct Create {
+pub(crate) struct Create {
     /// The key's label. Both keys of a pair get it.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     label: String,

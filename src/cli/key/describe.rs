@@ -33,7 +33,7 @@ const KEY_USAGES: [(&str, AttributeType); 9] = [
 ];
 
 #[derive(Serialize)]
-pub struct KeyDetails {
+pub(crate) struct KeyDetails {
     #[serde(flatten)]
     row: KeyRow,
     key_type: String,
@@ -92,9 +92,9 @@ fn build_pkcs11_uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
 }
 
 /// Reads the attributes of one key.
-pub struct AttributeReader<'a> {
-    pub session: &'a Session,
-    pub key: Handle,
+pub(crate) struct AttributeReader<'a> {
+    pub(crate) session: &'a Session,
+    pub(crate) key: Handle,
 }
 
 impl AttributeReader<'_> {
@@ -116,7 +116,7 @@ impl AttributeReader<'_> {
         }
     }
 
-    pub fn bytes(&self, kind: AttributeType) -> Vec<u8> {
+    pub(crate) fn bytes(&self, kind: AttributeType) -> Vec<u8> {
         self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
     }
 
@@ -150,7 +150,7 @@ impl AttributeReader<'_> {
     }
 }
 
-pub fn show_key_info(session: &Session, key: Handle) -> CommandResult {
+pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     let reader = AttributeReader { session, key };
     Ok(Output::record(KeyDetails {
         row: KeyRow { kind: "", key_id: None, ..describe_key(session, key)? },
@@ -183,7 +183,7 @@ pub fn show_key_info(session: &Session, key: Handle) -> CommandResult {
 
 /// Returns the SubjectPublicKeyInfo of the key pair with this name, and fails if the name is ambiguous. Only one of the
 /// public and the private key has to exist.
-pub fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
+pub(crate) fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         let info = AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
@@ -201,7 +201,7 @@ pub fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Fa
 }
 
 /// Writes the public key as PEM to a file or to standard output.
-pub fn export_public_key(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
+pub(crate) fn export_public_key(context: &mut Context, name: &str, path: Option<&Path>) -> CommandResult {
     let (_, info) = context.find(|session| find_public_key_info(session, name))?;
     let text = pem::encode("PUBLIC KEY", info);
     write_public_data(

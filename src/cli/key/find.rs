@@ -10,7 +10,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::text;
 use strongroom_model::token::Handle;
 
-pub const KEY_CLASSES: [(&str, u64); 3] =
+pub(crate) const KEY_CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
 
 /// The minimum length of a `CKA_ID` that is accepted as a key name without a `0x` prefix. Shorter hex strings such as
@@ -22,7 +22,7 @@ const MIN_BARE_ID_BYTES: usize = 8;
 const MAX_LISTED_IDS: usize = 5;
 
 /// Formats a CKA_ID so that commands accept it as a key name.
-pub fn format_id_as_name(id: &[u8]) -> String {
+pub(crate) fn format_id_as_name(id: &[u8]) -> String {
     let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
     format!("{prefix}{}", format::hex(id))
 }
@@ -34,13 +34,13 @@ fn parse_name_as_id(name: &str) -> Option<Vec<u8>> {
 }
 
 /// Finds the only private or secret key with this label or id.
-pub fn find_private_or_secret(session: &Session, key: &str) -> Result<Handle, Failure> {
+pub(crate) fn find_private_or_secret(session: &Session, key: &str) -> Result<Handle, Failure> {
     find_unique_key(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
 /// Finds the keys of these classes with this label or unique id. Falls back to display names (`key/names.rs`), and then
 /// to CKA_ID.
-pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub(crate) fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
         for class in classes {
@@ -65,7 +65,12 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
-pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+pub(crate) fn build_ambiguous_name_error(
+    session: &Session,
+    what: &str,
+    name: &str,
+    keys: &[Handle],
+) -> Failure {
     let mut failure = Failure::new(format!("{} {what} are named {name}.", keys.len()));
     let mut class = CKO_SECRET_KEY;
     for key in keys.iter().take(MAX_LISTED_IDS) {
@@ -89,7 +94,7 @@ pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, key
 }
 
 /// Finds the only key of these classes with this label or id.
-pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
+pub(crate) fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
     let found = find_by_name(session, key, classes)?;
     let words: Vec<_> =
         KEY_CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
@@ -114,7 +119,7 @@ pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<
 
 /// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
 /// searches by label may get any of them.
-pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
+pub(crate) fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
     for (classes, word) in [(&[CKO_PRIVATE_KEY, CKO_SECRET_KEY][..], ""), (&[CKO_PUBLIC_KEY], "public ")] {
         let mut count = 0;
         for class in classes {

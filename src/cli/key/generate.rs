@@ -22,7 +22,7 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]
-pub enum SymmetricKeyCommand {
+pub(crate) enum SymmetricKeyCommand {
     /// An AES key.
     Aes {
         /// The key's length: 16, 24 or 32 bytes.
@@ -42,7 +42,7 @@ pub enum SymmetricKeyCommand {
 }
 
 #[derive(clap::Args)]
-pub struct SecretKeyOptions {
+pub(crate) struct SecretKeyOptions {
     /// The key's label.
     #[arg(long)]
     label: String,
@@ -59,13 +59,13 @@ pub struct SecretKeyOptions {
 
 impl SecretKeyOptions {
     /// Returns options with this label. The token's defaults apply to all other attributes.
-    pub fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> SecretKeyOptions {
+    pub(crate) fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> SecretKeyOptions {
         SecretKeyOptions { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
     }
 }
 
 #[derive(clap::Subcommand)]
-pub enum KeyPairCommand {
+pub(crate) enum KeyPairCommand {
     /// An RSA key pair.
     Rsa {
         /// The length of the modulus: 2048 to 8192 bits.
@@ -122,7 +122,7 @@ pub enum KeyPairCommand {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum CurveName {
+pub(crate) enum CurveName {
     // Hidden from the help because P-224 is too weak to recommend. It is accepted because `key info` prints this name
     // for imported keys.
     #[value(name = "p224", aliases = ["p-224", "secp224r1"], hide = true)]
@@ -171,7 +171,7 @@ impl CurveName {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum MlDsaSet {
+pub(crate) enum MlDsaSet {
     #[value(name = "44", alias = "ML-DSA-44")]
     MlDsa44,
     #[value(name = "65", alias = "ML-DSA-65")]
@@ -189,7 +189,7 @@ fn build_slh_dsa_set_parser() -> impl TypedValueParser<Value = slh_dsa::Set> {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum MlKemSet {
+pub(crate) enum MlKemSet {
     #[value(name = "512", alias = "ML-KEM-512")]
     MlKem512,
     #[value(name = "768", alias = "ML-KEM-768")]
@@ -199,7 +199,7 @@ pub enum MlKemSet {
 }
 
 #[derive(clap::Args)]
-pub struct KeyPairOptions {
+pub(crate) struct KeyPairOptions {
     /// The public key's label.
     #[arg(long)]
     public_label: String,
@@ -222,7 +222,7 @@ pub struct KeyPairOptions {
 
 impl KeyPairOptions {
     /// Returns options with this label for both keys. The token's defaults apply to all other attributes.
-    pub fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> KeyPairOptions {
+    pub(crate) fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> KeyPairOptions {
         KeyPairOptions {
             public_label: label.into(),
             private_label: label.into(),
@@ -235,7 +235,11 @@ impl KeyPairOptions {
 }
 
 /// Builds the template for a token object. Attributes from the user override those in `base`.
-pub fn template(base: Vec<AttributeEntry>, overrides: &[AttributeEntry], share_with: &[String]) -> Template {
+pub(crate) fn template(
+    base: Vec<AttributeEntry>,
+    overrides: &[AttributeEntry],
+    share_with: &[String],
+) -> Template {
     let mut template = base;
     template.push((CKA_TOKEN, Value::Bool(true)));
     if !share_with.is_empty() {
@@ -295,7 +299,7 @@ fn generate_symmetric(
 }
 
 /// Generates a key pair, and returns the CKA_UNIQUE_ID of the public and of the private key.
-pub fn generate_pair(
+pub(crate) fn generate_pair(
     context: &mut Context,
     mechanism: &str,
     public: Template,
@@ -314,7 +318,7 @@ pub fn generate_pair(
 }
 
 /// Generates a random CKA_ID, to be shared by both keys of a pair.
-pub fn generate_random_key_id() -> Result<Value, Failure> {
+pub(crate) fn generate_random_key_id() -> Result<Value, Failure> {
     let mut id = vec![0; 20];
     random::fill(&mut id)?;
     Ok(Value::Bytes(id))

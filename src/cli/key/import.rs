@@ -4,12 +4,12 @@
 //! imported, all its contents are stored, even if a later file fails. `CKA_LOCAL`, `CKA_ALWAYS_SENSITIVE` and
 //! `CKA_NEVER_EXTRACTABLE` are always false for imported keys.
 
-pub mod options;
+pub(crate) mod options;
 #[cfg(unix)]
 mod pkcs11;
-pub mod plan;
+pub(crate) mod plan;
 mod transport;
-pub mod wrapped;
+pub(crate) mod wrapped;
 
 use super::find;
 use super::method::{OaepHashes, WrapMethod};
@@ -42,7 +42,7 @@ use wrapped::{KeyTypeClass, WrappedKeyImport};
     arg_required_else_help = true,
     override_usage = "strongroom key import <FILE>... [OPTIONS]\n       strongroom key import <COMMAND>"
 )]
-pub struct Import {
+pub(crate) struct Import {
     /// Files, or directories that contain files with the usual key extensions.
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -55,7 +55,7 @@ pub struct Import {
 }
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Import keys and certificates from PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
     #[command(override_usage = "strongroom key import pem <FILE>... [OPTIONS]")]
     Pem {
@@ -124,7 +124,7 @@ pub enum Command {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum SecretType {
+pub(crate) enum SecretType {
     Aes,
     GenericSecret,
 }
@@ -224,7 +224,7 @@ fn is_fatal(error: Error) -> bool {
 }
 
 /// Imports each file independently, and reports the result for each.
-pub fn files(
+pub(crate) fn files(
     context: &mut Context,
     paths: &[PathBuf],
     extensions: &[&str],

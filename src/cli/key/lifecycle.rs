@@ -24,7 +24,7 @@ use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create a new version of a key of yours.
     ///
     /// The new version, LABEL.next, is shared with the same users. It is pending: programs still use the old version.
@@ -93,7 +93,7 @@ pub enum Command {
 
 /// A key's start or end date, or none.
 #[derive(Clone, Copy)]
-pub struct Date(Option<[u8; 8]>);
+pub(crate) struct Date(Option<[u8; 8]>);
 
 fn date(text: &str) -> Result<Date, String> {
     if text == "none" {
@@ -105,7 +105,7 @@ fn date(text: &str) -> Result<Date, String> {
 }
 
 impl Command {
-    pub fn run(&self, session: &Session) -> CommandResult {
+    pub(crate) fn run(&self, session: &Session) -> CommandResult {
         match self {
             Command::Rotate(rotate) => rotate.run(session),
             Command::Versions { key } => list_versions(session, key),

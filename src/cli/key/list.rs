@@ -19,25 +19,25 @@ use strongroom_model::object::attribute::{
 use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(Clone, Serialize)]
-pub struct KeyRow {
-    pub label: String,
-    pub class: &'static str,
-    pub owner: String,
+pub(crate) struct KeyRow {
+    pub(crate) label: String,
+    pub(crate) class: &'static str,
+    pub(crate) owner: String,
     /// The users with whom the key is shared. Empty unless the current user owns the key.
-    pub shared_with: Vec<String>,
-    pub id: String,
-    pub state: &'static str,
+    pub(crate) shared_with: Vec<String>,
+    pub(crate) id: String,
+    pub(crate) state: &'static str,
     /// The key type. It is omitted from `key info`, which has a more precise field.
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
-    pub kind: &'static str,
+    pub(crate) kind: &'static str,
     /// The user who transferred the key to its owner. Omitted if none of the listed keys was transferred.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub given_by: Option<String>,
+    pub(crate) given_by: Option<String>,
     /// The type with its curve, size or parameter set.
-    pub algorithm: String,
+    pub(crate) algorithm: String,
     /// The `CKA_ID` in hex. `key list` shows it only on a terminal, and `key info` uses a separate field.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_id: Option<String>,
+    pub(crate) key_id: Option<String>,
 }
 
 /// The attributes from which a [`KeyRow`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
@@ -125,7 +125,7 @@ impl ActiveVersions {
     }
 }
 
-pub fn describe_key(session: &Session, key: Handle) -> Result<KeyRow, Failure> {
+pub(crate) fn describe_key(session: &Session, key: Handle) -> Result<KeyRow, Failure> {
     let values = session.attributes(key, ROW_ATTRIBUTES)?;
     let mut row = build_key_row(
         &values,
@@ -198,7 +198,7 @@ fn fill_in_display_names(session: &Session, rows: &mut [(KeyRow, Vec<u8>)]) -> R
 const MAX_TERMINAL_ROWS: usize = 10_000;
 
 /// Lists the keys. `search` is a substring of the label.
-pub fn list_keys(
+pub(crate) fn list_keys(
     session: &Session,
     filter: &[attributes::AttributeEntry],
     search: Option<&str>,

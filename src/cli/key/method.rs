@@ -9,7 +9,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum WrapMethod {
+pub(crate) enum WrapMethod {
     /// Wrap the key with a temporary AES key, which is encrypted with RSA-OAEP. For keys of any size.
     RsaAes,
     /// Encrypt the key directly with RSA-OAEP. Only for secret keys, which are short enough.
@@ -23,7 +23,7 @@ pub enum WrapMethod {
 }
 
 impl WrapMethod {
-    pub fn mechanism(self) -> Result<&'static Mechanism, Failure> {
+    pub(crate) fn mechanism(self) -> Result<&'static Mechanism, Failure> {
         find_mechanism(match self {
             WrapMethod::RsaAes => "rsa-aes-key-wrap",
             WrapMethod::RsaOaep => "rsa-pkcs-oaep",
@@ -32,7 +32,7 @@ impl WrapMethod {
         })
     }
 
-    pub fn params(self, hash: Hash, mgf: Option<Hash>) -> Params {
+    pub(crate) fn params(self, hash: Hash, mgf: Option<Hash>) -> Params {
         let (mgf, label) = (mgf.unwrap_or(hash), Vec::new());
         match self {
             WrapMethod::RsaAes => Params::RsaAes { key_bits: 256, hash, mgf, label },
@@ -44,17 +44,17 @@ impl WrapMethod {
 
 /// The options that select the hash functions for RSA-OAEP.
 #[derive(clap::Args)]
-pub struct OaepHashes {
+pub(crate) struct OaepHashes {
     /// RSA: the hash of OAEP.
     #[arg(long, alias = "hash-function", value_name = "NAME", default_value = "sha256", value_parser = hash)]
-    pub hash: Hash,
+    pub(crate) hash: Hash,
     /// RSA: the hash for MGF1 [default: the same as for OAEP].
     #[arg(long, value_name = "NAME", value_parser = hash)]
-    pub mgf: Option<Hash>,
+    pub(crate) mgf: Option<Hash>,
 }
 
 /// Builds the error for a key whose attributes forbid the operation. It names the attribute responsible.
-pub fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
+pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
     match error {
         Error::KeyFunctionNotPermitted => Failure::new(format!(

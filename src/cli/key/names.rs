@@ -28,12 +28,16 @@ fn find_certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<H
 
 /// Returns the display name that a key has once it is active: a pending version will take over the name of the version that
 /// it replaces.
-pub fn display_name_when_active(session: &Session, key: Handle) -> Result<String, Failure> {
+pub(crate) fn display_name_when_active(session: &Session, key: Handle) -> Result<String, Failure> {
     Ok(session.display_name(session.predecessor(key)?.unwrap_or(key))?)
 }
 
 /// Finds unlabelled keys by display name: first by the label of their certificate, then by their `CKA_ID` as text.
-pub fn find_unlabelled(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub(crate) fn find_unlabelled(
+    session: &Session,
+    name: &str,
+    classes: &[u64],
+) -> Result<Vec<Handle>, Failure> {
     let mut ids = Vec::new();
     for certificate in find_certificates(session, (CKA_LABEL, name.as_bytes()))? {
         ids.push(read_bytes(session, certificate, CKA_ID));
@@ -69,14 +73,18 @@ fn escape_label(label: &str) -> String {
 }
 
 /// Quotes a key name as one shell argument, for a suggested command.
-pub fn argument(name: &str) -> String {
+pub(crate) fn argument(name: &str) -> String {
     quoted(Path::new(&escape_label(name)))
 }
 
 /// Returns the labels that are displayed as `name` although their bytes differ from it, among the objects that match
 /// `terms`. Such a label has trailing zero bytes, characters that are escaped in output, or bytes that are not valid
 /// UTF-8.
-pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Result<Vec<Value>, Failure> {
+pub(crate) fn labels_printed_as(
+    session: &Session,
+    name: &str,
+    terms: Template,
+) -> Result<Vec<Value>, Failure> {
     let is_printed_as_name = |label: &[u8]| {
         let text = String::from_utf8_lossy(label);
         let is_padded = text.strip_prefix(name).is_some_and(|rest| rest.bytes().all(|byte| byte == 0));
@@ -92,7 +100,11 @@ pub fn labels_printed_as(session: &Session, name: &str, terms: Template) -> Resu
 }
 
 /// Finds the keys whose label is displayed as `name`; see [`labels_printed_as`].
-pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+pub(crate) fn find_by_printed_label(
+    session: &Session,
+    name: &str,
+    classes: &[u64],
+) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for class in classes {
         let class_term = (CKA_CLASS, Value::Ulong(*class));
@@ -105,10 +117,10 @@ pub fn find_by_printed_label(session: &Session, name: &str, classes: &[u64]) -> 
 
 /// A map from `CKA_ID` to label for all certificates visible to the user. It is read once and reused for a whole key
 /// listing.
-pub struct CertificateLabels(HashMap<Vec<u8>, String>);
+pub(crate) struct CertificateLabels(HashMap<Vec<u8>, String>);
 
 impl CertificateLabels {
-    pub fn of(session: &Session) -> Result<CertificateLabels, Failure> {
+    pub(crate) fn of(session: &Session) -> Result<CertificateLabels, Failure> {
         let mut labels = HashMap::new();
         let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
         for values in session.list(template, [CKA_ID, CKA_LABEL], usize::MAX)?.0 {
@@ -125,12 +137,12 @@ impl CertificateLabels {
     }
 
     /// Whether there is a certificate with this CKA_ID. Java shows a private key only then.
-    pub fn has(&self, id: &[u8]) -> bool {
+    pub(crate) fn has(&self, id: &[u8]) -> bool {
         !id.is_empty() && self.0.contains_key(id)
     }
 
     /// Returns the [`Session::display_name`] of an unlabelled key with this `CKA_ID`.
-    pub fn name(&self, id: &[u8]) -> String {
+    pub(crate) fn name(&self, id: &[u8]) -> String {
         let label = self.0.get(id).filter(|label| !id.is_empty() && !label.is_empty());
         label.cloned().unwrap_or_else(|| key_id_as_text(id).unwrap_or_default().to_owned())
     }

@@ -8,7 +8,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
 
-pub fn build_key_change_error(error: Error, key: &str) -> Failure {
+pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
@@ -22,7 +22,7 @@ pub fn build_key_change_error(error: Error, key: &str) -> Failure {
 
 /// Like [`build_key_change_error`], for a key that was found. Also covers keys whose attributes forbid the change even to the
 /// owner.
-pub fn explain_key_change_error(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
+pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
     let owner = state::read_text_attribute(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
     match error {

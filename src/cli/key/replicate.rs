@@ -17,7 +17,7 @@ use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
 
 /// The destination of a key, and which of its versions to copy.
 #[derive(clap::Args)]
-pub struct ReplicateKeyOptions {
+pub(crate) struct ReplicateKeyOptions {
     #[command(flatten)]
     to: ReplicationDestination,
     /// Copy only this version, without the key's other versions.
@@ -85,7 +85,7 @@ fn join_names_with_verb(names: &[&String], [one, many]: [&str; 2]) -> String {
     }
 }
 
-pub fn key(
+pub(crate) fn key(
     context: &mut Context,
     key: &str,
     ReplicateKeyOptions { to, only }: &ReplicateKeyOptions,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Writes public data to a new file that follows the umask, or to standard output. `what` describes it, such as "public
 /// key".
-pub fn write_public_data(
+pub(crate) fn write_public_data(
     what: &str,
     path: Option<&Path>,
     bytes: Vec<u8>,
@@ -17,7 +17,7 @@ pub fn write_public_data(
 }
 
 /// Like [`write_public_data`], but only the owner may read the file, because it holds key material.
-pub fn write_wrapped_key(
+pub(crate) fn write_wrapped_key(
     path: Option<&Path>,
     bytes: Vec<u8>,
     to_json: impl Fn(&[u8]) -> Json,

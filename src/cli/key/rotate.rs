@@ -16,7 +16,7 @@ use strongroom_model::rotation::{NewVersionState, RotationMode, RotationOutcome,
 use strongroom_model::token::Handle;
 
 #[derive(clap::Args)]
-pub struct Rotate {
+pub(crate) struct Rotate {
     /// The key's label or its id.
     key: String,
     /// Activate the pending version now, because it has its certificate or needs none.
@@ -34,7 +34,7 @@ pub struct Rotate {
 }
 
 impl Rotate {
-    pub fn run(&self, session: &Session) -> CommandResult {
+    pub(crate) fn run(&self, session: &Session) -> CommandResult {
         let mode = match self {
             Rotate { retire_now: true, .. } => RotationMode::RetireNow,
             Rotate { finish: true, .. } => RotationMode::Finish,

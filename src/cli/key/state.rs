@@ -1,6 +1,6 @@
 //! Reads a key's attributes, and derives its current lifecycle state from them.
 
-pub use strongroom_model::key_state::{
+pub(crate) use strongroom_model::key_state::{
     STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now,
 };
 
@@ -12,18 +12,22 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::token::Handle;
 
-pub fn read_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Value, Failure> {
+pub(crate) fn read_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Value, Failure> {
     let value = session.attributes(key, [kind])?.pop();
     Ok(value.unwrap_or(Err(Error::GeneralError))?)
 }
 
-pub fn read_text_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<String, Failure> {
+pub(crate) fn read_text_attribute(
+    session: &Session,
+    key: Handle,
+    kind: AttributeType,
+) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&read_bytes_attribute(session, key, kind)?).into_owned())
 }
 
 /// Returns advice for a suspended key. The advice is to rotate first if a restore suspended the key, because resuming
 /// it could put a stolen key back into use.
-pub fn format_suspension_advice(key: &str) -> String {
+pub(crate) fn format_suspension_advice(key: &str) -> String {
     let key = argument(key);
     format!(
         "if a restore suspended the key because it may be stolen, its owner should first replace it: `strongroom \
@@ -31,16 +35,20 @@ pub fn format_suspension_advice(key: &str) -> String {
     )
 }
 
-pub fn read_key_state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
+pub(crate) fn read_key_state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
     Ok(compute_key_state(&session.attributes(key, STATE_ATTRIBUTES)?, date_days_from_now(0)))
 }
 
-pub fn read_bytes_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_bytes_attribute(
+    session: &Session,
+    key: Handle,
+    kind: AttributeType,
+) -> Result<Vec<u8>, Failure> {
     Ok(read_attribute(session, key, kind)?.bytes().unwrap_or_default().to_vec())
 }
 
 /// Formats a date as YYYY-MM-DD.
-pub fn format_date(date: &[u8; 8]) -> String {
+pub(crate) fn format_date(date: &[u8; 8]) -> String {
     let text = String::from_utf8_lossy(date);
     format!("{}-{}-{}", &text[..4], &text[4..6], &text[6..])
 }

@@ -24,7 +24,7 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Value, text};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create a key pair that can only receive wrapped keys. It expires automatically.
     Create {
         /// The transport key's label.
@@ -48,7 +48,7 @@ pub enum Command {
 }
 
 #[derive(clap::Args)]
-pub struct WrapFor {
+pub(crate) struct WrapFor {
     /// A file with the public transport key.
     transport: PathBuf,
     /// A file with the key to wrap: PEM or DER of a private key, or with --secret the key's bytes.

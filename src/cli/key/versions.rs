@@ -12,15 +12,15 @@ use strongroom_client::admin::Session;
 use strongroom_model::token::Handle;
 
 #[derive(Clone, Copy, clap::Args)]
-pub struct VersionScope {
+pub(crate) struct VersionScope {
     /// Apply the command only to this version of the key.
     #[arg(long)]
     only: bool,
 }
 
 /// The versions to which a command applies, including the named one.
-pub struct SelectedVersions {
-    pub keys: Vec<Handle>,
+pub(crate) struct SelectedVersions {
+    pub(crate) keys: Vec<Handle>,
     labels: Vec<String>,
     /// The labels of the versions that are not selected.
     unselected: Vec<String>,
@@ -36,7 +36,7 @@ fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Err
 }
 
 impl VersionScope {
-    pub fn select(self, session: &Session, key: Handle) -> Result<SelectedVersions, Failure> {
+    pub(crate) fn select(self, session: &Session, key: Handle) -> Result<SelectedVersions, Failure> {
         if self.only {
             or_if_unsupported(session.change_one_version(), ())?;
         }
@@ -54,17 +54,17 @@ impl VersionScope {
 
 impl SelectedVersions {
     /// Joins the name that the user typed and the labels of the other selected versions.
-    pub fn display_names(&self, key: &str) -> String {
+    pub(crate) fn display_names(&self, key: &str) -> String {
         [&[key.to_owned()], &self.labels[1..]].concat().join(", ")
     }
 
     /// Adds the labels of the selected versions to the JSON output.
-    pub fn add_labels_to_output(&self, output: Output) -> Output {
+    pub(crate) fn add_labels_to_output(&self, output: Output) -> Output {
         output.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
     /// Adds to the output how the other versions are affected.
-    pub fn add_versions_to_output(&self, output: Output) -> Output {
+    pub(crate) fn add_versions_to_output(&self, output: Output) -> Output {
         let output = self.add_labels_to_output(output);
         match (&self.labels[1..], &self.unselected[..]) {
             ([], []) => output,

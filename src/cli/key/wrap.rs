@@ -18,7 +18,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 
 #[derive(clap::Args)]
-pub struct Wrap {
+pub(crate) struct Wrap {
     /// How the key is wrapped.
     #[arg(value_enum)]
     method: WrapMethod,
@@ -36,7 +36,7 @@ pub struct Wrap {
 }
 
 #[derive(clap::Args)]
-pub struct Unwrap {
+pub(crate) struct Unwrap {
     /// How the key is wrapped.
     #[arg(value_enum)]
     method: WrapMethod,

@@ -7,7 +7,7 @@ use strongroom_crypto::Secret;
 use strongroom_xks::accounts::LoginPasswordSource;
 
 /// Where a user's password comes from.
-pub enum ProxyPassword {
+pub(crate) enum ProxyPassword {
     Known(Secret),
     File(PathBuf),
     /// A systemd credential: a file that only this process can read.

@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 /// Serves the key stores of the users in [[kms.user]] of the configuration, or of the user who runs the command. Writes
 /// a line of JSON for each request to standard output.
 #[derive(clap::Args)]
-pub struct Serve {
+pub(crate) struct Serve {
     #[command(flatten)]
     typed: RawOptions,
     /// Where KMS connects [default: as the configuration says, or 0.0.0.0:443].
@@ -76,7 +76,7 @@ impl Serve {
         Ok(config)
     }
 
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let config = self.config(context).map_err(mark_as_config_error)?;
         if self.print_unit {
             let command = UnitCommand::from_current_command(context, &["kms", "serve"], &self.typed)?;

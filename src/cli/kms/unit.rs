@@ -10,11 +10,11 @@ use crate::systemd::{
 use strongroom_model::config::{KmsConfig, SealConfig};
 
 /// Returns the name of the systemd credential that holds a user's password.
-pub fn credential_name(user: &str) -> String {
+pub(crate) fn credential_name(user: &str) -> String {
     format!("kms-{user}")
 }
 
-pub fn render_unit(
+pub(crate) fn render_unit(
     context: &mut Context,
     config: &KmsConfig,
     command: &UnitCommand,

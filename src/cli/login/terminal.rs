@@ -91,7 +91,7 @@ fn connect_to_cache(token: &str) -> Option<UnixStream> {
 }
 
 /// Fetches this terminal's cached login for a token.
-pub fn fetch_cached_login(token: &str) -> Option<TerminalLogin> {
+pub(crate) fn fetch_cached_login(token: &str) -> Option<TerminalLogin> {
     let mut stream = connect_to_cache(token)?;
     stream.write_all(&[GET_LOGIN_REQUEST_BYTE]).ok()?;
     let response = read_secret(stream).ok()?;
@@ -114,14 +114,14 @@ fn read_secret(mut from: impl Read) -> io::Result<Secret> {
 }
 
 /// Ends the login that this terminal has for a token. Returns whether there was one.
-pub fn end(token: &str) -> bool {
+pub(crate) fn end(token: &str) -> bool {
     let Some(mut stream) = connect_to_cache(token) else { return false };
     // The peer closes the connection only after it has released the socket name.
     stream.write_all(&[END_LOGIN_REQUEST_BYTE]).and_then(|()| read_secret(stream)).is_ok()
 }
 
 /// Starts the process that holds a login for this terminal.
-pub fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
+pub(crate) fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
     if TerminalSession::of_current_process().is_none() {
         let reason = "The login cannot be cached for this terminal: its session leader has exited, or is outside this \
@@ -160,7 +160,7 @@ pub fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Duration) -> 
 }
 
 /// Serves the cached login until it ends. This runs in the process that [`spawn_login_cache`] starts.
-pub fn serve_login_cache(token: &str, time: Duration) -> io::Result<()> {
+pub(crate) fn serve_login_cache(token: &str, time: Duration) -> io::Result<()> {
     let (begun, until) = (Instant::now(), SystemTime::now() + time);
     // Other programs of this account can neither trace this process nor read its memory.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

@@ -51,7 +51,7 @@ fn find_unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) ->
         .then_some((last_seen, status.pending))
 }
 
-pub fn remove_member(context: &mut Context, name: &str) -> CommandResult {
+pub(crate) fn remove_member(context: &mut Context, name: &str) -> CommandResult {
     let etcd = etcd_config(context)?;
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;
@@ -98,7 +98,7 @@ pub fn remove_member(context: &mut Context, name: &str) -> CommandResult {
     Ok(Output::message(sentence, data))
 }
 
-pub fn rotate_epoch(context: &mut Context) -> CommandResult {
+pub(crate) fn rotate_epoch(context: &mut Context) -> CommandResult {
     let etcd = etcd_config(context)?;
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;

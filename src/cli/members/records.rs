@@ -15,11 +15,11 @@ use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// Compare this host's records with etcd's, and the digests.
 #[derive(clap::Args)]
-pub struct Verify {}
+pub(crate) struct Verify {}
 
 /// Read all records from etcd again, and send the records that etcd lacks.
 #[derive(clap::Args)]
-pub struct Resync {}
+pub(crate) struct Resync {}
 
 #[derive(Serialize)]
 struct FindingRow {

@@ -66,9 +66,9 @@ struct MemberTableRow {
 }
 
 /// The state of the cluster, for the table and the JSON output.
-pub struct ClusterReport {
+pub(crate) struct ClusterReport {
     rows: Vec<MemberJson>,
-    pub data: Value,
+    pub(crate) data: Value,
     header: String,
     problems: Vec<(AlertLevel, String)>,
     /// Lines below the table: signs that this host is at fault, and warnings about etcd.
@@ -76,12 +76,12 @@ pub struct ClusterReport {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AlertLevel {
+pub(crate) enum AlertLevel {
     Warning = 1,
     Critical = 2,
 }
 
-pub fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport {
+pub(crate) fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport {
     let now = seconds_now();
     let rows: Vec<MemberJson> =
         overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
@@ -113,13 +113,13 @@ pub fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport {
 
 impl ClusterReport {
     /// The level of the worst problem.
-    pub fn level(&self) -> Option<AlertLevel> {
+    pub(crate) fn level(&self) -> Option<AlertLevel> {
         self.problems.iter().map(|(level, _)| *level).max()
     }
 
     /// Returns the JSON data without the fields that change constantly, such as timestamps, so that `--watch --json`
     /// prints only real changes.
-    pub fn json_without_volatile_fields(&self) -> Value {
+    pub(crate) fn json_without_volatile_fields(&self) -> Value {
         let mut data = self.data.clone();
         for row in data["members"].as_array_mut().into_iter().flatten() {
             row["last_seen"].take();
@@ -131,7 +131,7 @@ impl ClusterReport {
     }
 
     /// Returns one line for monitoring: the state, the reason, and performance data.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         let word = self.data["state"].as_str().unwrap_or_default().to_uppercase();
         let in_step = self.rows.iter().filter(|row| row.state == "in step").count();
         let others = self.rows.iter().filter(|row| row.state != "in step");
@@ -153,7 +153,7 @@ impl ClusterReport {
         )
     }
 
-    pub fn into_output(self) -> Output {
+    pub(crate) fn into_output(self) -> Output {
         let lines: Vec<MemberTableRow> = self.rows.iter().map(line).collect();
         let mut text = self.header + &String::from_utf8_lossy(&Output::rows("members", lines).render_text());
         let errors = self.rows.iter().filter(|row| !row.last_error.is_empty());

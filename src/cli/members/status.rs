@@ -17,7 +17,7 @@ use strongroom_token::store::sync_lock::MemberSyncState;
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(clap::Args)]
-pub struct Status {
+pub(crate) struct Status {
     /// Repeat until interrupted [default: every 2 seconds]. With --json, print a line whenever something changes.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
         value_parser = clap::value_parser!(u32).range(1..=86_400))]

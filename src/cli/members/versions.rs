@@ -20,11 +20,15 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
 ];
 
 /// What to do about an older member.
-pub const OUTDATED_MEMBER_ADVICE: &str =
+pub(crate) const OUTDATED_MEMBER_ADVICE: &str =
     "Update Strongroom on those members, and restart their agents, services and programs.";
 
 /// If `command` revokes access, lists outdated members in a warning and in the JSON field `outdated_members`.
-pub fn warn_about_outdated_members(command: &str, context: &mut Context, mut output: Output) -> Output {
+pub(crate) fn warn_about_outdated_members(
+    command: &str,
+    context: &mut Context,
+    mut output: Output,
+) -> Output {
     let Some((_, risk)) = RESTRICTING_COMMANDS.iter().find(|(name, _)| *name == command) else {
         return output;
     };

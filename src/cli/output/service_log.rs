@@ -30,12 +30,12 @@ static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
 static SUPPRESSED_LINES_CONDVAR: Condvar = Condvar::new();
 
 /// Switches to service logging: lines are printed immediately, and include the info level.
-pub fn start_service_log() {
+pub(crate) fn start_service_log() {
     start_service_log_with(|record| record.args().to_string());
 }
 
 /// Like [`start_service_log`], with `format` producing the text of each line.
-pub fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
+pub(crate) fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String + Send + Sync + 'static) {
     if FORMATTER.set(Box::new(format)).is_ok() {
         // If the thread cannot be started, the counts of suppressed lines are still reported when the service ends.
         let _ = std::thread::Builder::new()
@@ -47,7 +47,7 @@ pub fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String + Send
 }
 
 /// Prints a service's line on standard error. It begins with the time, unless the service manager adds one.
-pub fn log_line(line: &str) {
+pub(crate) fn log_line(line: &str) {
     let line = log_message(line);
     match goes_to_journal() {
         true => print_stderr(format_args!("{line}\n")),
@@ -60,7 +60,7 @@ pub fn log_line(line: &str) {
 
 /// Whether a line of this kind is within its rate limit. If not, it is counted, and the count is reported as
 /// "suppressed N lines: `kind`".
-pub fn is_within_limit(kind: &str) -> bool {
+pub(crate) fn is_within_limit(kind: &str) -> bool {
     let is_allowed = LIMITER.lock().allow(kind, Instant::now());
     if !is_allowed {
         SUPPRESSED_LINES_CONDVAR.notify_one();

@@ -16,7 +16,7 @@ use strongroom_model::config::Address;
 use strongroom_token::{Client, Token};
 
 #[derive(clap::Args)]
-pub struct Enroll {
+pub(crate) struct Enroll {
     /// The client's name, such as web1.
     name: String,
     /// The users that the client may log in as. A PIN without a user name applies to the first user [default: anybody].
@@ -38,7 +38,7 @@ fn parse_validity_period(text: &str) -> Result<Duration, String> {
 }
 
 impl Enroll {
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let (token, name) = (context.require_ready_token()?, &self.name);
         let hosts = match &self.hosts[..] {
             [] => default_hosts(token, context.config()?.service.listen)?,
@@ -111,7 +111,7 @@ struct ClientRow {
     until: String,
 }
 
-pub fn list_clients(context: &mut Context) -> CommandResult {
+pub(crate) fn list_clients(context: &mut Context) -> CommandResult {
     let token = context.require_ready_token()?;
     let row = |client: Client| {
         let state = match (client.invited_until, client.has_expired()) {
@@ -138,7 +138,7 @@ pub fn list_clients(context: &mut Context) -> CommandResult {
     Ok(Output::rows_with_table("clients", rows, shown))
 }
 
-pub fn revoke_client(context: &mut Context, name: &str) -> CommandResult {
+pub(crate) fn revoke_client(context: &mut Context, name: &str) -> CommandResult {
     let token = context.require_ready_token()?;
     let officer = context.log_in_officer(false)?;
     token.revoke_client(officer.access(), name).map_err(|error| match error {

@@ -7,7 +7,7 @@ use strongroom_base::error::Error;
 use strongroom_client::transport::enrolment::checksum::format_trust_line;
 
 #[derive(clap::Args)]
-pub struct HostKey {
+pub(crate) struct HostKey {
     /// Generate a new key first, if the token's file and its seal key may have been stolen. Clients cannot connect
     /// until they have run the new line. Not for a member of a cluster.
     #[arg(long)]
@@ -15,7 +15,7 @@ pub struct HostKey {
 }
 
 impl HostKey {
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.require_ready_token()?;
         if self.renew {
             let officer = context.log_in_officer(false)?;

@@ -16,25 +16,25 @@ use strongroom_model::config::Address;
 use strongroom_server::account;
 
 #[derive(clap::Args)]
-pub struct Status {
+pub(crate) struct Status {
     /// The service's socket [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
-pub struct ConnectedClient {
+pub(crate) struct ConnectedClient {
     since: String,
-    pub account: String,
-    pub process: u32,
-    pub program: String,
+    pub(crate) account: String,
+    pub(crate) process: u32,
+    pub(crate) program: String,
     calls: u64,
     /// The users that are logged in on this connection.
     users: String,
 }
 
 #[derive(clap::Args)]
-pub struct Logout {
+pub(crate) struct Logout {
     /// The user's name.
     name: String,
     /// The service's socket [default: as the configuration says].
@@ -43,7 +43,7 @@ pub struct Logout {
 }
 
 impl Logout {
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let socket = socket_path(&self.socket, context)?;
         let request = [&[LOGOUT_REQUEST_BYTE], self.name.as_bytes()].concat();
         let response =
@@ -102,7 +102,7 @@ fn build_no_response_error(socket: &Path, error: std::io::Error) -> Failure {
 }
 
 impl Status {
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(slot) = context.remote_slot()?.filter(|slot| slot.uses_tls() && self.socket.is_none()) {
             return hosts::show_hosts_status(&slot);
         }
@@ -114,7 +114,7 @@ impl Status {
 }
 
 /// Lists the clients of the service at this socket. The list is empty for unauthorised accounts.
-pub fn fetch_connected_clients(socket: &Path) -> std::io::Result<Vec<ConnectedClient>> {
+pub(crate) fn fetch_connected_clients(socket: &Path) -> std::io::Result<Vec<ConnectedClient>> {
     let mut names = BTreeMap::new();
     let client = |line: &str| {
         let mut parts = line.split('\t');

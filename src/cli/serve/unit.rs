@@ -13,14 +13,14 @@ use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_server::socket;
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub enum Unit {
+pub(crate) enum Unit {
     Service,
     Socket,
 }
 
 impl Unit {
     /// Returns the text of the unit file. The options of `command` must already be applied to `config`.
-    pub fn render(
+    pub(crate) fn render(
         self,
         context: &mut Context,
         config: &Config,

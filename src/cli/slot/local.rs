@@ -25,7 +25,7 @@ fn build_local_row(slot: &SlotConfig, token: &Token) -> SlotRow {
     SlotRow { slot: slot.id, state, label: info.label, serial: info.serial, file, seal, loosened }
 }
 
-pub fn rename_token(context: &mut Context, label: &str) -> CommandResult {
+pub(crate) fn rename_token(context: &mut Context, label: &str) -> CommandResult {
     let token = context.require_ready_token()?;
     let former = token.info()?.label;
     let officer = context.log_in_officer(false)?;

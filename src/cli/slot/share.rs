@@ -52,7 +52,7 @@ fn find_inaccessible_ancestor(directory: &Path) -> Option<PathBuf> {
         .map(Path::to_owned)
 }
 
-pub fn share_token_with_group(context: &mut Context, group: &str) -> CommandResult {
+pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> CommandResult {
     let token = context.require_existing_token()?;
     let seal = context.slot()?.seal.file().map(Path::to_owned);
     let gid = lookup_group_id(group).ok_or_else(|| {

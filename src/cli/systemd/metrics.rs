@@ -6,7 +6,7 @@ use strongroom_model::config::parse_listen_address;
 use strongroom_server::metrics_endpoint::{self, MetricsSource};
 
 #[derive(clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Serve metrics (OpenMetrics) at http://ADDRESS/metrics [default: `metrics` of the configuration].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
@@ -17,7 +17,7 @@ pub struct Options {
 
 impl Options {
     /// The address that the option or the configuration gives, if any.
-    pub fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {
+    pub(crate) fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {
         let Some(address) = self.metrics else { return Ok(configured) };
         if !address.ip().is_loopback() && !self.metrics_from_network {
             let port = address.port();
@@ -31,7 +31,11 @@ impl Options {
     }
 
     /// Serves the metrics until the process exits, if an option or the configuration gives an address.
-    pub fn serve(&self, configured: Option<SocketAddr>, source: impl MetricsSource) -> Result<(), Failure> {
+    pub(crate) fn serve(
+        &self,
+        configured: Option<SocketAddr>,
+        source: impl MetricsSource,
+    ) -> Result<(), Failure> {
         let Some(address) = self.address(configured)? else { return Ok(()) };
         Ok(metrics_endpoint::serve(address, source)?)
     }

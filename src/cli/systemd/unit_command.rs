@@ -16,7 +16,7 @@ use strongroom_model::config::Config;
 
 /// Captures the raw options of a command. It must be the first field of the command's arguments, because clap removes
 /// each value from the matches when it fills that value's field.
-pub struct RawOptions(ArgMatches);
+pub(crate) struct RawOptions(ArgMatches);
 
 impl clap::FromArgMatches for RawOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<RawOptions, clap::Error> {
@@ -40,12 +40,12 @@ impl clap::Args for RawOptions {
 }
 
 /// A command line that depends on neither the working directory nor the current environment.
-pub struct UnitCommand(Vec<String>);
+pub(crate) struct UnitCommand(Vec<String>);
 
 impl UnitCommand {
     /// Builds a command line that repeats the current command, such as `kms serve`, with all its options except
     /// `--print-unit`.
-    pub fn from_current_command(
+    pub(crate) fn from_current_command(
         context: &mut Context,
         command: &[&str],
         typed: &RawOptions,
@@ -59,13 +59,13 @@ impl UnitCommand {
 
     /// Builds the command line of another command for the same token. That command does not log in, so the user and
     /// password options are omitted.
-    pub fn without_login(context: &mut Context, command: &[&str]) -> Result<Self, Failure> {
+    pub(crate) fn without_login(context: &mut Context, command: &[&str]) -> Result<Self, Failure> {
         let mut line = UnitCommand::for_token(context)?;
         line.add_words(command);
         Ok(line)
     }
 
-    pub fn words(&self) -> &[String] {
+    pub(crate) fn words(&self) -> &[String] {
         &self.0
     }
 

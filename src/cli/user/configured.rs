@@ -31,7 +31,7 @@ fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
 
 /// Returns the settings that still refer to a renamed or deleted user, and a warning line about them, which is empty if
 /// there are none.
-pub fn find_stale_references(
+pub(crate) fn find_stale_references(
     context: &mut Context,
     former: Option<UserInfo>,
 ) -> Result<(Vec<String>, String), Failure> {

@@ -12,7 +12,7 @@ const SERVICE_PROCESS_NAME: &str = "strongroom";
 
 /// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
 /// Empty if that cannot be determined.
-pub fn list_programs_using_token(context: &mut Context) -> Vec<String> {
+pub(crate) fn list_programs_using_token(context: &mut Context) -> Vec<String> {
     let (Ok(token), Ok(config)) = (context.token(), context.config()) else { return Vec::new() };
     let named = |process: u32| {
         let name = std::fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
@@ -31,7 +31,7 @@ pub fn list_programs_using_token(context: &mut Context) -> Vec<String> {
 }
 
 /// Asks for confirmation at the terminal. Without a terminal, it proceeds.
-pub fn confirm_logout(name: &str, programs: &[String]) -> Result<(), Failure> {
+pub(crate) fn confirm_logout(name: &str, programs: &[String]) -> Result<(), Failure> {
     if programs.is_empty() || !prompt::is_interactive() {
         return Ok(());
     }

@@ -34,7 +34,7 @@ const WRITE_RIGHTS: u32 = FILE_WRITE_DATA
     | GENERIC_ALL;
 
 #[derive(clap::Args)]
-pub struct Grant {
+pub(crate) struct Grant {
     /// The account's name or SID, such as "IIS AppPool\shop" or "NT SERVICE\MSSQLSERVER".
     account: String,
     /// Revoke the account's access instead of granting it.
@@ -118,7 +118,7 @@ fn includes_ordinary_users(Account { sid, .. }: &Account) -> bool {
 
 /// The accounts to which the ACL of a file or directory grants access. Deny entries are ignored, so the lists may
 /// include accounts that are in fact denied.
-pub struct EffectiveAccess {
+pub(crate) struct EffectiveAccess {
     path: PathBuf,
     readers: Vec<Account>,
     /// The accounts with write access. They include the owner, who can always change the ACL.
@@ -126,7 +126,7 @@ pub struct EffectiveAccess {
 }
 
 impl EffectiveAccess {
-    pub fn read(path: &Path) -> io::Result<EffectiveAccess> {
+    pub(crate) fn read(path: &Path) -> io::Result<EffectiveAccess> {
         let Permissions { owner, allowed } = win32::read_permissions(path)?;
         let allowed = match allowed {
             Some(allowed) => allowed,
@@ -143,12 +143,12 @@ impl EffectiveAccess {
     }
 
     /// Lists the accounts with read access and those with write access.
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         format!("readable by {}; writable by {}", join_names(&self.readers), join_names(&self.writers))
     }
 
     /// Describes the access that ordinary users have, or returns `None` if they have none.
-    pub fn exposure(&self) -> Option<String> {
+    pub(crate) fn exposure(&self) -> Option<String> {
         [("write", &self.writers), ("read", &self.readers)].into_iter().find_map(|(verb, accounts)| {
             let groups = unique_accounts(accounts.iter().filter(|account| includes_ordinary_users(account)));
             (!groups.is_empty())
@@ -158,7 +158,7 @@ impl EffectiveAccess {
 
     /// Returns the `icacls` command that removes the access of ordinary users. A file is reset to inherit from its
     /// directory.
-    pub fn repair_command(&self) -> String {
+    pub(crate) fn repair_command(&self) -> String {
         let path = self.path.display();
         if !self.path.is_dir() {
             return format!("icacls \"{path}\" /reset");

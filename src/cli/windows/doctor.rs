@@ -22,7 +22,7 @@ const ACCESS_CHECK: &str = "machine: access";
 
 const STORE_PASSWORD_ADVICE: &str = "Run `strongroom windows password --machine NAME` as an administrator.";
 
-pub fn findings() -> Vec<Finding> {
+pub(crate) fn findings() -> Vec<Finding> {
     let provider = match win32::open_provider(PROVIDER) {
         Ok(()) => Finding::ok("provider", format!("Windows can open the {PROVIDER}")),
         Err(error) => Finding::warning(

@@ -24,7 +24,7 @@ use strongroom_model::config::windows::PROVIDER;
 use strongroom_model::config::{Config, RemoteSlot};
 
 #[derive(clap::Args)]
-pub struct Link {
+pub(crate) struct Link {
     /// The key's label or ID.
     key: String,
     /// A file with the key's certificate [default: the valid certificate in the token that expires last].

@@ -12,14 +12,14 @@ use strongroom_model::config::{Config, RemoteSlot, windows as windows_config};
 const DIRECTORY_SDDL: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
 
 /// Returns the path of the configuration file, which need not exist.
-pub fn config_path() -> Result<PathBuf, Failure> {
+pub(crate) fn config_path() -> Result<PathBuf, Failure> {
     windows_config::machine_config_path()
         .ok_or_else(|| Failure::new("%ProgramData% is not set.").next(r"set it, usually to C:\ProgramData."))
 }
 
 /// Like [`config_path`], and creates the directory with a restrictive ACL if `install.cmd` has not. By default, all users
 /// could read a new directory in ProgramData.
-pub fn prepare() -> Result<PathBuf, Failure> {
+pub(crate) fn prepare() -> Result<PathBuf, Failure> {
     let file = config_path()?;
     let directory = parent_directory(&file);
     if directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -30,7 +30,7 @@ pub fn prepare() -> Result<PathBuf, Failure> {
 }
 
 /// Like [`config_path`], but fails if the machine is not enrolled.
-pub fn existing_config_path() -> Result<PathBuf, Failure> {
+pub(crate) fn existing_config_path() -> Result<PathBuf, Failure> {
     let file = config_path()?;
     match file.metadata() {
         Ok(_) => Ok(file),
@@ -39,12 +39,12 @@ pub fn existing_config_path() -> Result<PathBuf, Failure> {
     }
 }
 
-pub fn not_enrolled() -> Failure {
+pub(crate) fn not_enrolled() -> Failure {
     Failure::new("No hosts are configured in the machine-wide configuration yet.")
         .next("run `strongroom enroll --machine LINE` as an administrator.")
 }
 
 /// Returns the slot that the key storage provider uses: the first remote slot that is reached over TLS.
-pub fn provider_slot(config: &Config) -> Option<&RemoteSlot> {
+pub(crate) fn provider_slot(config: &Config) -> Option<&RemoteSlot> {
     config.remote.iter().find(|slot| slot.uses_tls())
 }

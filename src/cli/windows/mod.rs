@@ -5,13 +5,13 @@
 mod access;
 mod doctor;
 mod link;
-pub mod machine;
+pub(crate) mod machine;
 mod password;
-pub mod serve;
-pub mod system;
-pub mod win32;
+pub(crate) mod serve;
+pub(crate) mod system;
+pub(crate) mod win32;
 
-pub use doctor::findings;
+pub(crate) use doctor::findings;
 
 use crate::Run;
 use crate::context::Context;
@@ -27,7 +27,7 @@ const PROVIDER_DLL: &str = "strongroom-ksp.dll";
 const CREDENTIAL_TARGET: &str = "Strongroom";
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Register the key storage provider with Windows. Requires administrator rights.
     Register,
     /// Unregister the key storage provider. Requires administrator rights.

@@ -16,7 +16,7 @@ use strongroom_model::token::Role;
 use zeroize::Zeroizing;
 
 #[derive(clap::Args)]
-pub struct Password {
+pub(crate) struct Password {
     /// The crypto user (CU) that applications log in as.
     #[arg(required_unless_present = "forget")]
     name: Option<String>,

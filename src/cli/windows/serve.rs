@@ -5,7 +5,7 @@ use crate::output::CommandResult;
 use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Show which hosts are reachable, and their latency.
     Status,
 }

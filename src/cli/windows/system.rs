@@ -1,7 +1,7 @@
 //! The Windows implementation of the platform-specific functions. The Linux module `../system.rs` has the same items, and
 //! documents them.
 
-pub use std::path::absolute as real_path;
+pub(crate) use std::path::absolute as real_path;
 
 use crate::windows::win32;
 use std::fs::{File, Metadata, OpenOptions};
@@ -12,23 +12,23 @@ use strongroom_base::path::parent_directory;
 use strongroom_model::config::windows as windows_config;
 use tempfile::NamedTempFile;
 
-pub const ADMINISTRATOR: &str = "an administrator";
-pub const END_OF_INPUT: &str = "Ctrl-Z";
-pub const TEMP_DIR_VARIABLE: &str = "TMP";
+pub(crate) const ADMINISTRATOR: &str = "an administrator";
+pub(crate) const END_OF_INPUT: &str = "Ctrl-Z";
+pub(crate) const TEMP_DIR_VARIABLE: &str = "TMP";
 
 /// Returns options for writing. A new file inherits the ACL of its directory.
-pub fn private_file() -> OpenOptions {
+pub(crate) fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true);
     options
 }
 
 /// Does nothing, because [`replace`] preserves the file's ACL.
-pub fn inherit(_: &File, _: &Metadata) -> io::Result<bool> {
+pub(crate) fn inherit(_: &File, _: &Metadata) -> io::Result<bool> {
     Ok(true)
 }
 
-pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     if !path.is_file() {
         return temporary.persist(path).map(drop).map_err(|error| error.error);
     }
@@ -43,17 +43,17 @@ pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
 }
 
 /// Always false: ACLs are not inspected.
-pub fn others_can_write(_: &Metadata) -> bool {
+pub(crate) fn others_can_write(_: &Metadata) -> bool {
     false
 }
 
-pub fn standard_input() -> io::Result<File> {
+pub(crate) fn standard_input() -> io::Result<File> {
     io::stdin().as_handle().try_clone_to_owned().map(File::from)
 }
 
 /// Returns the length of a disk file, or `None` for a pipe or a device. It seeks instead of reading metadata, because
 /// Windows reports a pipe as a file, and Wine has no metadata for standard input.
-pub fn length(mut file: &File) -> io::Result<Option<u64>> {
+pub(crate) fn length(mut file: &File) -> io::Result<Option<u64>> {
     if !win32::is_disk_file(file) {
         return Ok(None);
     }
@@ -63,7 +63,7 @@ pub fn length(mut file: &File) -> io::Result<Option<u64>> {
 
 /// Returns the existing configuration file if there is an accessible one. Otherwise returns the machine-wide path if this
 /// account can write there, or else the per-account path.
-pub fn default_config_path() -> PathBuf {
+pub(crate) fn default_config_path() -> PathBuf {
     let of_machine = || {
         windows_config::machine_config_path()
             .filter(|file| tempfile::tempfile_in(parent_directory(file)).is_ok())
@@ -75,7 +75,7 @@ pub fn default_config_path() -> PathBuf {
 }
 
 /// Positional reads and writes. Unlike their Linux counterparts, they move the file position.
-pub trait FileExt {
+pub(crate) trait FileExt {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 }

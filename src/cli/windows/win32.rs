@@ -24,7 +24,7 @@ use windows_sys::core::BOOL;
 
 /// Registers a key storage provider, replacing any of the same name. It gets the lowest priority, so it never becomes the
 /// default provider.
-pub fn register(provider: &str, image: &str) -> Result<()> {
+pub(crate) fn register(provider: &str, image: &str) -> Result<()> {
     let (provider, mut image) = (to_wide(provider), to_wide(image));
     let mut functions = [NCRYPT_KEY_STORAGE_ALGORITHM.cast_mut()];
     let mut interface = CRYPT_INTERFACE_REG {
@@ -55,7 +55,7 @@ pub fn register(provider: &str, image: &str) -> Result<()> {
 }
 
 /// Unregisters a key storage provider. Returns false if it was not registered.
-pub fn unregister(provider: &str) -> Result<bool> {
+pub(crate) fn unregister(provider: &str) -> Result<bool> {
     let provider = to_wide(provider);
     let was_registered = |code| match code {
         STATUS_NOT_FOUND | STATUS_OBJECT_NAME_NOT_FOUND => Ok(false),
@@ -75,7 +75,7 @@ pub fn unregister(provider: &str) -> Result<bool> {
 }
 
 /// Checks that applications can open a key storage provider, by opening and closing it.
-pub fn open_provider(provider: &str) -> Result<()> {
+pub(crate) fn open_provider(provider: &str) -> Result<()> {
     let mut handle = 0;
     // SAFETY: the name is null-terminated. The handle is freed once, and only if it was opened.
     unsafe {
@@ -89,7 +89,11 @@ pub fn open_provider(provider: &str) -> Result<()> {
 
 /// Adds a certificate to the personal (`MY`) store, linked to a provider and a key name. A certificate that is already in
 /// the store keeps its other properties.
-pub fn add_certificate(der: &[u8], (provider, key): (&str, &str), is_machine_store: bool) -> Result<()> {
+pub(crate) fn add_certificate(
+    der: &[u8],
+    (provider, key): (&str, &str),
+    is_machine_store: bool,
+) -> Result<()> {
     let (mut provider, mut key, name) = (to_wide(provider), to_wide(key), to_wide("MY"));
     let (location, flags) = match is_machine_store {
         true => (CERT_SYSTEM_STORE_LOCAL_MACHINE, CRYPT_MACHINE_KEYSET),
@@ -138,7 +142,7 @@ pub fn add_certificate(der: &[u8], (provider, key): (&str, &str), is_machine_sto
 }
 
 /// Writes a generic credential, as `cmdkey /generic` does. It does not roam to other machines.
-pub fn write_credential(target: &str, user: &str, password: &str) -> Result<()> {
+pub(crate) fn write_credential(target: &str, user: &str, password: &str) -> Result<()> {
     let (mut target, mut user) = (to_wide(target), to_wide(user));
     let mut blob: Vec<u8> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let credential = CREDENTIALW {
@@ -155,7 +159,7 @@ pub fn write_credential(target: &str, user: &str, password: &str) -> Result<()> 
 }
 
 /// Deletes a generic credential. Returns false if it did not exist.
-pub fn delete_credential(target: &str) -> Result<bool> {
+pub(crate) fn delete_credential(target: &str) -> Result<bool> {
     let target = to_wide(target);
     // SAFETY: the string is null-terminated.
     match check_bool(unsafe { CredDeleteW(target.as_ptr(), CRED_TYPE_GENERIC, 0) }) {
@@ -165,7 +169,7 @@ pub fn delete_credential(target: &str) -> Result<bool> {
 }
 
 /// Returns the user name of a generic credential, or `None` if the credential cannot be read.
-pub fn credential_user(target: &str) -> Option<String> {
+pub(crate) fn credential_user(target: &str) -> Option<String> {
     let mut found = null_mut();
     // SAFETY: the target is null-terminated. In the returned credential, the user name is null or null-terminated, and the
     // blob is null or has the stated length. It is exclusively ours until `CredFree`.
@@ -182,36 +186,36 @@ pub fn credential_user(target: &str) -> Option<String> {
 }
 
 /// Replaces `old` with `new`, preserving the ACL of `old`.
-pub fn replace_file(old: &Path, new: &Path) -> Result<()> {
+pub(crate) fn replace_file(old: &Path, new: &Path) -> Result<()> {
     let (old, new) = (to_wide(old), to_wide(new));
     // SAFETY: the paths are null-terminated, and the other pointers are optional.
     check_bool(unsafe { ReplaceFileW(old.as_ptr(), new.as_ptr(), null(), 0, null(), null()) })
 }
 
 /// Checks for a disk file, as opposed to a pipe, a console or a device.
-pub fn is_disk_file(file: &File) -> bool {
+pub(crate) fn is_disk_file(file: &File) -> bool {
     // SAFETY: the handle is open.
     unsafe { GetFileType(file.as_raw_handle()) == FILE_TYPE_DISK }
 }
 
 /// An account or a group.
 #[derive(Clone)]
-pub struct Account {
+pub(crate) struct Account {
     /// The SID in string form, such as `S-1-5-18`.
-    pub sid: String,
+    pub(crate) sid: String,
     /// The localised name, such as `NT AUTHORITY\SYSTEM`, or the SID if it no longer resolves to a name.
-    pub name: String,
+    pub(crate) name: String,
 }
 
 /// The owner and the access control list (ACL) of a file or directory.
-pub struct Permissions {
-    pub owner: Option<Account>,
+pub(crate) struct Permissions {
+    pub(crate) owner: Option<Account>,
     /// The entries that allow access, with their access masks. `None` if there is no ACL, which allows everything to everyone.
-    pub allowed: Option<Vec<(Account, u32)>>,
+    pub(crate) allowed: Option<Vec<(Account, u32)>>,
 }
 
 /// Looks up an account by name or SID.
-pub fn lookup_account(name: &str) -> Result<Account> {
+pub(crate) fn lookup_account(name: &str) -> Result<Account> {
     if let Ok(sid) = parse_sid(name) {
         // SAFETY: `parse_sid` returns a valid SID.
         return unsafe { account_from_sid(sid.0) };
@@ -235,7 +239,7 @@ pub fn lookup_account(name: &str) -> Result<Account> {
 }
 
 /// Reads the permissions of a file or directory.
-pub fn read_permissions(path: &Path) -> Result<Permissions> {
+pub(crate) fn read_permissions(path: &Path) -> Result<Permissions> {
     const ACCESS_ALLOWED_ACE_TYPE: u8 = 0;
     let security = SecurityDescriptor::read(path)?;
     let entry = |index| {
@@ -264,7 +268,7 @@ pub fn read_permissions(path: &Path) -> Result<Permissions> {
 
 /// Grants an account read access to a directory and its files, or removes the account's explicit entries from the
 /// directory's ACL.
-pub fn set_read_access(directory: &Path, account: &Account, is_allowed: bool) -> Result<()> {
+pub(crate) fn set_read_access(directory: &Path, account: &Account, is_allowed: bool) -> Result<()> {
     let (security, sid, directory) =
         (SecurityDescriptor::read(directory)?, parse_sid(&account.sid)?, to_wide(directory));
     let entry = EXPLICIT_ACCESS_W {
@@ -290,7 +294,7 @@ pub fn set_read_access(directory: &Path, account: &Account, is_allowed: bool) ->
 }
 
 /// Creates a directory with a security descriptor that is given in SDDL.
-pub fn create_directory(directory: &Path, sddl: &str) -> Result<()> {
+pub(crate) fn create_directory(directory: &Path, sddl: &str) -> Result<()> {
     let (sddl, mut descriptor) = (to_wide(sddl), LocalMemory(null_mut()));
     // SAFETY: the string is null-terminated. Windows allocates the descriptor.
     check_bool(unsafe {

@@ -111,7 +111,7 @@ impl Connection {
     }
 
     /// The maximum request length, in bytes.
-    pub fn max_request_length(&self) -> usize {
+    pub(crate) fn max_request_length(&self) -> usize {
         self.max_request_length
     }
 

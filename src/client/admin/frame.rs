@@ -2,7 +2,7 @@
 //! such frames.
 
 /// The maximum message length, in bytes.
-pub const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
+pub(crate) const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
 
 /// The size of the length prefix, in bytes.
 const PREFIX_LENGTH: usize = 4;

@@ -41,11 +41,11 @@ const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns the index of the host on which this server-side application exists. Application numbers encode the index as
 /// their remainder modulo `MAX_HOSTS`.
-pub fn host_index_of(application: u64) -> usize {
+pub(crate) fn host_index_of(application: u64) -> usize {
     application as usize % MAX_HOSTS
 }
 
-pub struct ConnectionPool {
+pub(crate) struct ConnectionPool {
     dialer: Arc<Dialer>,
     breaker: CircuitBreaker,
     /// The index of this pool's host among the slot's hosts.
@@ -86,7 +86,7 @@ struct PoolState {
 
 /// The reason why a remote call got no response.
 #[derive(Debug)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The application had already ended at the service. The call was not executed.
     ApplicationEnded,
     /// The service is unreachable. Nothing was sent.
@@ -105,21 +105,21 @@ impl From<Error> for CallError {
 
 /// Per-call options that affect the choice of a connection and its timeouts.
 #[derive(Clone, Copy, Default)]
-pub struct CallOptions {
+pub(crate) struct CallOptions {
     /// The call must not be executed twice, so check before sending that the service has not closed the connection.
-    pub at_most_once: bool,
+    pub(crate) at_most_once: bool,
     /// Whether the call creates a resumable login. A server on a Unix socket keeps that login only while the connection
     /// that created it stays open.
-    pub keeps_login: bool,
+    pub(crate) keeps_login: bool,
     /// Another host is available for failover.
-    pub can_fail_over: bool,
+    pub(crate) can_fail_over: bool,
 }
 
 /// The result of a successful round trip.
-pub struct CallOutcome {
+pub(crate) struct CallOutcome {
     pub application: u64,
     /// The write token for what the calls changed, or empty if the host sent none.
-    pub write_token: Vec<u8>,
+    pub(crate) write_token: Vec<u8>,
 }
 
 impl PoolState {
@@ -203,7 +203,7 @@ impl Drop for ConnectingGuard<'_> {
 
 impl ConnectionPool {
     /// Creates the pool for the slot's service with index `host`.
-    pub fn new(
+    pub(crate) fn new(
         dialer: &Arc<Dialer>,
         breaker: &CircuitBreaker,
         host: usize,
@@ -220,12 +220,12 @@ impl ConnectionPool {
         }
     }
 
-    pub fn address(&self) -> &Address {
+    pub(crate) fn address(&self) -> &Address {
         &self.address
     }
 
     /// Whether the service is reached without a network.
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.address
             .host()
             .is_none_or(|host| resolver::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
@@ -238,7 +238,7 @@ impl ConnectionPool {
     }
 
     /// Checks whether the service is reachable.
-    pub fn is_reachable(&self, options: CallOptions) -> bool {
+    pub(crate) fn is_reachable(&self, options: CallOptions) -> bool {
         let (is_known, has_logged_failure) = {
             let mut state = locked(&self.state);
             state.idle.retain(|connection| connection.is_open() && connection.is_peer_connected());
@@ -306,19 +306,19 @@ impl ConnectionPool {
     }
 
     /// The network address of the current application's host, if it is remote.
-    pub fn peer(&self) -> Option<SocketAddr> {
+    pub(crate) fn peer(&self) -> Option<SocketAddr> {
         locked(&self.state).peer
     }
 
     /// The number of the current application, if there is one.
-    pub fn current_application(&self) -> Option<u64> {
+    pub(crate) fn current_application(&self) -> Option<u64> {
         let state = locked(&self.state);
         state.application.map(|_| state.number)
     }
 
     /// Sends `count` requests in the given application, or in the current one if that is `None`. `on_response` receives
     /// each response, or `HostMemory` if there was no memory for it.
-    pub fn call(
+    pub(crate) fn call(
         &self,
         application: Option<u64>,
         options: CallOptions,
@@ -357,7 +357,7 @@ impl ConnectionPool {
 
     /// Sends a read-only request in this application, if a connection is idle. If the service does not respond within
     /// `timeout`, `on_response` is not called, and the application stays valid.
-    pub fn send_query(
+    pub(crate) fn send_query(
         &self,
         number: u64,
         message: &[u8],
@@ -379,7 +379,7 @@ impl ConnectionPool {
     }
 
     /// Marks a server-side application and all its sessions as lost.
-    pub fn mark_lost(&self, number: u64) {
+    pub(crate) fn mark_lost(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
             state.end();
@@ -389,7 +389,7 @@ impl ConnectionPool {
 
     /// Ends the application. Sends `final_request` on the connection that keeps the resumable login, without waiting
     /// for a response.
-    pub fn end_application(&self, final_request: &[u8]) {
+    pub(crate) fn end_application(&self, final_request: &[u8]) {
         let connections = locked(&self.state).end();
         self.changed.notify_all();
         for connection in connections
@@ -402,7 +402,7 @@ impl ConnectionPool {
     }
 
     /// Closes the connections that kept a resumable login alive, after that login has ended.
-    pub fn forget_login(&self) {
+    pub(crate) fn forget_login(&self) {
         let mut state = locked(&self.state);
         state.login_generation += 1;
         let idle = std::mem::take(&mut state.idle);

@@ -10,7 +10,7 @@ pub type OperationSet = CK_FLAGS;
 pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
 
 /// The operations that process many messages. An error ends only the current message.
-pub const MESSAGE_OPERATIONS: OperationSet =
+pub(crate) const MESSAGE_OPERATIONS: OperationSet =
     CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
 
 /// What a function does to an operation.
@@ -178,7 +178,7 @@ functions! {
 
 impl Function {
     /// Splits a dual-function call into its cipher update and the update of the operation that processes the plaintext.
-    pub const fn dual_function_parts(self) -> Option<[Function; 2]> {
+    pub(crate) const fn dual_function_parts(self) -> Option<[Function; 2]> {
         use Function::*;
         match self {
             C_DigestEncryptUpdate => Some([C_EncryptUpdate, C_DigestUpdate]),
@@ -191,13 +191,13 @@ impl Function {
 
     /// Returns whether a call may change what a key is allowed to do. Creating an object counts, because importing a
     /// certificate can complete a key rotation.
-    pub const fn may_invalidate_keys(self) -> bool {
+    pub(crate) const fn may_invalidate_keys(self) -> bool {
         matches!(self.class(), Class::Create | Class::Change | Class::Login)
     }
 
     /// Returns whether the client must fail this call if the program's login was lost. Running it without the login
     /// would give a misleading result, such as that a private key does not exist.
-    pub const fn needs_login(self) -> bool {
+    pub(crate) const fn needs_login(self) -> bool {
         match self.class() {
             Class::Read | Class::Create | Class::Change => true,
             Class::Operation(operations, OperationStep::Init) => operations != CKF_DIGEST,
@@ -211,7 +211,7 @@ impl Function {
     }
 
     /// Whether a call with these arguments is a context-specific login, for a key with CKA_ALWAYS_AUTHENTICATE.
-    pub fn is_context_login(self, words: &[u64]) -> bool {
+    pub(crate) fn is_context_login(self, words: &[u64]) -> bool {
         matches!(self, Function::C_Login | Function::C_LoginUser)
             && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC)
     }

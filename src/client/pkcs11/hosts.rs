@@ -24,7 +24,7 @@ const BACKOFF_FACTOR: u32 = 60;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-pub struct LoadBalancer {
+pub(crate) struct LoadBalancer {
     dialer: Arc<Dialer>,
     breaker: CircuitBreaker,
     hosts: Vec<Host>,
@@ -48,18 +48,18 @@ struct HostBackoff {
     time: Duration,
 }
 
-pub type MachineId = (usize, Option<std::net::SocketAddr>);
+pub(crate) type MachineId = (usize, Option<std::net::SocketAddr>);
 
 /// The destination of a request.
 #[derive(Clone, Copy)]
-pub enum Destination {
+pub(crate) enum Destination {
     /// The host with this index. The request uses the client's current server-side application there, or creates one.
     Host(usize),
     Application(u64),
 }
 
 /// Counts a call as in flight at a host until it is dropped.
-pub struct InFlightGuard<'a>(&'a AtomicUsize);
+pub(crate) struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
@@ -72,7 +72,7 @@ fn generate_random_u64() -> u64 {
 }
 
 impl LoadBalancer {
-    pub fn new(slot: RemoteSlot, check_allocation: AllocationCheck) -> LoadBalancer {
+    pub(crate) fn new(slot: RemoteSlot, check_allocation: AllocationCheck) -> LoadBalancer {
         resolver::prefetch(slot.service.iter().filter_map(Address::host));
         let breaker = CircuitBreaker::for_slot(&slot);
         LoadBalancer::with_dialer(
@@ -84,7 +84,7 @@ impl LoadBalancer {
     }
 
     /// Returns a load balancer for a forked child, with the same hosts but no connections.
-    pub fn for_child(&self) -> LoadBalancer {
+    pub(crate) fn for_child(&self) -> LoadBalancer {
         LoadBalancer::with_dialer(
             Arc::clone(&self.dialer),
             self.breaker.clone(),
@@ -110,22 +110,22 @@ impl LoadBalancer {
         LoadBalancer { dialer, breaker, hosts: all, check_allocation, random_offset, preferred_index }
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.hosts.len()
     }
 
     /// The indices of all hosts, in this process's order of preference.
-    pub fn in_preference_order(&self) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn in_preference_order(&self) -> impl Iterator<Item = usize> + use<> {
         (self.preferred_index..self.count()).chain(0..self.preferred_index)
     }
 
-    pub fn services(&self) -> impl Iterator<Item = &ConnectionPool> {
+    pub(crate) fn services(&self) -> impl Iterator<Item = &ConnectionPool> {
         self.hosts.iter().map(|host| &host.service)
     }
 
     /// Returns whether a service of this slot has ever responded to this process or one of its ancestors. C_Finalize
     /// does not reset this.
-    pub fn has_ever_responded(&self) -> bool {
+    pub(crate) fn has_ever_responded(&self) -> bool {
         self.breaker.has_responded()
     }
 
@@ -134,7 +134,7 @@ impl LoadBalancer {
     ///
     /// NSS and Java check a non-removable token only once, so they keep their keys through a longer outage. A program
     /// that initializes during a long outage must see the token as absent, or NSS disables the slot permanently.
-    pub fn is_present(&self) -> bool {
+    pub(crate) fn is_present(&self) -> bool {
         // Avoid probing remote hosts if possible: programs check for the token often, and an unreachable host would
         // delay every check.
         self.dialer.slot.uses_tls() && self.should_wait_for_service()
@@ -143,12 +143,12 @@ impl LoadBalancer {
     }
 
     /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.
-    pub fn should_wait_for_service(&self) -> bool {
+    pub(crate) fn should_wait_for_service(&self) -> bool {
         self.has_ever_responded() && !self.breaker.is_open()
     }
 
     /// Checks whether any of the services is reachable.
-    pub fn is_any_reachable(&self) -> bool {
+    pub(crate) fn is_any_reachable(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred_host();
             let is_reachable = self.is_admitted(host)
@@ -214,7 +214,7 @@ impl LoadBalancer {
     }
 
     /// Returns a host that passes a health check now. A failed check does not start an outage.
-    pub fn find_healthy_host(&self) -> Option<usize> {
+    pub(crate) fn find_healthy_host(&self) -> Option<usize> {
         let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
             [Address::Unix(path)] => {
                 let accepts = crate::transport::socket::open(path, PROBE_TIMEOUT).is_ok();
@@ -226,35 +226,35 @@ impl LoadBalancer {
     }
 
     /// Whether this application still exists, as far as the client knows.
-    pub fn has_application(&self, application: u64) -> bool {
+    pub(crate) fn has_application(&self, application: u64) -> bool {
         self.hosts[host_index_of(application)].service.current_application() == Some(application)
     }
 
     /// Identifies the machine that runs the current server-side application of this host. The host index is not enough,
     /// because a host name with several addresses stands for several machines.
-    pub fn machine(&self, host: usize) -> MachineId {
+    pub(crate) fn machine(&self, host: usize) -> MachineId {
         (host, self.hosts[host].service.peer())
     }
 
     /// Whether a host has failed and has not responded since.
-    pub fn is_in_backoff(&self, host: usize) -> bool {
+    pub(crate) fn is_in_backoff(&self, host: usize) -> bool {
         locked(&self.hosts[host].backoff).is_some()
     }
 
     /// Whether another host is available for failover.
-    pub fn can_fail_over(&self, host: usize) -> bool {
+    pub(crate) fn can_fail_over(&self, host: usize) -> bool {
         (0..self.count()).any(|other| other != host && !self.is_in_backoff(other))
     }
 
     /// Returns the usable host with the fewest in-flight calls from this process.
-    pub fn least_busy_host(&self) -> usize {
+    pub(crate) fn least_busy_host(&self) -> usize {
         let mut order: Vec<usize> = self.in_preference_order().collect();
         order.sort_by_cached_key(|host| self.hosts[*host].in_flight.load(Ordering::Relaxed));
         self.first_usable_host(order.into_iter())
     }
 
     /// The host that this process prefers.
-    pub fn preferred_host(&self) -> usize {
+    pub(crate) fn preferred_host(&self) -> usize {
         self.first_usable_host(self.in_preference_order())
     }
 
@@ -308,12 +308,12 @@ impl LoadBalancer {
     }
 
     /// Abandons an application, and puts its host into backoff.
-    pub fn abandon_application(&self, application: u64, wasted: Duration) {
+    pub(crate) fn abandon_application(&self, application: u64, wasted: Duration) {
         self.start_backoff(host_index_of(application), wasted);
         self.hosts[host_index_of(application)].service.mark_lost(application);
     }
 
-    pub fn track_call(&self, host: usize) -> InFlightGuard<'_> {
+    pub(crate) fn track_call(&self, host: usize) -> InFlightGuard<'_> {
         self.hosts[host].in_flight.fetch_add(1, Ordering::Relaxed);
         InFlightGuard(&self.hosts[host].in_flight)
     }
@@ -323,7 +323,7 @@ impl LoadBalancer {
     }
 
     /// Sends requests with [`ConnectionPool::call`], and records whether the host responded.
-    pub fn call(
+    pub(crate) fn call(
         &self,
         to: Destination,
         options: CallOptions,

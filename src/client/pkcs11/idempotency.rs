@@ -12,7 +12,7 @@ const COUNTER_STEP: u64 = 256;
 
 /// Generates the idempotency keys of one slot in one process.
 #[derive(Default)]
-pub struct IdempotencyKeyGenerator {
+pub(crate) struct IdempotencyKeyGenerator {
     /// `None` if the OS provides no randomness; requests then carry no idempotency key.
     seed: OnceLock<Option<IdempotencySeed>>,
     /// The parent process's counter at the time of the fork. `None` if the parent had not generated a key yet.
@@ -28,7 +28,7 @@ struct IdempotencySeed {
 
 impl IdempotencyKeyGenerator {
     /// Returns the generator for a forked child, whose counter continues after the parent's.
-    pub fn for_child(&self) -> IdempotencyKeyGenerator {
+    pub(crate) fn for_child(&self) -> IdempotencyKeyGenerator {
         let seed = self.seed.get().copied().flatten();
         let counter = seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * COUNTER_STEP);
         IdempotencyKeyGenerator {
@@ -37,7 +37,7 @@ impl IdempotencyKeyGenerator {
         }
     }
 
-    pub fn next_key(&self) -> Option<IdempotencyKey> {
+    pub(crate) fn next_key(&self) -> Option<IdempotencyKey> {
         /// The number of consecutive idempotency keys that share a prefix. Records with the same prefix are adjacent in
         /// the token's file, which speeds up commits.
         const KEYS_PER_PREFIX: u64 = 32;

@@ -10,14 +10,14 @@ use crate::pkcs11::function::OperationSet;
 const MAX_JOURNAL_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Default)]
-pub struct Journal {
+pub(crate) struct Journal {
     entries: Vec<JournalEntry>,
     /// The operations whose journal is incomplete, and which therefore cannot be replayed.
     truncated: OperationSet,
 }
 
 #[derive(Clone)]
-pub struct JournalEntry {
+pub(crate) struct JournalEntry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
     /// The [`fingerprint`] (a checksum) of the response that the program received. `None` means CKR_OK without output.
@@ -30,7 +30,7 @@ pub struct JournalEntry {
 
 /// Returns a checksum of a response, to compare it with the response to a replayed request. A mismatch means that the
 /// replay did not rebuild the same operation, for example because the token chose a different IV.
-pub fn fingerprint(body: &[u8]) -> u64 {
+pub(crate) fn fingerprint(body: &[u8]) -> u64 {
     let (words, rest) = body.as_chunks::<8>();
     let words = words.iter().map(|word| u64::from_le_bytes(*word));
     let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
@@ -38,16 +38,16 @@ pub fn fingerprint(body: &[u8]) -> u64 {
 }
 
 impl Journal {
-    pub fn truncated(&self) -> OperationSet {
+    pub(crate) fn truncated(&self) -> OperationSet {
         self.truncated
     }
 
-    pub fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         self.entries.iter().any(|entry| !entry.is_sent && entry.response.is_none())
     }
 
     /// Whether another request of this length fits into the operation's journal.
-    pub fn has_capacity(&self, operation: OperationSet, length: usize) -> bool {
+    pub(crate) fn has_capacity(&self, operation: OperationSet, length: usize) -> bool {
         operation & self.truncated == 0 && self.journaled_bytes(operation) + length <= MAX_JOURNAL_BYTES
     }
 
@@ -57,7 +57,7 @@ impl Journal {
 
     /// Records a request that the host has executed. `response` is the response body, or `None` for CKR_OK without
     /// output.
-    pub fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
+    pub(crate) fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
         if self.has_capacity(operation, message.len()) {
             self.push(operation, message, response.map(fingerprint), true);
         } else {
@@ -66,7 +66,7 @@ impl Journal {
     }
 
     /// Records a request that has not been sent yet. The caller must have checked [`Journal::has_capacity`].
-    pub fn defer(&mut self, operation: OperationSet, message: &[u8]) {
+    pub(crate) fn defer(&mut self, operation: OperationSet, message: &[u8]) {
         self.push(operation, message, None, false);
     }
 
@@ -77,14 +77,14 @@ impl Journal {
 
     /// Marks these operations as not replayable. Their Init requests are kept, so that [`Journal::rewind`] can make a
     /// message-based operation replayable again.
-    pub fn truncate(&mut self, operations: OperationSet) {
+    pub(crate) fn truncate(&mut self, operations: OperationSet) {
         self.keep_only_init_request(operations);
         self.truncated |= operations;
     }
 
     /// Discards everything but the Init request, which is all that a message-based operation needs between two
     /// messages.
-    pub fn rewind(&mut self, operation: OperationSet) {
+    pub(crate) fn rewind(&mut self, operation: OperationSet) {
         self.truncated &= !self.keep_only_init_request(operation);
     }
 
@@ -101,13 +101,16 @@ impl Journal {
     }
 
     /// Forgets operations that have ended.
-    pub fn remove(&mut self, operations: OperationSet) {
+    pub(crate) fn remove(&mut self, operations: OperationSet) {
         self.entries.retain(|entry| entry.operation & operations == 0);
         self.truncated &= !operations;
     }
 
     /// The entries of these operations, oldest first.
-    pub fn entries_for(&mut self, operations: OperationSet) -> impl Iterator<Item = &mut JournalEntry> {
+    pub(crate) fn entries_for(
+        &mut self,
+        operations: OperationSet,
+    ) -> impl Iterator<Item = &mut JournalEntry> {
         self.entries.iter_mut().filter(move |entry| entry.operation & operations != 0)
     }
 }

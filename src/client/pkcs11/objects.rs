@@ -65,7 +65,10 @@ pub(crate) struct ReportedObject {
 }
 
 impl ReportedObject {
-    pub fn from_sealed(object: &SealedObject<'_>, check_allocation: AllocationCheck) -> ReportedObject {
+    pub(crate) fn from_sealed(
+        object: &SealedObject<'_>,
+        check_allocation: AllocationCheck,
+    ) -> ReportedObject {
         let mut message = Writer::default();
         // Reserve twice the size, because the message is copied once more.
         let can_restore =
@@ -80,7 +83,7 @@ impl ReportedObject {
     }
 
     /// Extracts the created or changed objects from a successful response to this request.
-    pub fn from_response(
+    pub(crate) fn from_response(
         call: &Call<'_>,
         message: &[u8],
         response: &Response<'_>,
@@ -121,13 +124,13 @@ impl SessionObject {
 
 impl SessionObjects {
     /// Returns a copy for a forked child, with every object marked as not yet restored on any host.
-    pub fn for_child(&self) -> SessionObjects {
+    pub(crate) fn for_child(&self) -> SessionObjects {
         let mut copy = SessionObjects { complete: Default::default(), ..self.clone() };
         copy.all.values_mut().for_each(|object| object.replicas.clear());
         copy
     }
 
-    pub fn are_all_restored_in(&self, application: u64) -> bool {
+    pub(crate) fn are_all_restored_in(&self, application: u64) -> bool {
         self.all.is_empty() || self.complete[host_index_of(application)] == Some(application)
     }
 
@@ -157,24 +160,24 @@ impl SessionObjects {
         Some(object)
     }
 
-    pub fn has_objects_of_session(&self, session: u64) -> bool {
+    pub(crate) fn has_objects_of_session(&self, session: u64) -> bool {
         self.by_session.range((session, 0)..=(session, u64::MAX)).next().is_some()
     }
 
     /// Removes all objects of a session. Returns whether there were any.
-    pub fn remove_session_objects(&mut self, session: u64) -> bool {
+    pub(crate) fn remove_session_objects(&mut self, session: u64) -> bool {
         let removed = self.by_session.extract_if((session, 0)..=(session, u64::MAX), |_| true);
         removed.filter_map(|(_, handle)| self.all.remove(&handle)).count() > 0
     }
 
-    pub fn remove_private(&mut self) {
+    pub(crate) fn remove_private(&mut self) {
         self.all.retain(|_, object| !object.is_private);
         self.by_session.retain(|(_, handle)| self.all.contains_key(handle));
     }
 
     /// Records that an application's login has changed, so it may now restore objects that it refused before.
     /// `has_dropped_private` means that an earlier login ended there, which destroyed the private objects.
-    pub fn record_login_change(&mut self, application: u64, has_dropped_private: bool) {
+    pub(crate) fn record_login_change(&mut self, application: u64, has_dropped_private: bool) {
         for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
             object.replicas.retain(|(other, _)| *other != application);
         }
@@ -185,7 +188,7 @@ impl SessionObjects {
     /// Makes the next call retry the objects that this application refused to restore. Called when a call could not
     /// find an object. A retry can succeed if the object is a copy of a key that has since been replicated to that
     /// host.
-    pub fn retry_refused_objects(&mut self, application: u64) {
+    pub(crate) fn retry_refused_objects(&mut self, application: u64) {
         if self.has_refused {
             self.complete[host_index_of(application)] = None;
         }

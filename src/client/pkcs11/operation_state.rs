@@ -28,7 +28,7 @@ pub(crate) struct SavedState {
 }
 
 impl SavedState {
-    pub fn for_child(&self) -> SavedState {
+    pub(crate) fn for_child(&self) -> SavedState {
         SavedState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
     }
 }

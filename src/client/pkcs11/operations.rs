@@ -33,13 +33,13 @@ pub struct InitArguments {
 }
 
 #[derive(Clone, Default)]
-pub struct Operations {
+pub(crate) struct Operations {
     status: OperationStatus,
     /// The active operations that exist on the session's host. The others are pending replay.
     at_host: OperationSet,
     journal: Journal,
     /// Whether a request of an active operation refers to a session object.
-    pub uses_session_objects: bool,
+    pub(crate) uses_session_objects: bool,
     /// The value of the slot's generation counter when `confirmed` and `accepted` were recorded. Both are valid only
     /// while the counter is unchanged.
     generation: u64,
@@ -50,7 +50,7 @@ pub struct Operations {
 }
 
 /// The service's response to a call, with the request that caused it.
-pub struct CallResponse<'a> {
+pub(crate) struct CallResponse<'a> {
     pub code: CK_RV,
     /// The request as it was sent.
     pub message: &'a [u8],
@@ -90,21 +90,21 @@ impl Call<'_> {
 
 impl Operations {
     /// Returns the operations that exist on the session's host.
-    pub fn at_host(&self) -> OperationSet {
+    pub(crate) fn at_host(&self) -> OperationSet {
         self.at_host
     }
 
-    pub fn private(&self) -> OperationSet {
+    pub(crate) fn private(&self) -> OperationSet {
         self.status.private
     }
 
-    pub fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         self.journal.has_deferred()
     }
 
     /// Marks operations as pending, so that their next call replays them. Returns those of them that existed on the
     /// host.
-    pub fn mark_pending_replay(&mut self, operations: OperationSet) -> OperationSet {
+    pub(crate) fn mark_pending_replay(&mut self, operations: OperationSet) -> OperationSet {
         self.journal.entries_for(operations).for_each(|entry| entry.is_sent = false);
         let left = self.at_host & operations;
         self.at_host &= !operations;
@@ -112,7 +112,7 @@ impl Operations {
     }
 
     /// Ends operations in the client. Returns those of them that still exist on the host.
-    pub fn end(&mut self, operations: OperationSet) -> OperationSet {
+    pub(crate) fn end(&mut self, operations: OperationSet) -> OperationSet {
         let left = self.at_host & operations;
         if operations & self.status.active != 0 {
             self.status = self.status.restricted_to(!operations);
@@ -125,14 +125,14 @@ impl Operations {
     }
 
     /// Returns a copy in which all operations are pending replay.
-    pub fn snapshot(&self) -> Operations {
+    pub(crate) fn snapshot(&self) -> Operations {
         let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
         copy.mark_pending_replay(!0);
         copy
     }
 
     /// Adopts the operations of a snapshot, which the host has just restored from their saved state.
-    pub fn restore(&mut self, snapshot: &Operations) {
+    pub(crate) fn restore(&mut self, snapshot: &Operations) {
         self.journal = snapshot.journal.clone();
         self.journal.entries_for(!0).for_each(|entry| entry.is_sent = true);
         self.uses_session_objects = snapshot.uses_session_objects;
@@ -140,7 +140,7 @@ impl Operations {
     }
 
     /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
-    pub fn deferrable_operations(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
+    pub(crate) fn deferrable_operations(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
         /// An upper bound on the size in bytes of a deferred request, excluding its data.
         const REQUEST_OVERHEAD: usize = 256;
         let Class::Operation(operations, step) = call.function.class() else { return None };
@@ -161,7 +161,7 @@ impl Operations {
     }
 
     /// Journals a call that is [`Operations::deferrable_operations`].
-    pub fn defer(&mut self, operations: OperationSet, message: &[u8]) {
+    pub(crate) fn defer(&mut self, operations: OperationSet, message: &[u8]) {
         if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
             (self.status, self.confirmed) = (*status, status.active);
         }
@@ -169,7 +169,7 @@ impl Operations {
     }
 
     /// Writes the journal entries that the host needs before it can execute this call.
-    pub fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
+    pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
         let status = self.status;
         // A context-specific login applies to the operation that requested it last, so operations that await a PIN must
         // keep their order.
@@ -192,7 +192,7 @@ impl Operations {
     }
 
     /// Applies the outcome of a call and of its replay. Returns the operations that must be cancelled at the host.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         call: &mut Call<'_>,
         replay: &Replay,

@@ -14,7 +14,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
 
 /// How long calls wait for a service that restarts.
-pub const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
 /// The initial and the maximum backoff factor. The pause after a failed probe is the probe's duration times the factor,
 /// which doubles after each failure.
@@ -46,7 +46,7 @@ struct BreakerFlags {
 }
 
 /// A set of a slot's hosts: one bit for each index.
-pub type HostSet = u32;
+pub(crate) type HostSet = u32;
 
 /// The state of an ongoing outage, which covers all failures since a service last responded.
 struct Outage {
@@ -93,7 +93,7 @@ impl Outage {
 }
 
 /// The circuit breaker's decision for one call.
-pub enum Admission {
+pub(crate) enum Admission {
     /// The breaker is closed, so the call may connect to any host.
     All,
     /// Connect to these hosts only, which may be none.
@@ -104,7 +104,7 @@ pub enum Admission {
 
 /// A handle to the process-wide record of one slot.
 #[derive(Clone)]
-pub struct CircuitBreaker {
+pub(crate) struct CircuitBreaker {
     index: usize,
     flags: Arc<BreakerFlags>,
 }
@@ -115,7 +115,7 @@ pub(crate) fn lock() -> MutexGuard<'static, Vec<BreakerRecord>> {
 
 impl CircuitBreaker {
     /// Returns the breaker of a slot. Slots share one if they differ only in their local slot ID.
-    pub fn for_slot(slot: &RemoteSlot) -> CircuitBreaker {
+    pub(crate) fn for_slot(slot: &RemoteSlot) -> CircuitBreaker {
         let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
         let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
             records.push(BreakerRecord { slot, flags: Arc::default(), outage: None, first_failure: None });
@@ -125,12 +125,12 @@ impl CircuitBreaker {
     }
 
     /// Whether a service has ever responded to this process or one of its ancestors.
-    pub fn has_responded(&self) -> bool {
+    pub(crate) fn has_responded(&self) -> bool {
         self.flags.has_responded.load(Ordering::Relaxed)
     }
 
     /// Whether a host has failed, and none has responded since.
-    pub fn is_failing(&self) -> bool {
+    pub(crate) fn is_failing(&self) -> bool {
         self.flags.is_failing.load(Ordering::Relaxed)
     }
 
@@ -138,17 +138,17 @@ impl CircuitBreaker {
         if self.is_failing() { lock()[self.index].outage.as_mut().map(f) } else { None }
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.with_outage(|outage| outage.is_open).unwrap_or(false)
     }
 
     /// Whether the breaker is open because of immediate refusals on this machine.
-    pub fn is_refused_locally(&self) -> bool {
+    pub(crate) fn is_refused_locally(&self) -> bool {
         self.with_outage(|outage| outage.is_open && outage.is_local_refusal).unwrap_or(false)
     }
 
     /// How much longer calls wait in the current outage. `None` if there is no outage, or the breaker is open.
-    pub fn time_left(&self) -> Option<Duration> {
+    pub(crate) fn time_left(&self) -> Option<Duration> {
         let now = Instant::now();
         self.with_outage(|outage| {
             let is_waiting = !outage.is_open && !outage.is_stale(now);
@@ -157,7 +157,7 @@ impl CircuitBreaker {
     }
 
     /// Records a response from a service, which closes the breaker.
-    pub fn record_success(&self) {
+    pub(crate) fn record_success(&self) {
         if self.is_failing() || !self.has_responded() {
             self.flags.has_responded.store(true, Ordering::Relaxed);
             self.close();
@@ -166,7 +166,7 @@ impl CircuitBreaker {
 
     /// Records that a Unix socket accepted a connection. That ends an outage of refused connections, but not one in
     /// which the service hung.
-    pub fn record_accepted_connection(&self) {
+    pub(crate) fn record_accepted_connection(&self) {
         if self.with_outage(|outage| outage.is_local_refusal) == Some(true) {
             self.close();
         }
@@ -179,13 +179,13 @@ impl CircuitBreaker {
     }
 
     /// Whether the services have been failing, without any response, for at least `MAX_OUTAGE_WAIT`.
-    pub fn has_exceeded_outage_wait(&self) -> bool {
+    pub(crate) fn has_exceeded_outage_wait(&self) -> bool {
         lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_OUTAGE_WAIT)
     }
 
     /// Records that a host has failed. `since` is when the client began to wait for the host, and `is_local` says
     /// whether the host is on this machine.
-    pub fn record_failure(&self, host: usize, since: Instant, is_local: bool) {
+    pub(crate) fn record_failure(&self, host: usize, since: Instant, is_local: bool) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
         record.first_failure.get_or_insert(since);
         record.outage.take_if(|outage| outage.is_stale(since));
@@ -207,7 +207,7 @@ impl CircuitBreaker {
         }
     }
 
-    pub fn admit(&self) -> Admission {
+    pub(crate) fn admit(&self) -> Admission {
         let admit = |outage: &mut Outage| {
             let now = Instant::now();
             if !outage.is_open {
@@ -236,7 +236,7 @@ impl CircuitBreaker {
 
     /// Records which hosts passed a probe. `cost` is the duration of the probe, and `is_local` says whether all hosts
     /// are on this machine.
-    pub fn record_probe(&self, reachable: HostSet, cost: Duration, is_local: bool) {
+    pub(crate) fn record_probe(&self, reachable: HostSet, cost: Duration, is_local: bool) {
         self.with_outage(|outage| {
             outage.reachable = reachable;
             if reachable == 0 {

@@ -15,7 +15,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::config::MAX_HOSTS;
 
 #[derive(Clone, Default)]
-pub struct WriteTracker {
+pub(crate) struct WriteTracker {
     /// The number of changes that the program has made.
     count: u64,
     /// For each host: the sequence number and the write token of the last change made there.
@@ -28,12 +28,12 @@ pub struct WriteTracker {
 }
 
 impl WriteTracker {
-    pub fn for_child(&self) -> WriteTracker {
+    pub(crate) fn for_child(&self) -> WriteTracker {
         WriteTracker { replicated: Default::default(), ..self.clone() }
     }
 
     /// Records a change that was made through this application.
-    pub fn add(&mut self, application: u64, write_token: Vec<u8>) {
+    pub(crate) fn add(&mut self, application: u64, write_token: Vec<u8>) {
         let had_all = self.is_caught_up(application);
         self.count += 1;
         self.last[host_index_of(application)] = (self.count, write_token);
@@ -47,7 +47,7 @@ impl WriteTracker {
         if known == application { count.max(self.abandoned) } else { self.abandoned }
     }
 
-    pub fn is_caught_up(&self, application: u64) -> bool {
+    pub(crate) fn is_caught_up(&self, application: u64) -> bool {
         self.replicated_count(application) == self.count
     }
 

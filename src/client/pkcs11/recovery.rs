@@ -26,7 +26,7 @@ pub(crate) struct RemoteApplication {
     pub id: u64,
     /// A server-side session that stays open while the program has any session. PKCS#11 logs an application out when
     /// its last session closes, so this session keeps the login alive on that host.
-    pub anchor_session: u64,
+    pub(crate) anchor_session: u64,
     /// The sequence number of the application's login (see [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
 }

@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 
 /// Returns the requests that cancel exactly the operations in `flags`, which may include the search (CKF_FIND_OBJECTS).
 /// The caller fills in the session handle.
-pub fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
+pub(crate) fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
     // C_SessionCancel with CKF_VERIFY would cancel both the C_VerifyInit and the C_VerifySignatureInit operation. To
     // cancel only one, call its Init function with a null mechanism.
     let others = flags & !(CKF_VERIFY | VERIFY_SIGNATURE);
@@ -26,11 +26,11 @@ pub fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Request<'s
 
 /// The journal entries that are sent before one call, and the result of replaying them.
 #[derive(Default)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// The active operations that the host must have for the call.
     pub operations: OperationSet,
     /// The subset of `operations` without which the call has no meaningful result.
-    pub essential: OperationSet,
+    pub(crate) essential: OperationSet,
     /// For each entry: its operation, and the expected response fingerprint
     /// ([`crate::pkcs11::journal::JournalEntry::response`]).
     pub expected: Vec<(OperationSet, Option<u64>)>,
@@ -42,7 +42,7 @@ pub struct Replay {
 
 impl Replay {
     /// Checks the response to the entry with this index. Returns `DataInvalid` if it has unexpected output.
-    pub fn check_response(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
+    pub(crate) fn check_response(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
         let (operation, expected) = self.expected[index];
         if expected.is_none() && response.output().next().is_some() {
             return Err(Error::DataInvalid);
@@ -59,7 +59,7 @@ impl Replay {
         Ok(())
     }
 
-    pub fn mark_failed(&mut self, operations: OperationSet, code: CK_RV) {
+    pub(crate) fn mark_failed(&mut self, operations: OperationSet, code: CK_RV) {
         self.failed |= operations;
         if operations & self.essential != 0 {
             self.error.get_or_insert(code);
@@ -68,7 +68,7 @@ impl Replay {
 
     /// Returns the error code for a call whose operation could not be rebuilt. The host's response to such a call is
     /// meaningless.
-    pub fn error_for_call(&self, call: &Call<'_>) -> Option<CK_RV> {
+    pub(crate) fn error_for_call(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),

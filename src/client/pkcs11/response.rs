@@ -63,7 +63,7 @@ impl OperationStatus {
     }
 
     /// Returns the status restricted to these operations.
-    pub fn restricted_to(self, operations: OperationSet) -> Self {
+    pub(crate) fn restricted_to(self, operations: OperationSet) -> Self {
         Self::from_sets(self.to_sets().map(|set| set & operations))
     }
 
@@ -94,7 +94,7 @@ impl<'a> Response<'a> {
     }
 
     /// The output that begins at this address.
-    pub fn output_at(&self, address: u64) -> Option<&'a [u8]> {
+    pub(crate) fn output_at(&self, address: u64) -> Option<&'a [u8]> {
         self.output().find_map(|(start, bytes)| (start == address).then_some(bytes))
     }
 
@@ -104,7 +104,7 @@ impl<'a> Response<'a> {
     }
 
     /// Logs the service's reasons for an error, and adds them to the call trace.
-    pub fn log_reasons(&self) {
+    pub(crate) fn log_reasons(&self) {
         /// Limits for what a service can write into the program's log with one response.
         const MAX_REASONS: usize = 8;
         const MAX_REASON_LENGTH: usize = 1024;

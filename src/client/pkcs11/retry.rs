@@ -13,7 +13,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// for a call that keeps failing while other requests succeed and keep the breaker closed.
 const MAX_RETRY_TIME: Duration = MAX_OUTAGE_WAIT.saturating_add(Duration::from_secs(1));
 
-pub struct RetryBackoff<'a> {
+pub(crate) struct RetryBackoff<'a> {
     hosts: &'a LoadBalancer,
     /// The remaining retries without a delay: initially one for each other host.
     immediate_retries: usize,
@@ -22,7 +22,7 @@ pub struct RetryBackoff<'a> {
 }
 
 impl RetryBackoff<'_> {
-    pub fn new(hosts: &LoadBalancer) -> RetryBackoff<'_> {
+    pub(crate) fn new(hosts: &LoadBalancer) -> RetryBackoff<'_> {
         RetryBackoff {
             hosts,
             immediate_retries: hosts.count() - 1,
@@ -33,7 +33,7 @@ impl RetryBackoff<'_> {
 
     /// Waits before the next retry. Returns false if the caller should give up: the service has been down for too long,
     /// or was never reachable.
-    pub fn wait(&mut self) -> bool {
+    pub(crate) fn wait(&mut self) -> bool {
         let first_failure = *self.first_failure.get_or_insert_with(Instant::now);
         if self.immediate_retries > 0 {
             self.immediate_retries -= 1;

@@ -14,7 +14,7 @@ use strongroom_base::lock::locked;
 pub(crate) struct Route {
     pub host: usize,
     /// Whether the program's session objects must be restored on the host before the call.
-    pub needs_objects: bool,
+    pub(crate) needs_objects: bool,
 }
 
 impl Slot {

@@ -29,17 +29,17 @@ pub(crate) struct Session {
     /// The flags of C_OpenSession.
     pub flags: CK_FLAGS,
     /// The server-side sessions, at most one per host.
-    pub remotes: Vec<RemoteSession>,
+    pub(crate) remotes: Vec<RemoteSession>,
     /// The index of the host on which this session's operations run.
     pub host: usize,
     /// The host that responded to the session's last call.
-    pub last_host: usize,
+    pub(crate) last_host: usize,
     pub operations: Operations,
     /// The search results that the program has not fetched yet, in reverse order.
-    pub search_results: Option<Vec<u64>>,
+    pub(crate) search_results: Option<Vec<u64>>,
     /// Whether this session may own session objects that the client does not know about, because an older service does
     /// not report them.
-    pub has_unknown_objects: bool,
+    pub(crate) has_unknown_objects: bool,
     /// The session's call lock. Each running call holds a reference to it, so the reference count shows whether the
     /// session is in use. Operation and search calls also lock it, as they do with an in-process token.
     pub calls: Arc<Mutex<()>>,
@@ -68,17 +68,17 @@ impl Session {
     }
 
     /// Returns a copy of this session for a forked child, without server-side sessions.
-    pub fn for_child(&self) -> Session {
+    pub(crate) fn for_child(&self) -> Session {
         let (operations, found) = (self.operations.snapshot(), self.search_results.clone());
         Session { operations, search_results: found, ..Session::new(self.flags, None) }
     }
 
-    pub fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
+    pub(crate) fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
         self.remotes.iter_mut().find(|remote| host_index_of(remote.application) == host)
     }
 
     /// Forgets the remote sessions whose applications have ended.
-    pub fn retain_live_remote_sessions(&mut self, is_alive: impl Fn(u64) -> bool) {
+    pub(crate) fn retain_live_remote_sessions(&mut self, is_alive: impl Fn(u64) -> bool) {
         self.remotes.retain(|remote| is_alive(remote.application));
         if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
             self.operations.mark_pending_replay(!0);
@@ -86,7 +86,7 @@ impl Session {
     }
 
     /// Moves the session's operations to this host, where they will be replayed.
-    pub fn move_to_host(&mut self, host: usize) {
+    pub(crate) fn move_to_host(&mut self, host: usize) {
         if host != self.host {
             let left = self.operations.mark_pending_replay(!0);
             self.cancel_at_host(left);
@@ -95,20 +95,20 @@ impl Session {
     }
 
     /// Ends operations in the client, and schedules their cancellation at the host.
-    pub fn end_operations(&mut self, operations: OperationSet) {
+    pub(crate) fn end_operations(&mut self, operations: OperationSet) {
         let left = self.operations.end(operations);
         self.cancel_at_host(left);
     }
 
     /// Replaces the session's operations with `pending`. Returns the previous operations, which are marked as pending
     /// replay.
-    pub fn replace_operations(&mut self, pending: Operations) -> Operations {
+    pub(crate) fn replace_operations(&mut self, pending: Operations) -> Operations {
         let left = self.operations.mark_pending_replay(!0);
         self.cancel_at_host(left);
         std::mem::replace(&mut self.operations, pending)
     }
 
-    pub fn cancel_at_host(&mut self, operations: OperationSet) {
+    pub(crate) fn cancel_at_host(&mut self, operations: OperationSet) {
         if operations != 0
             && let Some(remote) = self.remote(self.host)
         {

@@ -14,17 +14,17 @@ use strongroom_model::config::{Address, RemoteSlot};
 
 /// The client's timeouts for one service.
 #[derive(Clone, Copy, Debug)]
-pub struct ConnectionTimeouts {
+pub(crate) struct ConnectionTimeouts {
     pub connect: Duration,
     /// The total time for connecting, the TLS handshake and the protocol handshake.
     pub handshake: Duration,
     /// The timeout of a health check.
-    pub health_check: Duration,
+    pub(crate) health_check: Duration,
 }
 
 impl ConnectionTimeouts {
     /// The timeouts for a host while failover to another one is possible. They allow for one lost packet.
-    pub const WITH_FAILOVER: ConnectionTimeouts = ConnectionTimeouts {
+    pub(crate) const WITH_FAILOVER: ConnectionTimeouts = ConnectionTimeouts {
         connect: Duration::from_millis(1500),
         handshake: Duration::from_secs(20),
         health_check: health::FAILOVER_HEALTH_CHECK_TIMEOUT,
@@ -33,18 +33,18 @@ impl ConnectionTimeouts {
     /// The timeouts for a host when all others have failed. They stay fairly short, because the others may have
     /// recovered.
     #[cfg(unix)]
-    pub const LAST_HOST: ConnectionTimeouts =
+    pub(crate) const LAST_HOST: ConnectionTimeouts =
         ConnectionTimeouts { health_check: Duration::from_secs(5), ..ConnectionTimeouts::WITH_FAILOVER };
 
     /// The timeouts for a slot's only host.
     #[cfg(unix)]
-    pub const SINGLE_HOST: ConnectionTimeouts = ConnectionTimeouts {
+    pub(crate) const SINGLE_HOST: ConnectionTimeouts = ConnectionTimeouts {
         connect: Duration::from_secs(5),
         health_check: health::HEALTH_CHECK_TIMEOUT,
         ..ConnectionTimeouts::LAST_HOST
     };
 
-    pub const fn for_socket(timeout: Duration) -> ConnectionTimeouts {
+    pub(crate) const fn for_socket(timeout: Duration) -> ConnectionTimeouts {
         ConnectionTimeouts {
             connect: timeout,
             handshake: timeout,
@@ -54,14 +54,14 @@ impl ConnectionTimeouts {
 
     /// Returns these timeouts with the connect and handshake timeouts capped at `limit`.
     #[cfg(unix)]
-    pub fn capped_at(self, limit: Duration) -> ConnectionTimeouts {
+    pub(crate) fn capped_at(self, limit: Duration) -> ConnectionTimeouts {
         ConnectionTimeouts { connect: self.connect.min(limit), handshake: self.handshake.min(limit), ..self }
     }
 }
 
 /// Which of a host name's addresses a connection may go to. A Unix socket ignores it.
 #[derive(Clone, Copy, Debug)]
-pub enum AddressChoice {
+pub(crate) enum AddressChoice {
     Any(LookupUrgency),
     /// Connect only to this address. Another address of the same name may lead to a different server, which does not
     /// know our application.
@@ -69,14 +69,14 @@ pub enum AddressChoice {
     Pinned(SocketAddr),
 }
 
-pub struct Dialer {
+pub(crate) struct Dialer {
     pub slot: RemoteSlot,
     /// The pinned key of the only host that is trusted during enrolment.
     enrolment_host_key: Option<PublicKey>,
 }
 
 impl Dialer {
-    pub fn new(slot: RemoteSlot) -> Dialer {
+    pub(crate) fn new(slot: RemoteSlot) -> Dialer {
         let dialer = Dialer { slot, enrolment_host_key: None };
         // Read and cache the client's key now, before the process may drop its privileges. Any error is reported when a
         // connection is needed.
@@ -84,7 +84,7 @@ impl Dialer {
         dialer
     }
 
-    pub fn for_enrolment(slot: RemoteSlot, host: PublicKey) -> Dialer {
+    pub(crate) fn for_enrolment(slot: RemoteSlot, host: PublicKey) -> Dialer {
         Dialer { slot, enrolment_host_key: Some(host) }
     }
 
@@ -95,14 +95,14 @@ impl Dialer {
     /// Returns an error message if the program cannot read its client key, and so cannot reach any host. Returns `None`
     /// if it can, or needs no key.
     #[cfg(unix)]
-    pub fn identity_error(&self) -> Option<String> {
+    pub(crate) fn identity_error(&self) -> Option<String> {
         let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
         Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
     }
 
     /// Opens a connection. A deadline applies to it until the caller has completed the protocol handshake and calls
     /// [`finish_handshake`]. The error kind is `Other` if a socket's service does not run under the configured account.
-    pub fn dial(
+    pub(crate) fn dial(
         &self,
         address: &Address,
         target: AddressChoice,
@@ -119,7 +119,7 @@ impl Dialer {
 
     /// Connects, and runs the protocol handshake with `handshake`. A host that is at capacity, or does not know this
     /// client yet, refuses only at that stage, so the host name's other addresses are then tried too.
-    pub fn dial_and_handshake<T, E>(
+    pub(crate) fn dial_and_handshake<T, E>(
         &self,
         address: &Address,
         target: AddressChoice,
@@ -232,7 +232,7 @@ impl Dialer {
 }
 
 /// Removes the handshake deadline, so that calls may take any time as long as the service passes health checks.
-pub fn finish_handshake(stream: &mut Stream, address: &Address) -> io::Result<()> {
+pub(crate) fn finish_handshake(stream: &mut Stream, address: &Address) -> io::Result<()> {
     if let Address::Unix(path) = address {
         stream.monitor(HealthMonitor::for_socket(path))?;
     }

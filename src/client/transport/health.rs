@@ -27,7 +27,7 @@ const HOST_IDLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The default timeout of a health check.
 pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
 /// The handshake timeout on a Unix socket. It equals the time that systemd allows a service to start.
-pub const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The timeout of a health check while failover to another host is possible. It allows for one lost packet.
 pub(crate) const FAILOVER_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -76,7 +76,7 @@ pub fn normalize_timeout_error(error: Error) -> Error {
 pub(crate) struct HealthMonitor {
     endpoint: Endpoint,
     /// The timeout of a health check.
-    pub probe_timeout: Duration,
+    pub(crate) probe_timeout: Duration,
 }
 
 enum Endpoint {
@@ -86,16 +86,16 @@ enum Endpoint {
 }
 
 impl HealthMonitor {
-    pub fn for_socket(path: &Path) -> HealthMonitor {
+    pub(crate) fn for_socket(path: &Path) -> HealthMonitor {
         HealthMonitor { endpoint: Endpoint::Socket(path.to_owned()), probe_timeout: HEALTH_CHECK_TIMEOUT }
     }
 
-    pub fn for_host(host: &str, address: SocketAddr, probe_timeout: Duration) -> HealthMonitor {
+    pub(crate) fn for_host(host: &str, address: SocketAddr, probe_timeout: Duration) -> HealthMonitor {
         HealthMonitor { endpoint: Endpoint::Host(host.to_owned(), address), probe_timeout }
     }
 
     /// The address at the other end of a TCP connection.
-    pub fn peer(&self) -> Option<SocketAddr> {
+    pub(crate) fn peer(&self) -> Option<SocketAddr> {
         match self.endpoint {
             Endpoint::Socket(_) => None,
             Endpoint::Host(_, address) => Some(address),
@@ -103,7 +103,7 @@ impl HealthMonitor {
     }
 
     /// How long the connection may be idle during a call before a health check is due.
-    pub fn idle_interval(&self) -> Duration {
+    pub(crate) fn idle_interval(&self) -> Duration {
         match self.endpoint {
             Endpoint::Socket(_) => SOCKET_IDLE_INTERVAL,
             Endpoint::Host(..) => HOST_IDLE_INTERVAL,
@@ -111,7 +111,7 @@ impl HealthMonitor {
     }
 
     /// Runs a health check. Returns `TimedOut` if the service does not respond within the timeout, or by the deadline.
-    pub fn check(&self, deadline: Option<Instant>) -> Result<()> {
+    pub(crate) fn check(&self, deadline: Option<Instant>) -> Result<()> {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
         let is_alive = match &self.endpoint {

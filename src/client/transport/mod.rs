@@ -19,12 +19,12 @@ pub mod tls;
 #[cfg(unix)]
 mod unix {
     pub mod socket;
-    pub mod waiting;
+    pub(crate) mod waiting;
 }
 #[cfg(windows)]
 mod windows {
     pub mod socket;
-    pub mod waiting;
+    pub(crate) mod waiting;
 }
 
 #[cfg(unix)]

@@ -45,7 +45,7 @@ pub(crate) struct ConnectAttempt {
 
 impl ConnectAttempt {
     /// Starts to connect.
-    pub fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
+    pub(crate) fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
         if let Err(error) = socket.connect(&address.into())

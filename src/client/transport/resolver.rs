@@ -18,7 +18,7 @@ const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
 static DNS_CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
 
 /// Runs a lookup with a shorter timeout than the system's.
-pub type ShortTimeoutWrapper = fn(&mut dyn FnMut());
+pub(crate) type ShortTimeoutWrapper = fn(&mut dyn FnMut());
 
 static SHORT_TIMEOUT_WRAPPER: OnceLock<ShortTimeoutWrapper> = OnceLock::new();
 

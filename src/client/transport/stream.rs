@@ -206,11 +206,6 @@ impl Stream {
         self.tls = Some(Box::new(tls));
         Ok(())
     }
-
-    /// The peer's certificate, whose private key it proved to have in the handshake.
-    pub fn peer_certificate(&self) -> Option<&[u8]> {
-        self.tls.as_ref()?.peer_certificates()?.first().map(|certificate| &certificate[..])
-    }
 }
 
 impl Read for Stream {

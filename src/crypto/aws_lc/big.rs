@@ -13,7 +13,7 @@ owned!(
 );
 
 impl Big {
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice. With a NULL target, AWS-LC allocates a new
         // BIGNUM.
         not_null(
@@ -23,7 +23,7 @@ impl Big {
         .map(Self)
     }
 
-    pub fn from_hex(digits: &std::ffi::CStr) -> Result<Self> {
+    pub(crate) fn from_hex(digits: &std::ffi::CStr) -> Result<Self> {
         let mut number = std::ptr::null_mut();
         // SAFETY: the string is NUL-terminated. With a NULL target, AWS-LC allocates a new BIGNUM.
         unsafe { aws::BN_hex2bn(&mut number, digits.as_ptr()) };
@@ -31,7 +31,7 @@ impl Big {
     }
 
     /// Releases ownership of the handle. The receiver must free it.
-    pub fn release(self) -> *mut aws::BIGNUM {
+    pub(crate) fn release(self) -> *mut aws::BIGNUM {
         let handle = self.get();
         std::mem::forget(self);
         handle
@@ -39,7 +39,7 @@ impl Big {
 }
 
 /// The value, big-endian without leading zeros.
-pub fn bytes(number: *const aws::BIGNUM) -> Secret {
+pub(crate) fn bytes(number: *const aws::BIGNUM) -> Secret {
     if number.is_null() {
         return Secret::default();
     }
@@ -52,7 +52,7 @@ pub fn bytes(number: *const aws::BIGNUM) -> Secret {
 }
 
 /// Writes the value into `out`, left-padded with zeros.
-pub fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
+pub(crate) fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
     // SAFETY: the BIGNUM is valid, and the pointer and the length come from the same slice.
     check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Error::GeneralError)
 }

@@ -62,7 +62,7 @@ const P512: DomainParameters = [
 
 /// Returns the group of a brainpool curve, or `None` for any other curve. Groups are cached on first use, without a
 /// lock that a forked child could inherit locked.
-pub fn group(curve: Curve) -> Result<Option<&'static Group>> {
+pub(crate) fn group(curve: Curve) -> Result<Option<&'static Group>> {
     static GROUPS: [OnceBox<Group>; 4] = [const { OnceBox::new() }; 4];
     let (index, parameters) = match curve {
         Curve::BrainpoolP256 => (0, P256),

@@ -43,7 +43,13 @@ pub fn pbkdf2(hash: Hash, password: &[u8], salt: &[u8], iterations: u32, length:
 
 /// HKDF extract and expand. Returns `KeySizeRange` for more than 255 times the hash's length, and `None` for a hash
 /// that AWS-LC does not have.
-pub fn hkdf(hash: Hash, salt: &[u8], input: &[u8], info: &[u8], length: usize) -> Option<Result<Secret>> {
+pub(crate) fn hkdf(
+    hash: Hash,
+    salt: &[u8],
+    input: &[u8],
+    info: &[u8],
+    length: usize,
+) -> Option<Result<Secret>> {
     let kind = kind(hash)?;
     let mut out = Secret::zeroed(length);
     // SAFETY: each pointer is passed with the length of its slice.

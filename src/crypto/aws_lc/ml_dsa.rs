@@ -58,7 +58,7 @@ impl Handle {
     }
 }
 
-pub struct PrivateKey {
+pub(crate) struct PrivateKey {
     set: Set,
     key: Handle,
     deterministic: OnceCell<portable::ml_dsa::PrivateKey>,
@@ -66,7 +66,7 @@ pub struct PrivateKey {
 
 impl PrivateKey {
     /// Expands a 32-byte seed. Returns `AttributeValueInvalid` for another length.
-    pub fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
+    pub(crate) fn from_seed(set: Set, seed: &[u8]) -> Result<Self> {
         if seed.len() != crate::ml_dsa::SEED {
             return Err(Error::AttributeValueInvalid);
         }
@@ -78,7 +78,7 @@ impl PrivateKey {
     }
 
     /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent.
-    pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
+    pub(crate) fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
         if expanded.len() != set.private_length() {
             return Err(Error::AttributeValueInvalid);
         }
@@ -91,7 +91,7 @@ impl PrivateKey {
         })
     }
 
-    pub fn expanded(&self) -> Result<Secret> {
+    pub(crate) fn expanded(&self) -> Result<Secret> {
         let (mut out, mut length) = (Secret::zeroed(self.set.private_length()), self.set.private_length());
         // SAFETY: the key is valid, and `length` is the buffer's length.
         let code =
@@ -100,7 +100,7 @@ impl PrivateKey {
         Ok(out)
     }
 
-    pub fn public(&self) -> Result<Vec<u8>> {
+    pub(crate) fn public(&self) -> Result<Vec<u8>> {
         let (mut out, mut length) = (vec![0; self.set.public_length()], self.set.public_length());
         // SAFETY: as above.
         let code = unsafe { aws::EVP_PKEY_get_raw_public_key(self.key.get(), out.as_mut_ptr(), &mut length) };
@@ -109,7 +109,7 @@ impl PrivateKey {
     }
 
     /// Signs a message representative into `signature`, which has the parameter set's signature length.
-    pub fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
+    pub(crate) fn sign(&self, mu: &Representative, deterministic: bool, signature: &mut [u8]) -> Result<()> {
         if deterministic {
             let again = || portable::ml_dsa::PrivateKey::from_checked(self.set, &self.expanded()?);
             return self.deterministic.get_or_try_init(again)?.sign(mu, true, signature);
@@ -124,18 +124,18 @@ impl PrivateKey {
     }
 }
 
-pub struct PublicKey(Handle);
+pub(crate) struct PublicKey(Handle);
 
 impl PublicKey {
     /// Parses a public key. Returns `AttributeValueInvalid` if its length does not match the parameter set.
-    pub fn new(set: Set, public: &[u8]) -> Result<Self> {
+    pub(crate) fn new(set: Set, public: &[u8]) -> Result<Self> {
         // SAFETY: the pointer and the length come from the same slice.
         let key = unsafe { aws::EVP_PKEY_pqdsa_new_raw_public_key(nid(set), public.as_ptr(), public.len()) };
         not_null(key, Error::AttributeValueInvalid).map(|key| Self(Handle(key)))
     }
 
     /// Verifies a signature, or returns `SignatureInvalid`.
-    pub fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
+    pub(crate) fn verify(&self, mu: &Representative, signature: &[u8]) -> Result<()> {
         let call = self.0.call()?;
         // SAFETY: the context belongs to a valid key, and each pointer is passed with the length of its slice.
         with_enough_stack(|| unsafe {

@@ -6,20 +6,20 @@ pub mod aes;
 mod big;
 mod brainpool;
 pub mod chacha20_poly1305;
-pub mod ec;
+pub(crate) mod ec;
 pub mod ed25519;
 #[cfg(feature = "fips")]
-pub mod fips;
+pub(crate) mod fips;
 #[cfg(feature = "fips")]
 pub mod hash;
-pub mod kdf;
+pub(crate) mod kdf;
 mod memory;
-pub mod ml_dsa;
-pub mod ml_kem;
+pub(crate) mod ml_dsa;
+pub(crate) mod ml_kem;
 pub mod power;
 pub mod random;
 pub mod rsa;
-pub mod sha;
+pub(crate) mod sha;
 pub mod x25519;
 
 use strongroom_base::error::{Error, Result};

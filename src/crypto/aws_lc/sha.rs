@@ -13,7 +13,7 @@ use zeroize::Zeroize;
 macro_rules! digest {
     ($name:ident: $context:ident.$buffer:ident, $init:ident, $update:ident, $finish:ident, $output:ty, $block:ty, $saved:ty) => {
         #[derive(Clone)]
-        pub struct $name(aws::$context);
+        pub(crate) struct $name(aws::$context);
 
         impl Default for $name {
             fn default() -> Self {

@@ -299,7 +299,7 @@ fn arena() -> ArenaGuard {
 }
 
 /// The allocator of all Rust code in this library, and of AWS-LC (`aws_lc/memory.rs`).
-pub struct Heap;
+pub(crate) struct Heap;
 
 impl Heap {
     /// Searches all arenas for free space, after one failed to get a new segment.

@@ -10,7 +10,7 @@ const BASES: [u8; 32] = [
 ];
 
 /// Recovers p and q. Returns `None` if n, e and d are inconsistent.
-pub fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[BoxedUint; 2]> {
+pub(crate) fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[BoxedUint; 2]> {
     let params = BoxedMontyParams::new(Odd::new(n.clone()).into_option()?);
     let one = BoxedMontyForm::one(&params);
     // e * d - 1 is a multiple of the order of every number modulo n. It is 2^halvings * rest.

@@ -82,7 +82,7 @@ switches! {
 impl AllowSwitch {
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts
     /// `approved_only`.
-    pub const fn is_unapproved(self) -> bool {
+    pub(crate) const fn is_unapproved(self) -> bool {
         matches!(
             self,
             AllowSwitch::UnauthenticatedWrap
@@ -149,7 +149,7 @@ impl AllowedSwitches {
 pub(super) struct RawAllowTable(BTreeMap<String, bool>);
 
 impl RawAllowTable {
-    pub fn validate(self) -> ConfigResult<AllowedSwitches> {
+    pub(crate) fn validate(self) -> ConfigResult<AllowedSwitches> {
         self.0.into_iter().try_fold(AllowedSwitches::default(), |allowed, (name, on)| {
             let switch = AllowSwitch::ALL.iter().find(|switch| switch.name() == name).ok_or_else(|| {
                 let known: Vec<_> = AllowSwitch::ALL.iter().map(|switch| switch.name()).collect();

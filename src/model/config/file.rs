@@ -30,7 +30,7 @@ pub(super) struct File {
 }
 
 impl File {
-    pub fn parse(text: &str) -> ConfigResult<File> {
+    pub(crate) fn parse(text: &str) -> ConfigResult<File> {
         toml::from_str(text).map_err(|error| {
             let mut message = error.to_string().trim_end().to_owned();
             let file = text.parse::<toml::Table>().unwrap_or_default();

@@ -122,7 +122,7 @@ pub(super) struct RawKmsConfig {
 }
 
 impl RawKmsConfig {
-    pub fn validate(self, directory: &Path) -> ConfigResult<KmsConfig> {
+    pub(crate) fn validate(self, directory: &Path) -> ConfigResult<KmsConfig> {
         let client_names = match self.client_name {
             ClientNames::One(name) => vec![name],
             ClientNames::Several(names) => names,

@@ -70,7 +70,7 @@ pub(super) enum RawServiceAddresses {
 }
 
 impl RawServiceAddresses {
-    pub fn validate(&self, directory: &Path) -> ConfigResult<Vec<Address>> {
+    pub(crate) fn validate(&self, directory: &Path) -> ConfigResult<Vec<Address>> {
         let address = |text: &String| {
             let address = match text.split_once(':') {
                 Some(("unix", path)) if !path.is_empty() => {
@@ -118,7 +118,7 @@ pub(super) struct RawServiceConfig {
 }
 
 impl RawServiceConfig {
-    pub fn validate(self, directory: &Path) -> ConfigResult<ServiceConfig> {
+    pub(crate) fn validate(self, directory: &Path) -> ConfigResult<ServiceConfig> {
         let defaults = ServiceConfig::default();
         let optional = |name, value: Option<u32>, min, max| {
             value.map(|value| validate_range_or_default(name, Some(value), value, min, max)).transpose()

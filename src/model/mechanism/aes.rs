@@ -200,7 +200,7 @@ macro_rules! wrapping {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_AES_KEY_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate: |_, template| {
         secret::generate(template, |length| matches!(length, 16 | 24 | 32))
     }),

@@ -87,7 +87,7 @@ macro_rules! stream {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     stream!(CKM_AES_CFB128, Cfb128),
     stream!(CKM_AES_CFB8, Cfb8),
     stream!(CKM_AES_CFB1, Cfb1),

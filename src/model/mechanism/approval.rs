@@ -99,7 +99,7 @@ fn applies_protection(usage: u64) -> bool {
 }
 
 /// Checks that the mechanism itself is FIPS-approved, regardless of the key and parameters.
-pub fn check_mechanism(row: &Mechanism) -> ApprovalResult {
+pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
     if !row.approved {
         return Err(ApprovalFailure(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }

@@ -7,12 +7,12 @@ use subtle::{ConditionallySelectable, ConstantTimeEq, ConstantTimeGreater, Const
 use zeroize::Zeroizing;
 
 /// The state of a block cipher mode that processes only whole blocks. The input and output slices have the same length.
-pub trait BlockMode<const BLOCK: usize> {
+pub(crate) trait BlockMode<const BLOCK: usize> {
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()>;
 }
 
 /// A multi-part ECB or CBC operation. Whole blocks are processed at once, and the remainder is buffered.
-pub struct BufferedBlockCipher<C, const BLOCK: usize> {
+pub(crate) struct BufferedBlockCipher<C, const BLOCK: usize> {
     cipher: C,
     direction: Direction,
     /// The CBC IV if padding is enabled, or `None` if there is no padding.
@@ -26,12 +26,12 @@ pub struct BufferedBlockCipher<C, const BLOCK: usize> {
 }
 
 impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> BufferedBlockCipher<C, BLOCK> {
-    pub fn start(cipher: C, direction: Direction) -> Box<dyn Transform> {
+    pub(crate) fn start(cipher: C, direction: Direction) -> Box<dyn Transform> {
         Box::new(Self::new(cipher, direction, None))
     }
 
     /// Starts a CBC operation with PKCS#7 padding.
-    pub fn start_padded(cipher: C, direction: Direction, iv: Vec<u8>) -> Box<dyn Transform> {
+    pub(crate) fn start_padded(cipher: C, direction: Direction, iv: Vec<u8>) -> Box<dyn Transform> {
         Box::new(Self::new(cipher, direction, Some(iv)))
     }
 

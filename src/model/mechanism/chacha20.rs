@@ -49,7 +49,7 @@ fn start_chacha20_poly1305(
     })
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     // The key length is fixed, so the template may omit CKA_VALUE_LEN.
     row!(CKM_CHACHA20_KEY_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, false, generate: |_, template| {
         match template.number(CKA_VALUE_LEN) {

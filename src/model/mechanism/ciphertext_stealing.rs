@@ -92,7 +92,7 @@ fn generate_xts_key(length: usize) -> Result<Secret> {
 
 const XTS_KEY_SIZE_RANGE: (u64, u64) = (32, 64);
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_AES_CTS, ParamShape::Iv(BLOCK_SIZE), &[CKK_AES], (16, 32), true, cipher: start_cts),
     row!(CKM_AES_XTS_KEY_GEN, ParamShape::None, &[CKK_AES_XTS], XTS_KEY_SIZE_RANGE, true, generate: |_, template| {
         generate_xts_key(secret::length(template, |length| matches!(length, 32 | 64))?)

@@ -72,7 +72,7 @@ macro_rules! wrapping {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     wrapping!(0x1087, "CKM_CLOUDHSM_AES_GCM", ParamShape::Gcm, start_cloudhsm_gcm),
     Mechanism {
         id: KEY_WRAP_NO_PAD,

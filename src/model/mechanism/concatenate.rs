@@ -50,7 +50,7 @@ macro_rules! of_switch {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     of_switch!(CKM_CONCATENATE_BASE_AND_KEY, ParamShape::KeyHandle, |key, params, length| {
         truncate_to_key_length(Secret::from([key.value(), second_operand(&params)?].concat()), length)
     }),

@@ -83,7 +83,7 @@ fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -
     truncate_shared_secret(secret, length)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_DH_PKCS_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_DH_PKCS_DERIVE, ParamShape::PublicValue, KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_shared_secret),
 ];

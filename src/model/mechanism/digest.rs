@@ -41,7 +41,7 @@ macro_rules! digest {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     digest!(CKM_SHA_1, Sha1, false),
     digest!(CKM_SHA224, Sha224, true),
     digest!(CKM_SHA256, Sha256, true),

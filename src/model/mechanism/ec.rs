@@ -105,7 +105,7 @@ macro_rules! hashed {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_EC_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_ECDSA, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, false, sign: start_raw_sign, verify: start_raw_verify),
     hashed!(CKM_ECDSA_SHA1, Sha1, false),

@@ -98,7 +98,7 @@ fn unwrap_with_ephemeral_point(
     aes::key_wrap::unwrap(&kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_ECDH_AES_KEY_WRAP, ParamShape::EcdhAes, ECDH_KEY_TYPES, KEY_SIZE_RANGE, true, wrap: wrap, unwrap: unwrap),
     row!(CKM_ECDH_COF_AES_KEY_WRAP, ParamShape::EcdhAes, &[CKK_EC], KEY_SIZE_RANGE, true,
         wrap: wrap_with_der_point, unwrap: unwrap_with_der_point),

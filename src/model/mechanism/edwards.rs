@@ -102,7 +102,7 @@ pub(super) fn verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>>
     })))
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     // CKM_EDDSA also generates key pairs, because GnuTLS before 3.8 passes the signing mechanism to generate Ed25519
     // keys.

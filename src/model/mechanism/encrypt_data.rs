@@ -32,7 +32,7 @@ fn derive_by_encryption(
     Ok(out)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_AES_ECB_ENCRYPT_DATA, ParamShape::StringData, KEY_TYPES, KEY_SIZE_RANGE, false,
     derive: |key, params, length| match params {
         Params::Other(data) => derive_by_encryption(key, Mode::Ecb, &[], data.bytes()?, length),

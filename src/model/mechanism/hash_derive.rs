@@ -26,7 +26,7 @@ macro_rules! shake {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     hashed!(CKM_SHA1_KEY_DERIVATION, Sha1),
     hashed!(CKM_SHA224_KEY_DERIVATION, Sha224),
     hashed!(CKM_SHA256_KEY_DERIVATION, Sha256),

@@ -95,7 +95,7 @@ macro_rules! hmac {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = const {
+pub(crate) const MECHANISMS: &[Mechanism] = const {
     &[
         hmac!(CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL, Sha1, CKK_SHA_1_HMAC, true),
         hmac!(CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, Sha224, CKK_SHA224_HMAC, true),

@@ -26,7 +26,7 @@ pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     ])
 }
 
-pub const MECHANISMS: &[Mechanism] = &[row!(
+pub(crate) const MECHANISMS: &[Mechanism] = &[row!(
     CKM_HSS, ParamShape::None, &[CKK_HSS], (HSS_PUBLIC_KEY_SIZE, HSS_PUBLIC_KEY_SIZE), true,
     verify: |key, _| {
         let public = PublicKey::new(key.value())?;

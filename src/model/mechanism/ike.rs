@@ -89,7 +89,7 @@ fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -
     })
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid),
     row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid_subkey),
     row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_ike1_extended),

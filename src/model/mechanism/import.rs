@@ -222,7 +222,7 @@ pub fn build_secret_key_attributes(key_type: u64, value: Secret) -> Result<[(Att
 }
 
 /// Returns `AttributeValueInvalid` if the value is not valid for a secret key of this type.
-pub fn check_secret_key_value(key_type: u64, value: &Secret) -> Result<()> {
+pub(crate) fn check_secret_key_value(key_type: u64, value: &Secret) -> Result<()> {
     let valid = match key_type {
         CKK_AES => matches!(value.len(), 16 | 24 | 32),
         CKK_DES3 => triple_des::is_valid_key(value),

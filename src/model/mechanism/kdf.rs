@@ -134,7 +134,7 @@ fn derive_pbkdf2(params: Params, template: &Object) -> Result<Secret> {
     Ok(derived)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_HKDF_KEY_GEN, ParamShape::None, &[CKK_HKDF], KEY_SIZE_RANGE, true, generate: |_, template| {
         secret::generate(template, |length| (1..=MAX_SECRET_LENGTH).contains(&length))
     }),

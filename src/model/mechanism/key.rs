@@ -242,84 +242,84 @@ impl Key {
         self.parsed.get_or_try_init(|| parse_key_material(&self.object).map(Box::new)).map(|parsed| &**parsed)
     }
 
-    pub fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
+    pub(crate) fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
         match self.parsed()? {
             ParsedKey::RsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn rsa_public(&self) -> Result<&rsa::PublicKey> {
+    pub(crate) fn rsa_public(&self) -> Result<&rsa::PublicKey> {
         match self.parsed()? {
             ParsedKey::RsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ec_private(&self) -> Result<&ec::PrivateKey> {
+    pub(crate) fn ec_private(&self) -> Result<&ec::PrivateKey> {
         match self.parsed()? {
             ParsedKey::EcPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ec_public(&self) -> Result<&ec::PublicKey> {
+    pub(crate) fn ec_public(&self) -> Result<&ec::PublicKey> {
         match self.parsed()? {
             ParsedKey::EcPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ed_private(&self) -> Result<&edwards::PrivateKey> {
+    pub(crate) fn ed_private(&self) -> Result<&edwards::PrivateKey> {
         match self.parsed()? {
             ParsedKey::EdPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ed_public(&self) -> Result<&edwards::PublicKey> {
+    pub(crate) fn ed_public(&self) -> Result<&edwards::PublicKey> {
         match self.parsed()? {
             ParsedKey::EdPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ml_dsa_private(&self) -> Result<&ml_dsa::PrivateKey> {
+    pub(crate) fn ml_dsa_private(&self) -> Result<&ml_dsa::PrivateKey> {
         match self.parsed()? {
             ParsedKey::MlDsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ml_dsa_public(&self) -> Result<&ml_dsa::PublicKey> {
+    pub(crate) fn ml_dsa_public(&self) -> Result<&ml_dsa::PublicKey> {
         match self.parsed()? {
             ParsedKey::MlDsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn slh_dsa_private(&self) -> Result<&slh_dsa::PrivateKey> {
+    pub(crate) fn slh_dsa_private(&self) -> Result<&slh_dsa::PrivateKey> {
         match self.parsed()? {
             ParsedKey::SlhDsaPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn slh_dsa_public(&self) -> Result<&slh_dsa::PublicKey> {
+    pub(crate) fn slh_dsa_public(&self) -> Result<&slh_dsa::PublicKey> {
         match self.parsed()? {
             ParsedKey::SlhDsaPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ml_kem_private(&self) -> Result<&ml_kem::PrivateKey> {
+    pub(crate) fn ml_kem_private(&self) -> Result<&ml_kem::PrivateKey> {
         match self.parsed()? {
             ParsedKey::MlKemPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
         }
     }
 
-    pub fn ml_kem_public(&self) -> Result<&ml_kem::PublicKey> {
+    pub(crate) fn ml_kem_public(&self) -> Result<&ml_kem::PublicKey> {
         match self.parsed()? {
             ParsedKey::MlKemPublic(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
@@ -336,7 +336,7 @@ impl Key {
     }
 
     /// Returns the AES key schedules for key wrapping, which are computed on first use and cached.
-    pub fn aes_key_wrap(&self) -> Result<&aes::key_wrap::WrappingKey> {
+    pub(crate) fn aes_key_wrap(&self) -> Result<&aes::key_wrap::WrappingKey> {
         match self.parsed()? {
             ParsedKey::AesWrapping(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
@@ -360,7 +360,7 @@ impl Key {
     }
 
     /// Returns an HMAC-SHA-512/t state initialised with this key. `bits` is t.
-    pub fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
+    pub(crate) fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
         let make = || sha512_t::hmac(bits, self.value());
         let keyed = || make().map(|state| Box::new(CachedHmac::Sha512T(bits, state)));
         match &**self.cached_hmac.get_or_try_init(keyed)? {

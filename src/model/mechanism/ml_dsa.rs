@@ -215,7 +215,7 @@ macro_rules! hashed {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_ML_DSA_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_ML_DSA, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, true,
         sign: |key, params| sign(key, params, None),

@@ -17,7 +17,7 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
     seeded::generate_pair::<PrivateKey>(parameter_set(public)?, SEED)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_ML_KEM_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_ML_KEM, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true,
         encapsulate: |key, _| key.ml_kem_public()?.encapsulate(),

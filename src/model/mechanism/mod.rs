@@ -70,34 +70,34 @@ use strongroom_crypto::{Direction, Edwards, Secret};
 /// The attributes that a mechanism contributes to a new object: key material, and values computed from it.
 pub type KeyMaterial = Vec<(AttributeType, Value)>;
 
-pub type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
-pub type StartCipher = fn(Arc<Key>, Params, Direction) -> Result<Box<dyn Transform>>;
-pub type StartSign = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
-pub type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
+pub(crate) type StartDigest = fn(Params) -> Result<Box<dyn Transform>>;
+pub(crate) type StartCipher = fn(Arc<Key>, Params, Direction) -> Result<Box<dyn Transform>>;
+pub(crate) type StartSign = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
+pub(crate) type StartVerify = fn(Arc<Key>, Params) -> Result<Box<dyn Verifier>>;
 /// Starts a verify-recover operation, which returns the data embedded in a signature.
-pub type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
+pub(crate) type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>>;
 /// A function that generates the value of a secret key from its validated template.
-pub type GenerateKeyFn = fn(Params, &Object) -> Result<Secret>;
+pub(crate) type GenerateKeyFn = fn(Params, &Object) -> Result<Secret>;
 /// A function that generates (public, private) key material from the validated public and private templates.
-pub type GenerateKeyPairFn = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
+pub(crate) type GenerateKeyPairFn = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 /// Like [`Unwrap`], but with implicit rejection: invalid padding yields a synthetic key, always the same one for the
 /// same input. The slice lists the valid lengths of a secret key, and the synthetic key has one of them; an empty slice
 /// allows any.
-pub type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
+pub(crate) type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
 /// Derives key bytes from a base key. The last argument is the length of the new key; `None` requests the mechanism's
 /// full output. If one call derives several keys, the result is their concatenation.
 pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
 
 /// Builds two templates for the public key of a private key. The first holds the key material, and the second holds
 /// attributes that the caller's template may override.
-pub type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
+pub(crate) type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
 
 /// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
-pub type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
+pub(crate) type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
 /// Recovers the shared secret from the ciphertext.
-pub type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+pub(crate) type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 
 /// A row of the mechanism table. It supports the operations that are `Some`, from which its CKF_ flags are computed.
 pub struct Mechanism {
@@ -144,7 +144,7 @@ pub struct Mechanism {
 }
 
 /// A row with no operations, used as the base of every other row.
-pub const EMPTY_MECHANISM: Mechanism = Mechanism {
+pub(crate) const EMPTY_MECHANISM: Mechanism = Mechanism {
     id: 0,
     name: "",
     params: ParamShape::None,
@@ -191,7 +191,7 @@ macro_rules! row {
 use row;
 
 /// Every family, in the order of docs/reference/mechanisms.md.
-pub const MECHANISM_FAMILIES: &[(&str, &[Mechanism])] = &[
+pub(crate) const MECHANISM_FAMILIES: &[(&str, &[Mechanism])] = &[
     ("RSA", rsa::BASIC_MECHANISMS),
     ("RSA with a hash", rsa::HASH_AND_SIGN_MECHANISMS),
     ("Elliptic curves", ec::MECHANISMS),

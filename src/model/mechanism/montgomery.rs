@@ -59,7 +59,7 @@ pub(super) fn derive_shared_secret(key: &Key, peer: &[u8]) -> Result<Secret> {
     curve.agree(key.value(), peer)
 }
 
-pub const MECHANISMS: &[Mechanism] = &[row!(
+pub(crate) const MECHANISMS: &[Mechanism] = &[row!(
     CKM_EC_MONTGOMERY_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, (255, 448), false,
     generate_pair: generate_pair
 )];

@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 const MAX_NONCES_PER_KEY: u64 = 1 << 32;
 
 #[derive(Default)]
-pub struct NonceUsage {
+pub(crate) struct NonceUsage {
     generated: AtomicU64,
     zero_iv_used: AtomicBool,
 }
@@ -34,7 +34,7 @@ impl Key {
 
     /// Permits one encryption with an all-zero IV. Returns `MechanismParamInvalid` the second time, and always for a
     /// token object, because the first use is only remembered within this process.
-    pub fn claim_zero_iv(&self) -> Result<()> {
+    pub(crate) fn claim_zero_iv(&self) -> Result<()> {
         if !self.is_token() && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed) {
             return Ok(());
         }

@@ -116,7 +116,7 @@ pub(super) fn buffer_input(parts: &mut Zeroizing<Vec<u8>>, more: &[u8]) -> Resul
 
 /// Adapts a single-part function to multi-part input by buffering. `length` maps an input length to the output length,
 /// and `f` computes the output.
-pub struct BufferedTransform<L, W> {
+pub(crate) struct BufferedTransform<L, W> {
     length: L,
     f: W,
     parts: Zeroizing<Vec<u8>>,
@@ -126,13 +126,13 @@ pub struct BufferedTransform<L, W> {
 impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> + Send>
     BufferedTransform<L, W>
 {
-    pub fn new(length: L, f: W) -> Self {
+    pub(crate) fn new(length: L, f: W) -> Self {
         Self { length, f, parts: Zeroizing::default(), padding: 0 }
     }
 
     /// Like `new`, but for a function `f` that removes padding, so that its output may be up to `padding` bytes shorter
     /// than `length` predicts. `f` may be called more than once.
-    pub fn with_padding_removal(padding: usize, length: L, f: W) -> Self {
+    pub(crate) fn with_padding_removal(padding: usize, length: L, f: W) -> Self {
         Self { padding, ..Self::new(length, f) }
     }
 }
@@ -161,13 +161,13 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
 }
 
 /// A verification that takes its data in one piece.
-pub struct BufferedVerifier<W> {
+pub(crate) struct BufferedVerifier<W> {
     f: W,
     parts: Zeroizing<Vec<u8>>,
 }
 
 impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> BufferedVerifier<W> {
-    pub fn new(f: W) -> Self {
+    pub(crate) fn new(f: W) -> Self {
         Self { f, parts: Zeroizing::default() }
     }
 }
@@ -185,14 +185,14 @@ impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for BufferedVerifier<
 }
 
 /// A hash-then-sign operation: hashes the input, then passes the digest to `f`.
-pub struct HashThenSign<W> {
+pub(crate) struct HashThenSign<W> {
     context: Context,
     length: usize,
     f: W,
 }
 
 impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> HashThenSign<W> {
-    pub fn new(hash: Hash, length: usize, f: W) -> Self {
+    pub(crate) fn new(hash: Hash, length: usize, f: W) -> Self {
         Self { context: Context::new(hash), length, f }
     }
 }
@@ -224,13 +224,13 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThenSign
 }
 
 /// The verification of a signature over a digest.
-pub struct HashThenVerify<W> {
+pub(crate) struct HashThenVerify<W> {
     context: Context,
     f: W,
 }
 
 impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> HashThenVerify<W> {
-    pub fn new(hash: Hash, f: W) -> Self {
+    pub(crate) fn new(hash: Hash, f: W) -> Self {
         Self { context: Context::new(hash), f }
     }
 }
@@ -258,7 +258,7 @@ fn compare_macs(expected: &[u8], signature: &[u8]) -> Result<()> {
 }
 
 /// Verifies a MAC by recomputing it and comparing in constant time.
-pub struct MacVerifier(pub Box<dyn Transform>);
+pub(crate) struct MacVerifier(pub Box<dyn Transform>);
 
 impl Verifier for MacVerifier {
     fn update(&mut self, data: &[u8]) -> Result<()> {
@@ -280,7 +280,7 @@ impl Verifier for MacVerifier {
 }
 
 /// Runs a transform over all of `input` and returns the output, for wrapping and unwrapping.
-pub fn run_transform(mut transform: Box<dyn Transform>, input: &[u8]) -> Result<Secret> {
+pub(crate) fn run_transform(mut transform: Box<dyn Transform>, input: &[u8]) -> Result<Secret> {
     let mut out = Secret::zeroed(transform.one_shot_length(input.len()));
     let written = transform.one_shot(input, &mut out)?;
     out.truncate(written);

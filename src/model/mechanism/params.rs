@@ -409,7 +409,7 @@ impl Iv {
         self.generated = true;
     }
 
-    pub fn is_generated(&self) -> bool {
+    pub(crate) fn is_generated(&self) -> bool {
         self.generated
     }
 

@@ -48,6 +48,6 @@ fn public_key_templates(key: &Key) -> Result<(Template, Template)> {
     Ok((material, INHERITED_ATTRIBUTES.into_iter().filter_map(same).collect()))
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_PUB_KEY_FROM_PRIV_KEY, ParamShape::None, KEY_TYPES, (0, 0), true, derive_public_key: public_key_templates),
 ];

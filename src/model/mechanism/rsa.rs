@@ -330,5 +330,5 @@ const HASH_AND_SIGN_MECHANISM_GROUPS: [[Mechanism; 2]; 9] = [
     hashed!(CKM_SHA3_512_RSA_PKCS, CKM_SHA3_512_RSA_PKCS_PSS, Sha3_512, true),
 ];
 
-pub const BASIC_MECHANISMS: &[Mechanism] = BASIC_MECHANISM_GROUPS.as_flattened();
-pub const HASH_AND_SIGN_MECHANISMS: &[Mechanism] = HASH_AND_SIGN_MECHANISM_GROUPS.as_flattened();
+pub(crate) const BASIC_MECHANISMS: &[Mechanism] = BASIC_MECHANISM_GROUPS.as_flattened();
+pub(crate) const HASH_AND_SIGN_MECHANISMS: &[Mechanism] = HASH_AND_SIGN_MECHANISM_GROUPS.as_flattened();

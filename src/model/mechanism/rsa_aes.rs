@@ -17,7 +17,7 @@ fn parse_params(params: Params) -> Result<(usize, Hash, Hash, Vec<u8>)> {
     }
 }
 
-pub fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
+pub(crate) fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
     let (length, hash, mgf, label) = parse_params(params)?;
     let (public, aes_key) = (key.rsa_public()?, Secret::random(length)?);
     let mut wrapped = vec![0; public.length()];
@@ -28,7 +28,7 @@ pub fn wrap(key: &Arc<Key>, params: Params, plain: &[u8]) -> Result<Secret> {
 
 /// Unwraps a key. The AES key size in the parameter is ignored, because clients pass arbitrary values and OAEP
 /// decryption reveals the real length.
-pub fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
+pub(crate) fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
     let (_, hash, mgf, label) = parse_params(params)?;
     let private = key.rsa_private()?;
     let (first, rest) = wrapped

@@ -37,7 +37,7 @@ macro_rules! secret {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     secret!(CKM_GENERIC_SECRET_KEY_GEN, CKK_GENERIC_SECRET, 8),
     secret!(CKM_SHA_1_KEY_GEN, CKK_SHA_1_HMAC, 1),
     secret!(CKM_SHA224_KEY_GEN, CKK_SHA224_HMAC, 1),

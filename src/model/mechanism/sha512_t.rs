@@ -65,7 +65,7 @@ fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
 const KEY_TYPES: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
 const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_SHA512_T, ParamShape::MacLength, &[], (0, 0), false, digest: |params| digest(&params)),
     row!(CKM_SHA512_T_HMAC, ParamShape::MacLength, KEY_TYPES, KEY_SIZE_RANGE, false,
         sign: |key, params| hmac(&key, &params),

@@ -194,7 +194,7 @@ macro_rules! hashed {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_SLH_DSA_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_SLH_DSA, ParamShape::SignContext, KEY_TYPES, KEY_SIZE_RANGE, true, sign: sign, verify: verify),
     row!(CKM_HASH_SLH_DSA, ParamShape::HashSignContext, KEY_TYPES, KEY_SIZE_RANGE, false, sign: sign_digest, verify: verify_digest),

@@ -30,7 +30,7 @@ pub fn key_strength(key: &Key) -> u64 {
 }
 
 /// Like `bits`, but for an `Object` that has not been made into a `Key` yet.
-pub fn object_strength(object: &Object) -> u64 {
+pub(crate) fn object_strength(object: &Object) -> u64 {
     strength_for_type_and_size(object.class(), object.key_type(), size(object))
 }
 

@@ -102,7 +102,7 @@ macro_rules! finished {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_TLS12_MASTER_KEY_DERIVE, ParamShape::TlsMaster, KEY_TYPES, MASTER_SECRET_SIZES, false,
         derive: |key, params, _| derive_master_secret(key, &params, true)),
     row!(CKM_TLS12_MASTER_KEY_DERIVE_DH, ParamShape::TlsMasterDh, KEY_TYPES, ANY_KEY_SIZE_RANGE, false,

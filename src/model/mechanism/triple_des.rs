@@ -73,7 +73,7 @@ macro_rules! of_switch {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[
+pub(crate) const MECHANISMS: &[Mechanism] = &[
     of_switch!(CKM_DES3_KEY_GEN, ParamShape::None, generate: |_, _| triple_des::generate()),
     of_switch!(CKM_DES3_ECB, ParamShape::None,
         cipher: |key, params, direction| start_block_cipher(&key, params, Mode::Ecb, direction, false)),

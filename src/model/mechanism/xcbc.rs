@@ -44,4 +44,4 @@ macro_rules! xcbc {
     };
 }
 
-pub const MECHANISMS: &[Mechanism] = &[xcbc!(CKM_AES_XCBC_MAC, BLOCK), xcbc!(CKM_AES_XCBC_MAC_96, 12)];
+pub(crate) const MECHANISMS: &[Mechanism] = &[xcbc!(CKM_AES_XCBC_MAC, BLOCK), xcbc!(CKM_AES_XCBC_MAC_96, 12)];

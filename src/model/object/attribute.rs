@@ -39,9 +39,9 @@ pub enum Value {
 }
 
 /// NSS: links the public and private key of a pair.
-pub const CKA_NSS_DB: AttributeType = 0xd5a0_db00;
+pub(crate) const CKA_NSS_DB: AttributeType = 0xd5a0_db00;
 /// NSS: the mail address of a certificate.
-pub const CKA_NSS_EMAIL: AttributeType = 0xce53_4352;
+pub(crate) const CKA_NSS_EMAIL: AttributeType = 0xce53_4352;
 /// Vendor attribute: the owner's name. Setting it transfers the object to another user. A public object stores the
 /// owner's ID; a private one has it in the record's header.
 pub const CKA_STRONGROOM_OWNER: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0002;
@@ -84,7 +84,7 @@ macro_rules! attributes {
         enum Flag { $($flag),+ }
 
         /// The CK_BBOOL attributes in the order of their bits, which is also the order of their types.
-        pub const FLAGS: &[AttributeType] = &[$($flag),+];
+        pub(crate) const FLAGS: &[AttributeType] = &[$($flag),+];
 
         /// Returns the bit mask of a CK_BBOOL attribute, or 0 for any other attribute. The masks are used only in
         /// memory, and are never stored.
@@ -140,7 +140,7 @@ pub fn name(kind: AttributeType) -> Option<&'static str> {
 
 /// Strips the leading zeros of big integer attributes, and returns other attributes unchanged. Numbers copied from a
 /// certificate have a sign byte, and some programs pad to whole words.
-pub fn normalize_big_integer(kind: AttributeType, bytes: &[u8]) -> &[u8] {
+pub(crate) fn normalize_big_integer(kind: AttributeType, bytes: &[u8]) -> &[u8] {
     let is_number = matches!(
         kind,
         CKA_MODULUS
@@ -159,7 +159,7 @@ pub fn normalize_big_integer(kind: AttributeType, bytes: &[u8]) -> &[u8] {
 
 /// A big-endian number without leading zeros. Zero keeps one byte, because an empty value means that there is no
 /// number.
-pub fn trim_leading_zeros(bytes: &[u8]) -> &[u8] {
+pub(crate) fn trim_leading_zeros(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     &bytes[zeros.min(bytes.len().saturating_sub(1))..]
 }

@@ -11,7 +11,7 @@ use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reade
 /// they are absent or empty. An empty check value stays empty, because the caller declined it. If the value is not an
 /// X.509 certificate, only the check value is set. Returns `TemplateIncomplete` without a value, unless CKA_URL and
 /// both key hashes locate it (§4.6.3).
-pub fn fill_attributes(object: &mut Object) -> Result<()> {
+pub(crate) fn fill_attributes(object: &mut Object) -> Result<()> {
     let value = object.bytes(CKA_VALUE).to_vec();
     if value.is_empty() {
         let instead = [CKA_URL, CKA_HASH_OF_SUBJECT_PUBLIC_KEY, CKA_HASH_OF_ISSUER_PUBLIC_KEY];

@@ -34,7 +34,7 @@ pub fn default_check_value(object: &Object) -> Value {
 
 /// Validates or sets the check value of a new object. Returns `AttributeValueInvalid` if the caller supplied a wrong
 /// one for a secret key. An empty one stays empty, because the caller declined it.
-pub fn validate_or_set(object: &mut Object) -> Result<()> {
+pub(crate) fn validate_or_set(object: &mut Object) -> Result<()> {
     let supplied = object.get(CKA_CHECK_VALUE);
     if object.class() != CKO_SECRET_KEY || supplied.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
         return Ok(());

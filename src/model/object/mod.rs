@@ -132,7 +132,7 @@ impl Object {
     }
 
     /// Returns a bit mask of the CK_BBOOL attributes that are true. [`attribute::bit`] assigns the bits.
-    pub fn true_flags(&self) -> u32 {
+    pub(crate) fn true_flags(&self) -> u32 {
         self.set
     }
 

@@ -28,7 +28,7 @@ use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use std::collections::BTreeMap;
 
 /// The id of a user, a version or a host.
-pub type RawId = [u8; 16];
+pub(crate) type RawId = [u8; 16];
 
 /// The wildcard ID: all users or all versions.
 const WILDCARD_ID: RawId = [0; 16];

@@ -9,7 +9,7 @@ use strongroom_crypto::der::{self, OCTET_STRING, Reader};
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
 /// The value of an indexed attribute. The store keeps a keyed hash of it, and finds objects by that hash.
-pub type SearchTerm = (AttributeType, Vec<u8>);
+pub(crate) type SearchTerm = (AttributeType, Vec<u8>);
 
 /// The indexed attributes, the most selective first. CKA_UNIQUE_ID is the record's id, and needs no index.
 const INDEXED_ATTRIBUTES: &[AttributeType] = &[

@@ -26,7 +26,7 @@ const TRUST_LEVEL_NOT_TRUSTED: u64 = CKT_NOT_TRUSTED as u64;
 const MAX_TRUST_VALUE: u64 = CKT_TRUST_MUST_VERIFY_TRUST as u64;
 
 /// Defaults CKA_PRIVATE to true for a trust object that a non-officer stores on the token.
-pub fn apply_trust_defaults(object: &mut Object, caller: CallerRole) {
+pub(crate) fn apply_trust_defaults(object: &mut Object, caller: CallerRole) {
     if object.get(CKA_PRIVATE).is_none() && object.is_token() && caller != CallerRole::Officer {
         object.set(CKA_PRIVATE, Value::Bool(true));
     }
@@ -34,7 +34,7 @@ pub fn apply_trust_defaults(object: &mut Object, caller: CallerRole) {
 
 /// Validates a trust object. Returns `AttributeValueInvalid` if a value is not a CK_TRUST, `TemplateIncomplete` if it
 /// grants trust without a certificate hash, and `AttributeReadOnly` if a non-officer makes a public token object.
-pub fn validate_trust_object(object: &Object, caller: CallerRole) -> Result<()> {
+pub(crate) fn validate_trust_object(object: &Object, caller: CallerRole) -> Result<()> {
     let levels = TRUST_PURPOSES.map(|kind| object.number(kind).unwrap_or(TRUST_LEVEL_UNKNOWN));
     if levels.iter().any(|trust| *trust > MAX_TRUST_VALUE) {
         return Err(Error::AttributeValueInvalid);

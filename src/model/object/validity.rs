@@ -61,7 +61,7 @@ impl Validity {
 
 /// Validates an object's dates: `AttributeValueInvalid` if one is invalid, `TemplateInconsistent` if the start is after
 /// the end.
-pub fn validate_dates(object: &Object) -> Result<()> {
+pub(crate) fn validate_dates(object: &Object) -> Result<()> {
     let date = |kind| match object.get(kind) {
         Some(Value::Date(Some(date))) => day(date).map(Some).ok_or(Error::AttributeValueInvalid),
         _ => Ok(None),

@@ -59,7 +59,7 @@ pub fn clear_expired_end_date(object: &Object, today: [u8; 8]) -> Object {
 }
 
 /// Whether a key's end date may be set to `date`. The end date of a retired version can only be moved earlier.
-pub fn can_set_end_date(object: &Object, date: &Value) -> bool {
+pub(crate) fn can_set_end_date(object: &Object, date: &Value) -> bool {
     let last = end_date(object).filter(|_| is_retired(object));
     last.is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
 }

@@ -43,7 +43,11 @@ unsafe fn concat_peer_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG
 ///
 /// # Safety
 /// As for [`super::mechanism()`].
-pub unsafe fn read_ike_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub(crate) unsafe fn read_ike_params(
+    shape: ParamShape,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<Params> {
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid; each structure is copied
     // whole.
     let ike = unsafe {

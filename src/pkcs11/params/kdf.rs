@@ -14,7 +14,7 @@ use strongroom_model::mechanism::{ParamShape, Params};
 /// The maximum number of data fields, and of additional derived keys, in one call.
 const MAX_LIST_ITEMS: CK_ULONG = 64;
 
-pub unsafe fn read_hkdf_params(input: CK_HKDF_PARAMS) -> Result<Params> {
+pub(crate) unsafe fn read_hkdf_params(input: CK_HKDF_PARAMS) -> Result<Params> {
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let extract = input.bExtract != 0;
@@ -61,7 +61,7 @@ unsafe fn read_sp800_108_struct(
 }
 
 /// Copies the items of a caller's list.
-pub unsafe fn read_list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> {
+pub(crate) unsafe fn read_list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec<T>> {
     if count > MAX_LIST_ITEMS || (first.is_null() && count > 0) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -69,7 +69,7 @@ pub unsafe fn read_list<T: Copy>(first: *const T, count: CK_ULONG) -> Result<Vec
     (0..count as usize).map(|index| unsafe { read(first.wrapping_add(index)) }).collect()
 }
 
-pub unsafe fn read_sp800_108_params(
+pub(crate) unsafe fn read_sp800_108_params(
     shape: ParamShape,
     pointer: *const u8,
     length: CK_ULONG,
@@ -122,7 +122,7 @@ unsafe fn read_kdf_field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
 }
 
 /// Whether the length field holds the length of all segments (true) or of the keys (false).
-pub fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
+pub(crate) fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
     match method {
         CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS => Ok(false),
         CK_SP800_108_DKM_LENGTH_SUM_OF_SEGMENTS => Ok(true),
@@ -131,7 +131,11 @@ pub fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool
 }
 
 /// Returns the encoding of an integer field, which must be 1 to `max_bytes` whole bytes wide.
-pub fn parse_integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) -> Result<IntegerFormat> {
+pub(crate) fn parse_integer_format(
+    little: CK_BBOOL,
+    bits: CK_ULONG,
+    max_bytes: usize,
+) -> Result<IntegerFormat> {
     let bytes = bounded_usize(bits)? / 8;
     if bits.is_multiple_of(8) && (1..=max_bytes).contains(&bytes) {
         return Ok(IntegerFormat { little_endian: little != 0, bytes });
@@ -144,7 +148,7 @@ pub fn parse_integer_format(little: CK_BBOOL, bits: CK_ULONG, max_bytes: usize) 
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn write_additional_key_handles(
+pub(crate) unsafe fn write_additional_key_handles(
     input: *const CK_MECHANISM,
     handle_at: impl Fn(usize) -> Option<u64>,
 ) -> Result<()> {
@@ -179,7 +183,7 @@ const PBKDF2_PRFS: &[(CK_PKCS5_PBKD2_PSEUDO_RANDOM_FUNCTION_TYPE, Hash)] = &[
 /// Reads CK_PKCS5_PBKD2_PARAMS2, or the older CK_PKCS5_PBKD2_PARAMS, which has the same size. The older structure has a
 /// pointer to the password length where the newer one has the length itself. A value below the lowest mappable address
 /// is taken as a length, and any other value as a pointer.
-pub unsafe fn read_pbkdf2_params(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
+pub(crate) unsafe fn read_pbkdf2_params(input: CK_PKCS5_PBKD2_PARAMS2) -> Result<Params> {
     const MIN_MAPPED_ADDRESS: CK_ULONG = 1 << 16;
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {

@@ -80,7 +80,7 @@ unsafe fn read_buffers(
 ///
 /// # Safety
 /// `pointer` is NULL or valid for `length` bytes. The pointers in that structure are valid for their lengths.
-pub unsafe fn read_message_params(
+pub(crate) unsafe fn read_message_params(
     shape: MessageParamsType,
     pointer: *const u8,
     length: CK_ULONG,
@@ -117,7 +117,7 @@ pub unsafe fn read_message_params(
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`message`].
-pub unsafe fn read_message_mechanism(
+pub(crate) unsafe fn read_message_mechanism(
     input: *const CK_MECHANISM,
     encrypts: bool,
 ) -> Result<(&'static Mechanism, MessageParams)> {
@@ -139,7 +139,7 @@ pub unsafe fn read_message_mechanism(
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for its length.
-pub unsafe fn read_wrap_params(
+pub(crate) unsafe fn read_wrap_params(
     input: *const CK_MECHANISM,
     wraps: bool,
 ) -> Result<Option<(&'static Mechanism, MessageParams, Vec<u8>)>> {
@@ -199,7 +199,7 @@ pub unsafe fn read_wrap_params(
 ///
 /// # Safety
 /// As for [`read_wrap_params`].
-pub unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
+pub(crate) unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter is valid, and the nonce has the length that it specifies.
     unsafe {
         let pointer = read(input)?.pParameter.cast_const();
@@ -226,7 +226,10 @@ fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result
 ///
 /// # Safety
 /// As for [`read_message_mechanism`].
-pub unsafe fn write_wrap_nonce_and_tag(message: &MessageParams, input: *const CK_MECHANISM) -> Result<()> {
+pub(crate) unsafe fn write_wrap_nonce_and_tag(
+    message: &MessageParams,
+    input: *const CK_MECHANISM,
+) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism and its parameter are valid.
     unsafe {
         let input = read(input)?;
@@ -238,7 +241,7 @@ pub unsafe fn write_wrap_nonce_and_tag(message: &MessageParams, input: *const CK
 ///
 /// # Safety
 /// As for [`message`], with the parameter that was read there.
-pub unsafe fn write_nonce_and_tag(
+pub(crate) unsafe fn write_nonce_and_tag(
     message: &MessageParams,
     pointer: *const u8,
     length: CK_ULONG,

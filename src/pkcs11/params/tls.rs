@@ -37,7 +37,11 @@ unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[
 ///
 /// # Safety
 /// As for [`super::mechanism()`].
-pub unsafe fn read_tls_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -> Result<Params> {
+pub(crate) unsafe fn read_tls_params(
+    shape: ParamShape,
+    pointer: *const u8,
+    length: CK_ULONG,
+) -> Result<Params> {
     // A Diffie-Hellman pre-master secret contains no protocol version, so the caller must not request one.
     let no_version = |version: *mut CK_VERSION| match version.is_null() {
         true => Ok(()),
@@ -145,7 +149,10 @@ unsafe fn read_key_block_params(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: boo
 ///
 /// # Safety
 /// `input` is a mechanism that was read before.
-pub unsafe fn write_derivation_outputs(input: *const CK_MECHANISM, derived: &DerivedKeys) -> Result<()> {
+pub(crate) unsafe fn write_derivation_outputs(
+    input: *const CK_MECHANISM,
+    derived: &DerivedKeys,
+) -> Result<()> {
     // SAFETY: the caller guarantees that the mechanism is valid; its parameter was checked when it was first read.
     unsafe {
         let input = read(input)?;

@@ -47,7 +47,7 @@ macro_rules! by_name {
         ///
         /// # Safety
         /// This thread must have a `space`, so that pointer arguments resolve to copies of the client's memory.
-        pub unsafe fn call(function: Function, words: &[u64]) -> Option<CK_RV> {
+        pub(crate) unsafe fn call(function: Function, words: &[u64]) -> Option<CK_RV> {
             match function {
                 _ if function.class() == Class::Process => None,
                 // SAFETY: `Callable::call` has the same requirements as this function.

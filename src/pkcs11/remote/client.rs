@@ -35,7 +35,7 @@ struct RemoteClient {
 static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Increments the fork counter. Called in the child process after a fork.
-pub fn record_fork() {
+pub(crate) fn record_fork() {
     FORK_COUNT.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -96,7 +96,7 @@ thread_local! {
 }
 
 /// Locks all slots before a fork, so that the child inherits a consistent session state.
-pub fn before_fork() {
+pub(crate) fn before_fork() {
     // SAFETY: `CLIENT` is either NULL or points to a client that is never freed.
     let client = unsafe { CLIENT.load(Ordering::Acquire).as_ref() };
     let held = client.into_iter().flat_map(|client| &client.slots).map(Slot::fork_guard).collect();
@@ -104,7 +104,7 @@ pub fn before_fork() {
 }
 
 /// Releases the locks that `before_fork` took. Called in both the parent and the child.
-pub fn after_fork() {
+pub(crate) fn after_fork() {
     FORK_GUARDS.with_borrow_mut(|guards| guards.clear());
 }
 
@@ -138,7 +138,7 @@ pub fn slots(present: bool) -> Vec<u64> {
 
 /// Returns the C_GetSlotInfo flags that say whether a remote slot's token is present and removable. Returns `None` if
 /// there is no such remote slot.
-pub fn slot_presence_flags(slot: u64) -> Option<CK_FLAGS> {
+pub(crate) fn slot_presence_flags(slot: u64) -> Option<CK_FLAGS> {
     let slot = RemoteClient::current()?.slot(slot)?.1;
     let present = if slot.is_present() { CKF_TOKEN_PRESENT } else { 0 };
     Some(present | if slot.is_removable() { CKF_REMOVABLE_DEVICE } else { 0 })
@@ -147,7 +147,7 @@ pub fn slot_presence_flags(slot: u64) -> Option<CK_FLAGS> {
 /// Handles a call if it is for a remote slot. Returns `None` if it is not, and the function's body must run locally.
 #[cold]
 #[inline(never)]
-pub fn forward_if_remote(
+pub(crate) fn forward_if_remote(
     function: Function,
     arguments: &[Argument],
     run_locally: &dyn Fn() -> CK_RV,

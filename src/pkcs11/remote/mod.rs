@@ -19,11 +19,11 @@ mod record;
 mod results;
 mod space;
 
-pub use client::{
-    after_fork, before_fork, finalize, forward_if_remote, initialize, record_fork, slot_presence_flags, slots,
-};
-pub use record::is_recording;
-pub use space::{is_serving_client, reply};
+pub(crate) use client::{after_fork, before_fork, forward_if_remote, record_fork, slot_presence_flags};
+pub use client::{finalize, initialize, slots};
+pub(crate) use record::is_recording;
+pub(crate) use space::is_serving_client;
+pub use space::reply;
 
 use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_BYTE, CK_NOTIFY, CK_ULONG};
@@ -33,7 +33,7 @@ use strongroom_base::error::Result;
 
 /// How a function accesses a region of its caller's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemoryAccess {
+pub(crate) enum MemoryAccess {
     Read,
     /// The function writes the whole region.
     Write,
@@ -47,7 +47,7 @@ pub enum MemoryAccess {
 /// Translates an address that the caller passed. For a local call the address is returned unchanged. In the server, the
 /// result points into the server's copy of the client's memory.
 #[inline(always)]
-pub fn translate_address<T>(pointer: *const T, length: usize, access: MemoryAccess) -> Result<*mut T> {
+pub(crate) fn translate_address<T>(pointer: *const T, length: usize, access: MemoryAccess) -> Result<*mut T> {
     if !calls_are_intercepted() {
         return Ok(pointer.cast_mut());
     }
@@ -63,7 +63,7 @@ fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess
 
 /// Declares that the function may write to this region.
 #[inline(always)]
-pub fn declare_output<T>(pointer: *const T, length: usize) {
+pub(crate) fn declare_output<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
         record::record_access(pointer as u64, length, MemoryAccess::Output);
     }
@@ -71,7 +71,7 @@ pub fn declare_output<T>(pointer: *const T, length: usize) {
 
 /// Like [`declare_output`], for memory that the function also reads.
 #[inline(always)]
-pub fn declare_in_out<T>(pointer: *const T, length: usize) {
+pub(crate) fn declare_in_out<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
         record::record_access(pointer as u64, length, MemoryAccess::InOut);
     }
@@ -81,7 +81,7 @@ pub fn declare_in_out<T>(pointer: *const T, length: usize) {
 /// `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the items
 /// actually sent. A `size` of 0 means that the items exist before the call, and may stay unchanged.
 #[inline(always)]
-pub fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
+pub(crate) fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
         record::record_count(count as u64, OutputList { address: list as u64, capacity, size });
     }
@@ -89,10 +89,10 @@ pub fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULO
 
 /// An argument of a C function: its name, its value, and the size of the value that it points to.
 #[derive(Clone, Copy, Debug)]
-pub struct Argument {
+pub(crate) struct Argument {
     pub name: &'static str,
     pub word: u64,
-    pub pointee_size: usize,
+    pub(crate) pointee_size: usize,
 }
 
 impl Argument {
@@ -110,7 +110,7 @@ impl Argument {
 }
 
 /// Converts the argument types of C functions to and from 64-bit words.
-pub trait Word: Copy {
+pub(crate) trait Word: Copy {
     fn argument(self, name: &'static str) -> Argument;
     fn from_word(word: u64) -> Self;
 }

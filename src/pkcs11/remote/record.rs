@@ -10,7 +10,7 @@ use strongroom_client::protocol::MemoryRegion;
 
 /// What a region of the client's memory is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RegionRole {
+pub(crate) enum RegionRole {
     /// An input: the function reads the region, so its content is sent to the service.
     Read,
     /// An output: the function may write here, and does not read it.
@@ -27,7 +27,7 @@ pub enum RegionRole {
 
 /// An output list whose length the function reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OutputList {
+pub(crate) struct OutputList {
     pub address: u64,
     /// The maximum number of items.
     pub capacity: CK_ULONG,
@@ -36,19 +36,19 @@ pub struct OutputList {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordedRegion {
+pub(crate) struct RecordedRegion {
     pub address: u64,
     pub length: usize,
     pub role: RegionRole,
 }
 
 impl RecordedRegion {
-    pub fn is_read(&self) -> bool {
+    pub(crate) fn is_read(&self) -> bool {
         self.role == RegionRole::Read
     }
 
     /// Returns the region as it is sent to the service: with its content if the function reads it.
-    pub fn as_wire_region(&self) -> MemoryRegion<'_> {
+    pub(crate) fn as_wire_region(&self) -> MemoryRegion<'_> {
         let content = self.is_read().then(|| {
             // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
             unsafe { std::slice::from_raw_parts(with_exposed_provenance(self.address as usize), self.length) }
@@ -57,13 +57,13 @@ impl RecordedRegion {
     }
 
     /// Whether the service's response may write here.
-    pub fn is_output(&self) -> bool {
+    pub(crate) fn is_output(&self) -> bool {
         matches!(self.role, RegionRole::Output | RegionRole::FullOutput | RegionRole::InOut)
     }
 
     /// Returns whether the region must be sent to the service. In-out and count regions need not be, because they lie
     /// within other regions that are sent.
-    pub fn is_sent(&self) -> bool {
+    pub(crate) fn is_sent(&self) -> bool {
         !matches!(self.role, RegionRole::InOut | RegionRole::Count(_))
     }
 }
@@ -75,12 +75,12 @@ thread_local! {
 }
 
 /// Whether this thread is in a dry run, which only records the memory that a function accesses.
-pub fn is_recording() -> bool {
+pub(crate) fn is_recording() -> bool {
     calls_are_intercepted() && REGIONS.with_borrow(|regions| regions.is_some())
 }
 
 /// Runs `f` as a dry run. Returns its result, and the memory regions that it reads and may write.
-pub fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
+pub(crate) fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
     /// Few functions access more regions than this.
     const INITIAL_CAPACITY: usize = 8;
     REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(INITIAL_CAPACITY)));
@@ -88,7 +88,7 @@ pub fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
     (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }
 
-pub fn record_access(address: u64, length: usize, access: MemoryAccess) {
+pub(crate) fn record_access(address: u64, length: usize, access: MemoryAccess) {
     let role = match access {
         MemoryAccess::Read => RegionRole::Read,
         MemoryAccess::Write => RegionRole::FullOutput,
@@ -99,7 +99,7 @@ pub fn record_access(address: u64, length: usize, access: MemoryAccess) {
 }
 
 /// Records where the function writes the length of an output list.
-pub fn record_count(address: u64, items: OutputList) {
+pub(crate) fn record_count(address: u64, items: OutputList) {
     add_region(RecordedRegion { address, length: size_of::<CK_ULONG>(), role: RegionRole::Count(items) });
 }
 

@@ -13,7 +13,7 @@ use strongroom_client::pkcs11::response::Response;
 /// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
 /// response does not fit those buffers. Without this check, a compromised service could overwrite other memory, such as
 /// a pointer in a structure, and so read and alter anything in its clients.
-pub fn copy_response_to_caller(
+pub(crate) fn copy_response_to_caller(
     function: Function,
     response: &Response<'_>,
     regions: &[RecordedRegion],

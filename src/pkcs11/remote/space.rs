@@ -83,7 +83,11 @@ impl ClientMemory {
 
 /// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
 /// unchanged.
-pub fn translate_client_address(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
+pub(crate) fn translate_client_address(
+    pointer: *const u8,
+    length: usize,
+    access: MemoryAccess,
+) -> Result<*mut u8> {
     CLIENT_MEMORY.with_borrow_mut(|space| match space.as_mut() {
         None => Ok(pointer.cast_mut()),
         Some(space) => {
@@ -93,7 +97,7 @@ pub fn translate_client_address(pointer: *const u8, length: usize, access: Memor
 }
 
 /// Whether this is a server thread that is executing a remote client's call.
-pub fn is_serving_client() -> bool {
+pub(crate) fn is_serving_client() -> bool {
     calls_are_intercepted() && CLIENT_MEMORY.with_borrow(|space| space.is_some())
 }
 

@@ -100,7 +100,7 @@ enum AttributeStorage {
 }
 
 /// A `CK_ATTRIBUTE` array, with the memory that its entries point to.
-pub struct Template {
+pub(crate) struct Template {
     entries: Vec<CK_ATTRIBUTE>,
     memory: Vec<AttributeStorage>,
 }
@@ -122,13 +122,13 @@ impl Template {
     }
 
     /// Reads a template whose attributes have values.
-    pub fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
+    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
         Template::read_with(exchange, 0, read_value)
     }
 
     /// Reads a template of output buffers. Its encoding varies between clients, but it is the last argument, so the
     /// correct variant is the one that consumes the whole request.
-    pub fn read_output_buffers(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
+    pub(crate) fn read_output_buffers(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
         let (request, left) = (exchange.request, exchange.memory_budget);
         let mut variants = [NestedListEncoding::NonNull, NestedListEncoding::All, NestedListEncoding::None]
             .into_iter()
@@ -144,11 +144,11 @@ impl Template {
             .unwrap_or(Err(RequestError::Malformed))
     }
 
-    pub fn pointer(&mut self) -> *mut CK_ATTRIBUTE {
+    pub(crate) fn pointer(&mut self) -> *mut CK_ATTRIBUTE {
         self.entries.as_mut_ptr()
     }
 
-    pub fn count(&self) -> CK_ULONG {
+    pub(crate) fn count(&self) -> CK_ULONG {
         self.entries.len() as CK_ULONG
     }
 }

@@ -14,20 +14,20 @@ use std::ptr::null_mut;
 use strongroom_base::error::Error;
 use strongroom_pkcs11::LIST_3_2;
 
-pub struct Call {
+pub(crate) struct Call {
     pub number: u32,
     pub name: &'static str,
     /// The signature of the arguments.
     pub request: &'static str,
     /// The signature of the results.
-    pub response_signature: &'static str,
+    pub(crate) response_signature: &'static str,
     run: fn(&mut Exchange<'_, '_, '_>) -> Result<()>,
 }
 
 macro_rules! calls {
     ($($number:literal $name:ident($($argument:tt)*) -> ($($result:tt)*);)*) => {
         /// All calls in the order of their numbers, which begin with 1.
-        pub const CALLS: &[Call] = &[$(Call {
+        pub(crate) const CALLS: &[Call] = &[$(Call {
             number: $number,
             name: stringify!($name),
             request: concat!($(signature!($argument)),*),
@@ -130,13 +130,13 @@ calls! {
 }
 
 /// Replaces the response written so far with an error.
-pub fn write_error(response: &mut Writer, code: CK_RV) {
+pub(crate) fn write_error(response: &mut Writer, code: CK_RV) {
     begin_response(response, 0, "u");
     response.number(code);
 }
 
 /// Decodes and executes a request, and writes its response. Fails only if the request violates the protocol.
-pub fn answer(
+pub(crate) fn answer(
     request: &[u8],
     answer: &mut Writer,
     client: &mut Client<'_>,

@@ -16,16 +16,16 @@ use zeroize::Zeroizing;
 /// The length that encodes an empty buffer on the wire. A length of 0 cannot be used, because it encodes NULL.
 const EMPTY_BUFFER_LENGTH: u32 = u32::MAX;
 
-pub struct Exchange<'a, 'b, 'c> {
+pub(crate) struct Exchange<'a, 'b, 'c> {
     pub request: Reader<'a>,
     pub response: &'b mut Writer,
     /// The negotiated protocol version.
     pub version: u8,
     /// How many more bytes of output buffers the client may request in this call.
-    pub memory_budget: usize,
+    pub(crate) memory_budget: usize,
     /// Whether the request's mechanism had a parameter. The response to C_DeriveKey must repeat this flag. `None` if
     /// the mechanism never takes a parameter.
-    pub has_parameter: Option<bool>,
+    pub(crate) has_parameter: Option<bool>,
     pub call: &'static Call,
     /// The request's first argument. In every call that takes a mechanism, this is the session handle.
     pub session: CK_SESSION_HANDLE,
@@ -33,7 +33,7 @@ pub struct Exchange<'a, 'b, 'c> {
 }
 
 impl Exchange<'_, '_, '_> {
-    pub fn handshake(&mut self) -> Result<()> {
+    pub(crate) fn handshake(&mut self) -> Result<()> {
         const HANDSHAKE_TEXT: &[u8] = b"PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1";
         let is_valid = self.request.data()?.bytes == Some(HANDSHAKE_TEXT);
         if is_valid { Ok(()) } else { Err(Error::GeneralError.into()) }
@@ -41,13 +41,13 @@ impl Exchange<'_, '_, '_> {
 
     /// Reads the flags of C_WaitForSlotEvent. Blocking is not supported, because it would hold up all of the client's
     /// other calls.
-    pub fn nonblocking_flags(&mut self) -> Result<CK_FLAGS> {
+    pub(crate) fn nonblocking_flags(&mut self) -> Result<CK_FLAGS> {
         let flags = self.request.number()?;
         if flags & CKF_DONT_BLOCK == 0 { Err(Error::FunctionNotSupported.into()) } else { Ok(flags) }
     }
 
     /// Reads a token label. Old clients also send the memory that follows it, which is ignored.
-    pub fn label(&mut self) -> Result<[CK_UTF8CHAR; 32]> {
+    pub(crate) fn label(&mut self) -> Result<[CK_UTF8CHAR; 32]> {
         let bytes = self.request.array()?.ok_or(Error::ArgumentsBad)?;
         let mut label = [b' '; 32];
         label.iter_mut().zip(bytes).for_each(|(target, byte)| *target = *byte);
@@ -55,14 +55,14 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Allocates a zeroed output buffer, charged to this call's memory budget.
-    pub fn allocate(&mut self, length: usize) -> Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn allocate(&mut self, length: usize) -> Result<Zeroizing<Vec<u8>>> {
         self.memory_budget = self.memory_budget.checked_sub(length).ok_or(Error::HostMemory)?;
         Ok(Zeroizing::new(heap::try_zeroed_vec(length)?))
     }
 
     /// Reads the size of a byte buffer and allocates it. The size is capped at the remaining budget, since no result is
     /// larger.
-    pub fn output_buffer(&mut self) -> Result<OutputBuffer> {
+    pub(crate) fn output_buffer(&mut self) -> Result<OutputBuffer> {
         let requested = self.request.uint32()?;
         let length =
             if requested == EMPTY_BUFFER_LENGTH { 0 } else { (requested as usize).min(self.memory_budget) };
@@ -75,7 +75,7 @@ impl Exchange<'_, '_, '_> {
 
     /// Allocates a buffer that the call fills completely. Fails if the buffer exceeds the memory budget, because the
     /// client would mistake a shorter result for a complete one.
-    pub fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
+    pub(crate) fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
         let mut requested = self.request;
         let (requested, output_buffer) = (requested.uint32()?, self.output_buffer()?);
         if output_buffer.length < requested as CK_ULONG && requested != EMPTY_BUFFER_LENGTH {
@@ -86,7 +86,7 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Allocates the signature buffer, which exists only for the last part of a message.
-    pub fn final_output_buffer(&mut self) -> Result<FinalOutputBuffer> {
+    pub(crate) fn final_output_buffer(&mut self) -> Result<FinalOutputBuffer> {
         let is_last = self.request.byte()? != 0;
         let mut output_buffer = self.output_buffer()?;
         if !is_last {
@@ -96,7 +96,7 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Reads the size of a buffer of `CK_ULONG` values and allocates it.
-    pub fn list(&mut self) -> Result<UlongBuffer> {
+    pub(crate) fn list(&mut self) -> Result<UlongBuffer> {
         const ULONG_SIZE: usize = size_of::<CK_ULONG>();
         let count = (self.request.uint32()? as usize).min(self.memory_budget / ULONG_SIZE);
         self.memory_budget -= count * ULONG_SIZE;
@@ -105,7 +105,7 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Cancels the operation that C_EncryptInit started.
-    pub fn cancel_encryption(&self) {
+    pub(crate) fn cancel_encryption(&self) {
         if let ("C_EncryptInit", Some(start)) = (self.call.name, LIST_3_2.C_EncryptInit) {
             // SAFETY: C_EncryptInit accepts a NULL mechanism, which cancels the operation, and takes no other pointer.
             unsafe { start(self.session, null_mut(), 0) };
@@ -114,7 +114,7 @@ impl Exchange<'_, '_, '_> {
 
     /// Writes the results of a call. On an error only the return code is sent, unless one of the results is also
     /// defined for that error, such as the length for `CKR_BUFFER_TOO_SMALL`.
-    pub fn write_results(&mut self, code: CK_RV, results: &[&dyn CallResult]) -> Result<()> {
+    pub(crate) fn write_results(&mut self, code: CK_RV, results: &[&dyn CallResult]) -> Result<()> {
         if code != CKR_OK && !results.iter().any(|result| result.is_sent_with_error(code)) {
             return Err(RequestError::Rejected(code));
         }
@@ -124,47 +124,47 @@ impl Exchange<'_, '_, '_> {
 }
 
 /// Starts a response, discarding anything written so far.
-pub fn begin_response(response: &mut Writer, number: u32, signature: &str) {
+pub(crate) fn begin_response(response: &mut Writer, number: u32, signature: &str) {
     response.truncate(MESSAGE_OFFSET);
     response.uint32(number as usize);
     response.array(Some(signature.as_bytes()));
 }
 
 /// The server's copy of a client's output buffer for bytes.
-pub struct OutputBuffer {
+pub(crate) struct OutputBuffer {
     pub bytes: Zeroizing<Vec<u8>>,
     /// False if the client passed NULL to query the length.
-    pub is_present: bool,
+    pub(crate) is_present: bool,
     pub length: CK_ULONG,
 }
 
 impl OutputBuffer {
-    pub fn pointer(&mut self) -> *mut CK_BYTE {
+    pub(crate) fn pointer(&mut self) -> *mut CK_BYTE {
         if self.is_present { self.bytes.as_mut_ptr() } else { null_mut() }
     }
 }
 
 /// An output buffer that is present only in the last call of a multi-part operation.
-pub struct FinalOutputBuffer {
-    pub output_buffer: OutputBuffer,
+pub(crate) struct FinalOutputBuffer {
+    pub(crate) output_buffer: OutputBuffer,
     is_last: bool,
 }
 
 impl FinalOutputBuffer {
     /// Returns the length pointer for the C function. NULL means that more parts follow.
-    pub fn length(&mut self) -> *mut CK_ULONG {
+    pub(crate) fn length(&mut self) -> *mut CK_ULONG {
         if self.is_last { &raw mut self.output_buffer.length } else { null_mut() }
     }
 }
 
 /// The server's copy of a client's output buffer for `CK_ULONG` values. An empty one represents NULL.
-pub struct UlongBuffer {
+pub(crate) struct UlongBuffer {
     pub numbers: Vec<CK_ULONG>,
     pub count: CK_ULONG,
 }
 
 impl UlongBuffer {
-    pub fn pointer(&mut self) -> *mut CK_ULONG {
+    pub(crate) fn pointer(&mut self) -> *mut CK_ULONG {
         if self.numbers.is_empty() { null_mut() } else { self.numbers.as_mut_ptr() }
     }
 }

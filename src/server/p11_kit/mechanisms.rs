@@ -27,7 +27,7 @@ enum Parameter {
     Gcm(CK_GCM_PARAMS),
 }
 
-pub struct Mechanism {
+pub(crate) struct Mechanism {
     raw: Option<CK_MECHANISM>,
     parameter: Parameter,
     /// The AES-GCM IV. If it is all zeros, the token may overwrite it with a generated one.
@@ -48,7 +48,7 @@ fn is_all_zeros(iv: &[u8]) -> bool {
 }
 
 impl Mechanism {
-    pub fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Mechanism> {
+    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Mechanism> {
         let id = exchange.request.uint32()?;
         let mut mechanism =
             Mechanism { raw: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
@@ -138,7 +138,7 @@ impl Mechanism {
     }
 
     /// Returns the pointer to pass to the C function. It is valid until this value moves.
-    pub fn pointer(&mut self) -> *mut CK_MECHANISM {
+    pub(crate) fn pointer(&mut self) -> *mut CK_MECHANISM {
         fn pointer_and_size<T>(parameter: &mut T) -> (CK_VOID_PTR, usize) {
             (from_mut(parameter).cast(), size_of::<T>())
         }

@@ -7,7 +7,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::Error;
 
 /// An output of a call that can be encoded into the response.
-pub trait CallResult {
+pub(crate) trait CallResult {
     /// Returns whether this result is sent even with the error `code`.
     fn is_sent_with_error(&self, _code: CK_RV) -> bool {
         false
@@ -56,7 +56,7 @@ impl CallResult for FinalOutputBuffer {
 /// The key handle that C_DeriveKey returns, as encoded since protocol version 2. The handle is preceded by the return
 /// value and by the mechanism parameter. The protocol sends the parameter back because IBM's mechanisms modify it;
 /// Strongroom's mechanisms do not.
-pub struct DerivedKeyResult(pub CK_OBJECT_HANDLE);
+pub(crate) struct DerivedKeyResult(pub CK_OBJECT_HANDLE);
 
 impl CallResult for DerivedKeyResult {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
@@ -90,7 +90,7 @@ impl CallResult for UlongBuffer {
 }
 
 /// A C structure that a call fills in.
-pub trait OutputStructure: CallResult {
+pub(crate) trait OutputStructure: CallResult {
     fn zeroed() -> Self;
 }
 

@@ -10,33 +10,33 @@ use strongroom_crypto::guarded::heap;
 const HEADER_LENGTH: usize = 12;
 
 /// Reads request frames from a client.
-pub struct RequestReader<'a> {
+pub(crate) struct RequestReader<'a> {
     stream: &'a Socket,
     /// The maximum request length, in bytes.
     max_length: usize,
     incoming: ReceiveBuffer,
 }
 
-pub struct Frame<'a> {
+pub(crate) struct Frame<'a> {
     pub number: u32,
     /// `None` if the request exceeded the length limit or the available memory.
     pub request: Option<&'a [u8]>,
 }
 
 impl<'a> RequestReader<'a> {
-    pub fn new(stream: &'a Socket, max_length: usize) -> RequestReader<'a> {
+    pub(crate) fn new(stream: &'a Socket, max_length: usize) -> RequestReader<'a> {
         RequestReader { stream, max_length, incoming: ReceiveBuffer::new(heap::check_allocation) }
     }
 
     /// Reads the first byte of a connection, the client's highest protocol version. Returns `None` if the client
     /// disconnected.
-    pub fn read_version(&mut self) -> Result<Option<u8>> {
+    pub(crate) fn read_version(&mut self) -> Result<Option<u8>> {
         let received = self.incoming.fill_to(self.stream, 1)?;
         Ok(received.then(|| self.incoming.take(1)[0]))
     }
 
     /// Wipes the previous request and reads the next. Returns `None` if the client disconnected.
-    pub fn read_frame(&mut self) -> Result<Option<Frame<'_>>> {
+    pub(crate) fn read_frame(&mut self) -> Result<Option<Frame<'_>>> {
         self.incoming.wipe_consumed();
         if !self.incoming.fill_to(self.stream, HEADER_LENGTH)? {
             return Ok(None);
@@ -56,16 +56,16 @@ fn parse_header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
 }
 
 /// Starts a response, reserving space for its header.
-pub fn begin_response_frame(response: &mut Writer) {
+pub(crate) fn begin_response_frame(response: &mut Writer) {
     response.raw(&[0; HEADER_LENGTH]);
 }
 
 /// The offset of the message in a response frame.
-pub const MESSAGE_OFFSET: usize = HEADER_LENGTH;
+pub(crate) const MESSAGE_OFFSET: usize = HEADER_LENGTH;
 
 /// Sends a response with a single system call, and wipes it. A disconnected client causes an error rather than SIGPIPE,
 /// because the standard library sends with MSG_NOSIGNAL.
-pub fn send_response_frame(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
+pub(crate) fn send_response_frame(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
     let length = (response.bytes().len() - HEADER_LENGTH) as u32;
     response.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
     response.bytes_mut()[8..HEADER_LENGTH].copy_from_slice(&length.to_be_bytes());

@@ -7,7 +7,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// The reason why a request is not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestError {
+pub(crate) enum RequestError {
     /// The request breaks the protocol, so nothing that follows can be trusted. The connection ends.
     Malformed,
     /// The call fails with this return code, and the connection stays open.
@@ -20,36 +20,36 @@ impl From<Error> for RequestError {
     }
 }
 
-pub type Result<T> = std::result::Result<T, RequestError>;
+pub(crate) type Result<T> = std::result::Result<T, RequestError>;
 
 /// The array length that encodes NULL.
 const NULL_ARRAY_LENGTH: u32 = u32::MAX;
 /// The smallest array length that p11-kit rejects.
-pub const ARRAY_LENGTH_LIMIT: usize = 0x7fff_ffff;
+pub(crate) const ARRAY_LENGTH_LIMIT: usize = 0x7fff_ffff;
 
 /// A cursor over the unread part of a request.
 #[derive(Clone, Copy)]
-pub struct Reader<'a>(&'a [u8]);
+pub(crate) struct Reader<'a>(&'a [u8]);
 
 /// A pointer-and-length argument. `bytes` is `None` if the pointer was NULL.
-pub struct ByteArgument<'a> {
+pub(crate) struct ByteArgument<'a> {
     pub bytes: Option<&'a [u8]>,
     pub length: CK_ULONG,
 }
 
 impl ByteArgument<'_> {
     /// Returns the pointer for a C function, which must not write through it.
-    pub fn pointer(&self) -> *mut u8 {
+    pub(crate) fn pointer(&self) -> *mut u8 {
         self.bytes.map_or(null_mut(), |bytes| bytes.as_ptr().cast_mut())
     }
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(request: &'a [u8]) -> Reader<'a> {
+    pub(crate) fn new(request: &'a [u8]) -> Reader<'a> {
         Reader(request)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -65,22 +65,22 @@ impl<'a> Reader<'a> {
         Ok(*taken)
     }
 
-    pub fn byte(&mut self) -> Result<u8> {
+    pub(crate) fn byte(&mut self) -> Result<u8> {
         self.take_array().map(|[byte]| byte)
     }
 
     /// Reads a 32-bit integer, used for lengths, counts and types.
-    pub fn uint32(&mut self) -> Result<u32> {
+    pub(crate) fn uint32(&mut self) -> Result<u32> {
         self.take_array().map(u32::from_be_bytes)
     }
 
     /// Reads a 64-bit `CK_ULONG`.
-    pub fn number(&mut self) -> Result<CK_ULONG> {
+    pub(crate) fn number(&mut self) -> Result<CK_ULONG> {
         self.take_array().map(|bytes| u64::from_be_bytes(bytes) as CK_ULONG)
     }
 
     /// Reads `count` values of type `CK_ULONG`. The count is checked against the input before memory is allocated.
-    pub fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
+    pub(crate) fn numbers(&mut self, count: u32) -> Result<Vec<CK_ULONG>> {
         const ULONG_WIRE_SIZE: usize = size_of::<u64>();
         let bytes =
             self.take((count as usize).checked_mul(ULONG_WIRE_SIZE).ok_or(RequestError::Malformed)?)?;
@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length-prefixed byte array, or `None` for NULL.
-    pub fn array(&mut self) -> Result<Option<&'a [u8]>> {
+    pub(crate) fn array(&mut self) -> Result<Option<&'a [u8]>> {
         match self.uint32()? {
             NULL_ARRAY_LENGTH => Ok(None),
             length => self.take(length as usize).map(Some),
@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a presence byte, followed by the array if it is present, or else by its length only.
-    pub fn data(&mut self) -> Result<ByteArgument<'a>> {
+    pub(crate) fn data(&mut self) -> Result<ByteArgument<'a>> {
         if self.byte()? == 0 {
             return Ok(ByteArgument { bytes: None, length: self.uint32()? as CK_ULONG });
         }
@@ -108,19 +108,19 @@ impl<'a> Reader<'a> {
 
 /// A response being built. When the buffer grows, the old one is wiped.
 #[derive(Default)]
-pub struct Writer(Zeroizing<Vec<u8>>);
+pub(crate) struct Writer(Zeroizing<Vec<u8>>);
 
 impl Writer {
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    pub fn bytes_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.0
     }
 
     /// Truncates the response to `length` bytes, wiping the rest.
-    pub fn truncate(&mut self, length: usize) {
+    pub(crate) fn truncate(&mut self, length: usize) {
         if let Some(rest) = self.0.get_mut(length..) {
             rest.zeroize();
             self.0.truncate(length);
@@ -128,13 +128,13 @@ impl Writer {
     }
 
     /// Frees the buffer if an unusually large response grew it beyond `max_capacity`.
-    pub fn shrink(&mut self, max_capacity: usize) {
+    pub(crate) fn shrink(&mut self, max_capacity: usize) {
         if self.0.capacity() > max_capacity {
             self.0 = Zeroizing::default();
         }
     }
 
-    pub fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
         const MIN_CAPACITY: usize = 512;
         let needed = self.0.len() + bytes.len();
         if needed > self.0.capacity() {
@@ -146,20 +146,20 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    pub fn byte(&mut self, byte: u8) {
+    pub(crate) fn byte(&mut self, byte: u8) {
         self.raw(&[byte]);
     }
 
     /// Writes a length, count or type as 32 bits. All values that this server writes fit.
-    pub fn uint32(&mut self, number: usize) {
+    pub(crate) fn uint32(&mut self, number: usize) {
         self.raw(&(number as u32).to_be_bytes());
     }
 
-    pub fn number(&mut self, number: CK_ULONG) {
+    pub(crate) fn number(&mut self, number: CK_ULONG) {
         self.raw(&number.to_be_bytes());
     }
 
-    pub fn array(&mut self, bytes: Option<&[u8]>) {
+    pub(crate) fn array(&mut self, bytes: Option<&[u8]>) {
         self.uint32(bytes.map_or(NULL_ARRAY_LENGTH as usize, <[u8]>::len));
         self.raw(bytes.unwrap_or_default());
     }

@@ -17,12 +17,16 @@ const MAX_LINE_LENGTH: u64 = 1 << 20;
 
 /// Returns the text that a checkpoint signs to attest the log up to `tip`. It has four newline-terminated lines: the
 /// purpose, the token id, the last sequence number, and the last line's hash in hex.
-pub fn checkpoint_statement(token: &str, tip: &AuditTip) -> String {
+pub(crate) fn checkpoint_statement(token: &str, tip: &AuditTip) -> String {
     format!("strongroom audit checkpoint 1\n{token}\n{}\n{}\n", tip.sequence, hex(&tip.hash))
 }
 
 /// Creates a signed checkpoint that covers the log up to `tip`.
-pub fn create_signed_checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
+pub(crate) fn create_signed_checkpoint(
+    seed: &[u8],
+    token: &str,
+    tip: &AuditTip,
+) -> Result<PendingAuditEntry> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
     key.sign(checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
     let entry =
@@ -47,7 +51,7 @@ pub struct AuditChainReport {
 }
 
 /// Verifies audit lines in order, each against its predecessor.
-pub struct ChainVerifier {
+pub(crate) struct ChainVerifier {
     key: Option<[u8; 32]>,
     /// The token that checkpoints must name, once it is known.
     token: Option<String>,
@@ -62,7 +66,7 @@ pub struct ChainVerifier {
 
 impl ChainVerifier {
     /// Creates a verifier for a complete log. `key` is the public signing key, if known.
-    pub fn for_complete_log(token: String, key: Option<[u8; 32]>) -> ChainVerifier {
+    pub(crate) fn for_complete_log(token: String, key: Option<[u8; 32]>) -> ChainVerifier {
         let report = AuditChainReport { first: 1, ..AuditChainReport::default() };
         ChainVerifier {
             key,
@@ -75,7 +79,7 @@ impl ChainVerifier {
     }
 
     /// Creates a verifier for an excerpt that may start anywhere in a log.
-    pub fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
+    pub(crate) fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
         let report = AuditChainReport::default();
         ChainVerifier {
             key: Some(key),
@@ -99,7 +103,7 @@ impl ChainVerifier {
     }
 
     /// Verifies the next line and returns its entry, or `None` if it cannot be parsed.
-    pub fn verify_line(&mut self, line: &[u8]) -> Option<AuditEntry> {
+    pub(crate) fn verify_line(&mut self, line: &[u8]) -> Option<AuditEntry> {
         let previous_unreadable = std::mem::take(&mut self.previous_unreadable);
         let Some(entry) = AuditEntry::parse(line) else {
             let position = self
@@ -151,7 +155,7 @@ impl ChainVerifier {
     }
 
     /// Records that the entry with this sequence number exists but cannot be read.
-    pub fn record_unreadable(&mut self, sequence: u64) {
+    pub(crate) fn record_unreadable(&mut self, sequence: u64) {
         self.report_fault(format!("entry {sequence} was altered"));
         self.report.tip = AuditTip { sequence, hash: [0; 32] };
         self.previous_unreadable = true;
@@ -180,7 +184,7 @@ impl ChainVerifier {
     }
 
     /// Returns the findings. `end` is where the log must end, if that is known.
-    pub fn finish(mut self, end: Option<AuditTip>) -> AuditChainReport {
+    pub(crate) fn finish(mut self, end: Option<AuditTip>) -> AuditChainReport {
         let missing = self.report.first.saturating_sub(1);
         if self.is_complete_log && missing > self.pruned {
             self.report_fault(format!("entries {} to {missing} are missing", self.pruned + 1));

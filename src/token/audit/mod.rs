@@ -11,7 +11,7 @@
 //! the transaction that performs the action.
 
 pub mod chain;
-pub mod syslog;
+pub(crate) mod syslog;
 
 use strongroom_base::format::{clamp_to_printable_time, from_hex, hex};
 
@@ -272,7 +272,7 @@ impl PendingAuditEntry {
     }
 
     /// Sets the user who caused the event.
-    pub fn with_actor(mut self, actor: Option<AuditPrincipal>) -> PendingAuditEntry {
+    pub(crate) fn with_actor(mut self, actor: Option<AuditPrincipal>) -> PendingAuditEntry {
         self.actor = actor;
         self
     }
@@ -310,7 +310,7 @@ thread_local! {
 }
 
 /// Name and value pairs for an audit entry's details.
-pub type AuditDetails = Vec<(&'static str, String)>;
+pub(crate) type AuditDetails = Vec<(&'static str, String)>;
 
 /// Runs `f`, adding `details` to every audit entry that this thread writes meanwhile. Nothing is copied unless an entry
 /// is written.
@@ -396,7 +396,7 @@ impl AuditEntry {
 
     /// Serialises the entry as a line without a newline. Escaping happens before hashing, so exports and syslog can
     /// pass it on byte for byte.
-    pub fn to_json_line(&self) -> Result<Vec<u8>> {
+    pub(crate) fn to_json_line(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_string(self)
             .map_err(|e| Error::GeneralError.because(format_args!("cannot serialise an audit entry: {e}")))?;
         Ok(escape_json(&json).as_bytes().to_vec())

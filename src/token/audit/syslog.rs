@@ -11,7 +11,7 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(20);
 const SYSLOG_PRIORITY: u8 = 10 << 3 | 5;
 
 /// Sends lines in order. Stops at the first failure, and logs a warning.
-pub fn send_audit_lines(socket: &Path, lines: &[Vec<u8>]) {
+pub(crate) fn send_audit_lines(socket: &Path, lines: &[Vec<u8>]) {
     let sent = (|| {
         let sender = UnixDatagram::unbound()?;
         sender.set_write_timeout(Some(SEND_TIMEOUT))?;

@@ -37,7 +37,7 @@ pub(super) struct AuditedSignature {
 impl AuditedSignature {
     /// Wraps `signer` so that `audit_entry` is written when the signature is complete. The entry comes from
     /// [`crate::token::UsableKey::audit_entry`].
-    pub fn wrap(
+    pub(crate) fn wrap(
         signer: Box<dyn Transform>,
         mechanism: &'static Mechanism,
         token: &'static Token,

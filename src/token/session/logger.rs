@@ -62,7 +62,7 @@ impl LogFile {
 
 /// Installs the configured logger. If the file cannot be opened, reports why and logs to standard error instead. Must
 /// not be called concurrently.
-pub fn install(config: &Config) {
+pub(crate) fn install(config: &Config) {
     let sink = open_sink(config);
     let level = if sink.is_some() { config.log_level } else { log::LevelFilter::Off };
     let last = LOGGER.last_logger();

@@ -39,7 +39,6 @@ pub use keys::NewKeyRequest;
 pub use library::Library;
 pub use running::OperationOutput;
 pub use saved_state::MAX_SAVED_STATE_LENGTH;
-pub use sessions::SessionInfo;
 pub use slot::SessionCounts;
 use strongroom_model::Purpose;
 pub use wrap::KeyToWrap;

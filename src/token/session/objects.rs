@@ -18,7 +18,7 @@ impl Library {
     }
 
     /// Atomically creates several related objects, such as a key pair and its certificates.
-    pub fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
+    pub(crate) fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let (token, access, asker) =

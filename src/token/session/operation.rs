@@ -71,7 +71,7 @@ fn create_context(
 
 impl Operation {
     /// Creates an operation with a key obtained from [`crate::token::Token::key_for_use`].
-    pub fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
+    pub(crate) fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
         let (parameter, key_check) = (parameter::encode(&params), KeyRevalidationMode::of(&key));
@@ -86,7 +86,7 @@ impl Operation {
     /// Wraps a new signing operation in an [`AuditedSignature`], which writes the audit entry when the signature is
     /// finished.
     #[cold]
-    pub fn with_audit_on_finish(
+    pub(crate) fn with_audit_on_finish(
         mut self,
         token: &'static Token,
         audit_entry: PendingAuditEntry,
@@ -103,7 +103,7 @@ impl Operation {
     }
 
     /// Creates a digest operation.
-    pub fn new_digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
+    pub(crate) fn new_digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
         let parameter = parameter::encode(&params);
         let work =
             OperationContext::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
@@ -351,7 +351,7 @@ impl Library {
     /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. The second
     /// pass, through [`Library::update`], returns the plaintext. A long ciphertext can thus be verified before release
     /// without being buffered.
-    pub fn authenticate_part(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
+    pub(crate) fn authenticate_part(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
         let outcome = self.run_operation_step(session, Purpose::Decrypt, false, |operation| {
             operation.is_multi_part = true;
             let transform = operation.transform()?;

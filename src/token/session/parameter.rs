@@ -5,7 +5,7 @@ use strongroom_model::mechanism::Params;
 
 /// Encodes a parameter, or returns `None` if it cannot be saved. Called for every keyed operation, so the common case
 /// of no parameter must be free.
-pub fn encode(params: &Params) -> Option<Box<[u8]>> {
+pub(crate) fn encode(params: &Params) -> Option<Box<[u8]>> {
     let number = |hash: &Hash| Hash::ALL.iter().position(|known| known == hash).map(|index| index as u8);
     Some(match params {
         Params::None => Box::default(),
@@ -22,7 +22,7 @@ pub fn encode(params: &Params) -> Option<Box<[u8]>> {
 }
 
 /// Decodes the output of [`encode`].
-pub fn decode(bytes: &[u8]) -> Option<Params> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<Params> {
     let hash = |number: u8| Hash::ALL.get(usize::from(number)).copied();
     Some(match bytes {
         [] => Params::None,

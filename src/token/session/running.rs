@@ -61,7 +61,7 @@ pub(super) struct MessageOperation {
 }
 
 impl MessageOperation {
-    pub fn new(params: Params, key: Arc<Key>) -> MessageOperation {
+    pub(crate) fn new(params: Params, key: Arc<Key>) -> MessageOperation {
         MessageOperation { params, key, current: None, progress: MessageProgress::default() }
     }
 }
@@ -77,7 +77,7 @@ pub(super) struct MessageProgress {
 
 impl MessageProgress {
     /// Returns `MechanismParamInvalid` if the tag's length differs from the length specified when the message began.
-    pub fn check_tag(self, tag: &[u8]) -> Result<()> {
+    pub(crate) fn check_tag(self, tag: &[u8]) -> Result<()> {
         if tag.len() == self.tag { Ok(()) } else { Err(Error::MechanismParamInvalid) }
     }
 }
@@ -109,7 +109,7 @@ pub(super) struct OperationOrigin {
     /// The key's handle, or [`NO_KEY_HANDLE`] for a digest.
     pub key: Handle,
     /// The token's generation when the key was looked up.
-    pub generation: u64,
+    pub(crate) generation: u64,
 }
 
 impl OperationOrigin {
@@ -148,7 +148,7 @@ pub(super) enum KeyRevalidationMode {
 }
 
 impl KeyRevalidationMode {
-    pub fn of(key: &Key) -> KeyRevalidationMode {
+    pub(crate) fn of(key: &Key) -> KeyRevalidationMode {
         if key.validity().is_some() || key.audits_use() {
             KeyRevalidationMode::EachStep
         } else if key.is_token() || key.is_private() {
@@ -162,22 +162,22 @@ impl KeyRevalidationMode {
 pub(super) struct Operation {
     pub context: OperationContext,
     pub origin: OperationOrigin,
-    pub key_check: KeyRevalidationMode,
+    pub(crate) key_check: KeyRevalidationMode,
     /// When the key's use was last audited, if it is audited.
-    pub last_audited: Option<Instant>,
+    pub(crate) last_audited: Option<Instant>,
     /// Whether the operation is an `AuditedSignature`. Such a signature writes one audit entry when it finishes, so the
     /// individual steps are not audited.
-    pub audits_at_end: bool,
+    pub(crate) audits_at_end: bool,
     /// When revalidation last found the token unavailable.
-    pub unavailable_since: Option<Instant>,
+    pub(crate) unavailable_since: Option<Instant>,
     phase: OperationPhase,
     /// Whether an update call was made, which rules out a single-part call.
-    pub is_multi_part: bool,
+    pub(crate) is_multi_part: bool,
     /// Nonzero while the operation waits for a context-specific login (CKA_ALWAYS_AUTHENTICATE). Of several waiting
     /// operations, the one started or rejected most recently has the highest value.
-    pub awaits_login: u64,
+    pub(crate) awaits_login: u64,
     /// Whether the key has CKA_ALWAYS_AUTHENTICATE, so that one login allows only one result.
-    pub one_result: bool,
+    pub(crate) one_result: bool,
     /// The key is private, so the operation ends at logout.
     pub private: bool,
     /// The signature that [`Purpose::VerifySignature`] verifies.
@@ -187,7 +187,7 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    pub fn new(context: OperationContext, origin: OperationOrigin) -> Operation {
+    pub(crate) fn new(context: OperationContext, origin: OperationOrigin) -> Operation {
         Operation {
             context,
             origin,
@@ -210,18 +210,18 @@ impl Operation {
     }
 
     /// Returns whether the key is in use now. A message-based operation does not use it between messages.
-    pub fn uses_key(&self) -> bool {
+    pub(crate) fn uses_key(&self) -> bool {
         !matches!(&self.context, OperationContext::Messages(messages) if messages.current.is_none())
     }
 
-    pub fn transform(&mut self) -> Result<&mut dyn Transform> {
+    pub(crate) fn transform(&mut self) -> Result<&mut dyn Transform> {
         match &mut self.context {
             OperationContext::Transform(transform) => Ok(&mut **transform),
             OperationContext::Verifier(_) | OperationContext::Messages(_) => Err(Error::GeneralError),
         }
     }
 
-    pub fn messages(&mut self) -> Result<&mut MessageOperation> {
+    pub(crate) fn messages(&mut self) -> Result<&mut MessageOperation> {
         if let OperationContext::Messages(messages) = &mut self.context {
             Ok(messages)
         } else {
@@ -229,7 +229,7 @@ impl Operation {
         }
     }
 
-    pub fn verifier(&mut self) -> Result<&mut dyn Verifier> {
+    pub(crate) fn verifier(&mut self) -> Result<&mut dyn Verifier> {
         match &mut self.context {
             OperationContext::Verifier(verifier) => Ok(&mut **verifier),
             OperationContext::Transform(_) | OperationContext::Messages(_) => Err(Error::GeneralError),
@@ -237,7 +237,7 @@ impl Operation {
     }
 
     /// Returns the operation's intermediate state, if it can be saved.
-    pub fn resumable(&mut self) -> Option<&mut dyn Resumable> {
+    pub(crate) fn resumable(&mut self) -> Option<&mut dyn Resumable> {
         match &mut self.context {
             OperationContext::Transform(transform) => transform.resumable(),
             OperationContext::Verifier(verifier) => verifier.resumable(),
@@ -245,7 +245,7 @@ impl Operation {
         }
     }
 
-    pub fn check_single_part(&self) -> Result<()> {
+    pub(crate) fn check_single_part(&self) -> Result<()> {
         if self.is_multi_part { Err(Error::OperationActive) } else { Ok(()) }
     }
 }
@@ -304,7 +304,7 @@ impl SessionOperations {
         self.by_purpose.get_mut(purpose as usize)?.as_mut()
     }
 
-    pub fn is_running(&mut self, purpose: Purpose) -> bool {
+    pub(crate) fn is_running(&mut self, purpose: Purpose) -> bool {
         self.operation_for(purpose).is_some_and(|operation| operation.is_active())
     }
 
@@ -315,7 +315,7 @@ impl SessionOperations {
     ///   sessions.
     /// * It was rejected for lack of a context-specific login. The application may either start over, or log in and
     ///   continue.
-    pub fn check_can_start(&mut self, purpose: Purpose) -> Result<()> {
+    pub(crate) fn check_can_start(&mut self, purpose: Purpose) -> Result<()> {
         let is_replaceable = |operation: &mut Operation| {
             !operation.is_active() || operation.phase == OperationPhase::Replaceable
         };
@@ -327,14 +327,14 @@ impl SessionOperations {
     }
 
     /// Returns the active operation, or `UserNotLoggedIn` while it waits for a context-specific login.
-    pub fn active_operation(&mut self, purpose: Purpose) -> Result<&mut Operation> {
+    pub(crate) fn active_operation(&mut self, purpose: Purpose) -> Result<&mut Operation> {
         let operation = self.operation_for(purpose).filter(|operation| operation.is_active());
         let operation = operation.ok_or(Error::OperationNotInitialized)?;
         if operation.awaits_login > 0 { Err(Error::UserNotLoggedIn) } else { Ok(operation) }
     }
 
     /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
-    pub fn is_key_check_current(&self, purpose: Purpose, token: &Token) -> bool {
+    pub(crate) fn is_key_check_current(&self, purpose: Purpose, token: &Token) -> bool {
         let Some(Some(operation)) = self.by_purpose.get(purpose as usize) else { return true };
         match operation.key_check {
             KeyRevalidationMode::Never => true,
@@ -345,7 +345,7 @@ impl SessionOperations {
     }
 
     /// Returns the active operation with this mechanism and key, unless another thread has ended it.
-    pub fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
+    pub(crate) fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
         self.operation_for(origin.purpose)
@@ -353,7 +353,7 @@ impl SessionOperations {
     }
 
     /// Adds a new operation to the session. Returns `OperationActive` in the same cases as [`SessionOperations::check_can_start`].
-    pub fn begin(&mut self, operation: Operation) -> Result<()> {
+    pub(crate) fn begin(&mut self, operation: Operation) -> Result<()> {
         self.check_can_start(operation.origin.purpose)?;
         self.store_operation(operation);
         Ok(())
@@ -370,11 +370,11 @@ impl SessionOperations {
     }
 
     /// Iterates over all active operations.
-    pub fn active_operations(&mut self) -> impl Iterator<Item = &mut Operation> {
+    pub(crate) fn active_operations(&mut self) -> impl Iterator<Item = &mut Operation> {
         self.by_purpose.iter_mut().flatten().filter(|operation| operation.is_active())
     }
 
-    pub fn status(&mut self) -> OperationStatus {
+    pub(crate) fn status(&mut self) -> OperationStatus {
         let mut status = OperationStatus::default();
         for operation in self.active_operations() {
             let flag = purpose_flag(operation.origin.purpose);
@@ -388,7 +388,7 @@ impl SessionOperations {
         status
     }
 
-    pub fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
+    pub(crate) fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
         self.by_purpose
             .iter_mut()
             .filter(|entry| entry.as_ref().is_some_and(&ends))
@@ -396,7 +396,7 @@ impl SessionOperations {
     }
 
     /// Replaces all operations by restored ones.
-    pub fn restore(&mut self, operations: Vec<Operation>) {
+    pub(crate) fn restore(&mut self, operations: Vec<Operation>) {
         self.by_purpose.clear();
         operations.into_iter().for_each(|operation| {
             self.store_operation(Operation { phase: OperationPhase::Replaceable, ..operation })
@@ -404,24 +404,24 @@ impl SessionOperations {
     }
 
     /// Ends the operation of this purpose, if there is one.
-    pub fn end(&mut self, purpose: Purpose) {
+    pub(crate) fn end(&mut self, purpose: Purpose) {
         if let Some(entry) = self.by_purpose.get_mut(purpose as usize) {
             *entry = None;
         }
     }
 
     /// Ends the operations with private keys and clears the key cache. Called at logout.
-    pub fn end_private_key_operations(&mut self) {
+    pub(crate) fn end_private_key_operations(&mut self) {
         self.drop_if(|operation| operation.private || !operation.is_active());
         self.cached_key = None;
     }
 
-    pub fn awaits_login(&mut self) -> bool {
+    pub(crate) fn awaits_login(&mut self) -> bool {
         self.active_operations().any(|operation| operation.awaits_login > 0)
     }
 
     /// Applies a successful context-specific login to one waiting operation: the one started or rejected most recently.
-    pub fn apply_context_specific_login(&mut self) {
+    pub(crate) fn apply_context_specific_login(&mut self) {
         if let Some(last) = self.active_operations().max_by_key(|operation| operation.awaits_login) {
             last.awaits_login = 0;
         }
@@ -429,7 +429,7 @@ impl SessionOperations {
 
     /// Marks the active operation as replaceable: a new operation with the same purpose may take its place. Continuing
     /// the operation clears the mark.
-    pub fn make_replaceable(&mut self, purpose: Purpose) {
+    pub(crate) fn make_replaceable(&mut self, purpose: Purpose) {
         if let Some(operation) = self.operation_for(purpose).filter(|operation| operation.is_active()) {
             operation.phase = OperationPhase::Replaceable;
         }
@@ -437,13 +437,13 @@ impl SessionOperations {
 
     /// Rejects a step of an operation that is waiting for a context-specific login. The next such login applies to this
     /// operation.
-    pub fn reject_until_login(&mut self, purpose: Purpose) {
+    pub(crate) fn reject_until_login(&mut self, purpose: Purpose) {
         self.require_reauthentication(purpose);
         self.make_replaceable(purpose);
     }
 
     /// Makes an operation wait for a context-specific login, ahead of all other waiting operations.
-    pub fn require_reauthentication(&mut self, purpose: Purpose) {
+    pub(crate) fn require_reauthentication(&mut self, purpose: Purpose) {
         self.login_wait_counter += 1;
         let login_wait_counter = self.login_wait_counter;
         if let Some(operation) = self.operation_for(purpose) {
@@ -452,19 +452,19 @@ impl SessionOperations {
     }
 
     /// Caches a key that was just looked up, and drops idle operations that use other keys.
-    pub fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
+    pub(crate) fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
         self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
         self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 
     /// Returns the cached key if it has this handle.
-    pub fn cached_key_for_handle(&self, handle: Handle) -> Option<Arc<Key>> {
+    pub(crate) fn cached_key_for_handle(&self, handle: Handle) -> Option<Arc<Key>> {
         self.cached_key.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
     }
 
     /// Looks up the origin's key in the cache, and if it is still valid, sets the origin's generation. Also restarts
     /// the idle operation if it has the same origin and accepts the parameters.
-    pub fn start_with_cached_key(
+    pub(crate) fn start_with_cached_key(
         &mut self,
         origin: &mut OperationOrigin,
         params: &mut Params,
@@ -487,7 +487,7 @@ impl SessionOperations {
 
     /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
     /// digests, which have none, call this directly.
-    pub fn restart_idle_operation(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
+    pub(crate) fn restart_idle_operation(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
         let is_reusable =
             |idle: &&mut Operation| idle.phase == OperationPhase::Idle && idle.origin.is_same_as(origin);
         let idle = self.operation_for(origin.purpose).filter(is_reusable);
@@ -503,7 +503,7 @@ impl SessionOperations {
 
     /// Runs one step of an operation, and ends the operation if the life cycle requires it. A panic also ends it, so
     /// that no call continues from a partly updated state. Get the state from [`super::Library::lock_state_and_check_key`].
-    pub fn step<T>(
+    pub(crate) fn step<T>(
         &mut self,
         purpose: Purpose,
         ends: bool,

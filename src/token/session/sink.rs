@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
 
-pub enum LogSink {
+pub(crate) enum LogSink {
     StandardError,
     /// A log file. `file_id` holds its device and inode numbers. They are used to detect that a daemonising application
     /// has closed our file descriptor and reused the descriptor number for another file.
@@ -35,7 +35,7 @@ fn open(path: &Path, mode: u32) -> Result<File> {
 impl LogSink {
     /// Opens the file at `path`, creating it with `mode` if necessary. The special path `stderr` selects standard
     /// error.
-    pub fn open(path: &Path, mode: u32) -> Result<LogSink> {
+    pub(crate) fn open(path: &Path, mode: u32) -> Result<LogSink> {
         if path == Path::new("stderr") {
             return Ok(LogSink::StandardError);
         }
@@ -47,7 +47,7 @@ impl LogSink {
     }
 
     /// Returns whether both sinks write to the same destination.
-    pub fn has_same_destination(&self, other: &LogSink) -> bool {
+    pub(crate) fn has_same_destination(&self, other: &LogSink) -> bool {
         match (self, other) {
             (LogSink::StandardError, LogSink::StandardError) => true,
             (
@@ -59,7 +59,7 @@ impl LogSink {
     }
 
     /// Writes a line. Never fails: a call must not fail because of a lost line.
-    pub fn write(&self, line: &str) {
+    pub(crate) fn write(&self, line: &str) {
         let _ = match self {
             LogSink::StandardError => write_to_standard_error(line.as_bytes()),
             LogSink::File { path, mode, file, file_id: opened_id } => {

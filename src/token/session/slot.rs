@@ -18,16 +18,16 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    pub fn new(config: SlotConfig) -> Slot {
+    pub(crate) fn new(config: SlotConfig) -> Slot {
         Slot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
     /// A fresh slot for a forked child: see [`Token::for_forked_child`].
-    pub fn for_forked_child(&self) -> Slot {
+    pub(crate) fn for_forked_child(&self) -> Slot {
         Slot::from_token(self.token.for_forked_child())
     }
 
-    pub fn from_token(token: Token) -> Slot {
+    pub(crate) fn from_token(token: Token) -> Slot {
         Slot {
             id: token.config().id,
             token,
@@ -39,7 +39,7 @@ impl Slot {
 
     /// Returns the login unless it has ended. Checks the token file, because the user may have been locked out while
     /// the application was idle.
-    pub fn valid_login(&self) -> Option<Arc<Login>> {
+    pub(crate) fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
         if !self.token.is_cache_fresh() {
             // Ignore errors here. If the token file cannot be read, the next call that needs the file reports the
@@ -50,13 +50,13 @@ impl Slot {
     }
 
     /// Ends the login and wipes the secrets that it unlocked.
-    pub fn log_out(&self) {
+    pub(crate) fn log_out(&self) {
         self.log_out_if(|_, _| true);
     }
 
     /// Logs out if `should_end` returns true, and returns that result. `should_end` receives the current login, if any,
     /// and the session counts.
-    pub fn log_out_if(&self, should_end: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
+    pub(crate) fn log_out_if(&self, should_end: impl FnOnce(Option<&Login>, &SessionCounts) -> bool) -> bool {
         let mut login = self.login.write();
         let should_end = should_end(login.as_deref(), &self.counts.read());
         if should_end {
@@ -67,7 +67,7 @@ impl Slot {
 
     /// Ends the login and wipes the application's state, so that the slot can be reused. The token stays open for other
     /// applications.
-    pub fn reset_for_next_application(&self) {
+    pub(crate) fn reset_for_next_application(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
         self.token.reset_application_state();
@@ -75,7 +75,7 @@ impl Slot {
 
     /// Ends the login and wipes everything that the slot holds. Called when the library is finalised, and when a
     /// forked child starts afresh.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
         self.token.close_permanently();

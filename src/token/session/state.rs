@@ -36,13 +36,13 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
-    pub fn session(&self) -> Result<Session> {
+    pub(crate) fn session(&self) -> Result<Session> {
         self.session.ok_or(Error::SessionHandleInvalid)
     }
 
     /// Checks that a call's mechanism is enabled, and records whether the call is an approved service. A slot with
     /// `approved_only` rejects unapproved services.
-    pub fn check_fips_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
+    pub(crate) fn check_fips_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
         let session = self.session()?;
         let allowed = session.slot.token.relaxed_rules();
         service.mechanism.check_enabled(allowed, 0)?;
@@ -57,19 +57,19 @@ impl SessionState {
 
 impl Session {
     /// Locks the session's state again.
-    pub fn state(&self) -> Result<MutexGuard<'static, SessionState>> {
+    pub(crate) fn state(&self) -> Result<MutexGuard<'static, SessionState>> {
         self.table.lock(self.handle)
     }
 
     /// Returns whether the session is still open. Takes no lock.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.table.is_open(self.handle)
     }
 
     /// Stores the objects created by a call that started under `initial_login`. Returns `UserNotLoggedIn` if that login
     /// has since ended, because private objects would outlive the logout, or `SessionHandleInvalid` if the session was
     /// closed.
-    pub fn store_new_objects<T: AsRef<[Object]>, U>(
+    pub(crate) fn store_new_objects<T: AsRef<[Object]>, U>(
         &self,
         initial_login: &Option<Arc<Login>>,
         objects: T,
@@ -96,7 +96,7 @@ impl Session {
     }
 
     /// Atomically stores new objects, as `Token::insert_all` does. Also fails as [`Session::store_new_objects`] does.
-    pub fn insert(
+    pub(crate) fn insert(
         &self,
         initial_login: &Option<Arc<Login>>,
         objects: Vec<Object>,
@@ -116,7 +116,7 @@ impl Session {
     }
 
     /// Stores a single new object. See [`Session::insert`].
-    pub fn insert_one(
+    pub(crate) fn insert_one(
         &self,
         initial_login: &Option<Arc<Login>>,
         object: Object,
@@ -136,12 +136,12 @@ impl Session {
 
     /// Returns whether this session's calls are checked for FIPS 140-3 approval. The check is skipped where its result
     /// is not needed, because it slows every operation.
-    pub fn tracks_fips_approval(&self) -> bool {
+    pub(crate) fn tracks_fips_approval(&self) -> bool {
         strongroom_crypto::IS_FIPS_BUILD || self.slot.token.relaxed_rules().is_approved_only()
     }
 
     /// [`SessionState::check_fips_approval`] for this session.
-    pub fn check_fips_approval(&self, service: &FipsService<'_>) -> Result<()> {
+    pub(crate) fn check_fips_approval(&self, service: &FipsService<'_>) -> Result<()> {
         if self.tracks_fips_approval() {
             return self.state()?.check_fips_approval(service);
         }
@@ -150,7 +150,7 @@ impl Session {
 
     /// Looks up a key with `Token::key_for_use` under the slot's login, and records whether the use is a
     /// FIPS-approved service.
-    pub fn key_for_use<'a>(
+    pub(crate) fn key_for_use<'a>(
         &self,
         login: &'a Option<Arc<Login>>,
         handle: Handle,
@@ -161,7 +161,7 @@ impl Session {
 
     /// Revalidates a cached key with `Token::authorize_cached_key`, and records whether the use is a FIPS-approved
     /// service.
-    pub fn recheck_key<'a>(
+    pub(crate) fn recheck_key<'a>(
         &self,
         login: &'a Option<Arc<Login>>,
         key: Arc<Key>,
@@ -186,7 +186,7 @@ impl Session {
     }
 
     /// Returns this session's access rights under the given login.
-    pub fn access<'a>(&self, login: &'a Option<Arc<Login>>) -> Access<'a> {
+    pub(crate) fn access<'a>(&self, login: &'a Option<Arc<Login>>) -> Access<'a> {
         Access { login: login.as_ref(), write: self.write, session: self.handle }
     }
 }

@@ -93,7 +93,7 @@ impl<T: Default> SessionCell<T> {
 }
 
 impl<T: Default> SessionTable<T> {
-    pub const fn new() -> SessionTable<T> {
+    pub(crate) const fn new() -> SessionTable<T> {
         SessionTable {
             initial_cells: OnceLock::new(),
             rows: OnceLock::new(),
@@ -114,12 +114,12 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// Returns whether a session is open. Takes no lock.
-    pub fn is_open(&self, handle: u64) -> bool {
+    pub(crate) fn is_open(&self, handle: u64) -> bool {
         self.cell_for_handle(handle).is_some_and(|cell| cell.handle.load(Ordering::Acquire) == handle)
     }
 
     /// Locks a session's state, waiting for any other call on the same session.
-    pub fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
+    pub(crate) fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
         let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         // Check the handle before locking. If the cell has been reused by another session, this call must not block on
         // that session's lock.
@@ -137,7 +137,7 @@ impl<T: Default> SessionTable<T> {
 
     /// Opens a session and returns its handle, which is also passed to `state`. Returns `SessionCount` if the table is
     /// full.
-    pub fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {
+    pub(crate) fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {
         let (index, cell, mut held) = loop {
             let index = self.allocate_cell()?;
             let cell = self.cell(index).ok_or(Error::GeneralError)?;
@@ -178,7 +178,7 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// Ends a session and wipes its state. Waits for a call that is using the session.
-    pub fn remove(&self, handle: u64) -> Result<ClosedSession> {
+    pub(crate) fn remove(&self, handle: u64) -> Result<ClosedSession> {
         let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         let state = self.lock(handle);
         let ended = ClosedSession {
@@ -207,7 +207,7 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// Ends all sessions.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         for handle in self.handles(None) {
             // Fails if another thread closes the session at the same time.
             let _ = self.remove(handle);
@@ -215,7 +215,7 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// The handles of all sessions, or of those of one slot.
-    pub fn handles(&self, slot: Option<u64>) -> Vec<u64> {
+    pub(crate) fn handles(&self, slot: Option<u64>) -> Vec<u64> {
         let used = self.free.read().used;
         (0..used)
             .filter_map(|index| self.cell(index))
@@ -229,17 +229,17 @@ impl<T: Default> SessionTable<T> {
 
     /// Returns the number of forks that led to this process. Anything created at a lower count was inherited from a
     /// parent.
-    pub fn fork_count(&self) -> u64 {
+    pub(crate) fn fork_count(&self) -> u64 {
         self.forks.load(Ordering::Relaxed)
     }
 
     /// Increments the fork count. Called in the child process after a fork.
-    pub fn after_fork(&self) {
+    pub(crate) fn after_fork(&self) {
         self.forks.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Locks the free list for the duration of a fork, so that the child inherits a consistent list.
-    pub fn fork_guard(&self) -> ForkGuard<'_, FreeList> {
+    pub(crate) fn fork_guard(&self) -> ForkGuard<'_, FreeList> {
         self.free.write_for_fork()
     }
 }

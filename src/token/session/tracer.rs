@@ -27,7 +27,7 @@ pub fn start_from_environment() {
 }
 
 /// Starts tracing if the configuration enables it, unless it is already on.
-pub fn install(config: &Config) {
+pub(crate) fn install(config: &Config) {
     if let Some(path) = &config.trace {
         start_tracing(path);
     }

@@ -18,16 +18,16 @@ pub struct AuditLogEnd {
 }
 
 /// A sequence number and its audit line, which is `None` if decryption fails.
-pub type AuditLine = (u64, Option<Vec<u8>>);
+pub(crate) type AuditLine = (u64, Option<Vec<u8>>);
 
 impl WriteTransaction<'_> {
     /// The end of the log as this transaction sees it.
-    pub fn audit_tip(&self) -> AuditTip {
+    pub(crate) fn audit_tip(&self) -> AuditTip {
         self.state.log
     }
 
     /// Appends a line to the audit log.
-    pub fn append_audit_line(&mut self, line: Vec<u8>) -> Result<()> {
+    pub(crate) fn append_audit_line(&mut self, line: Vec<u8>) -> Result<()> {
         self.check_state()?;
         let tip = self.state.log.advance(&line);
         let mut statement =
@@ -44,7 +44,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Reads an audit line as this transaction sees it. Returns `None` if it is missing or fails to decrypt.
-    pub fn read_audit_line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn read_audit_line(&self, sequence: u64) -> Result<Option<Vec<u8>>> {
         let mut statement =
             self.connection.prepare_cached("SELECT body FROM audit WHERE sequence = ?").map_err(sql_error)?;
         let body = statement.query_row([sequence as i64], |row| row.get::<_, Vec<u8>>(0)).optional();
@@ -54,7 +54,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Deletes the audit lines up to and including `upto`, and returns their count.
-    pub fn remove_audit_lines(&mut self, upto: u64) -> Result<u64> {
+    pub(crate) fn remove_audit_lines(&mut self, upto: u64) -> Result<u64> {
         StateRow::load(self.connection, self.keys)?;
         let removed = self.connection.execute("DELETE FROM audit WHERE sequence <= ?", params![upto as i64]);
         self.removed = true;
@@ -68,7 +68,7 @@ impl WriteTransaction<'_> {
 }
 
 /// Passes all audit lines to `visit` in order, still encrypted.
-pub fn export_audit_lines(
+pub(crate) fn export_audit_lines(
     connection: &Connection,
     visit: &mut dyn FnMut(u64, Vec<u8>) -> Result<()>,
 ) -> Result<()> {

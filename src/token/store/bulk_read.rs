@@ -20,7 +20,7 @@ type LoadResult = Result<Option<(RecordRow, RowId)>>;
 impl Store {
     /// Loads the records with these ids and passes each to `visit`, in bucket order. As with [`Store::load`], a missing
     /// record yields `None` and a tampered one `DeviceError`.
-    pub fn load_many(
+    pub(crate) fn load_many(
         &self,
         kind: RecordKind,
         mut ids: Vec<Id>,
@@ -81,7 +81,7 @@ impl Store {
 }
 
 /// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
-pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
+pub(crate) fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
         Err(Error::DeviceError) => Ok(None),
         other => other,

@@ -25,7 +25,7 @@ thread_local! {
 
 /// Returns whether this thread's wait for a lock has timed out. `attempts` is the number of polls so far; 0 starts a
 /// new wait. Measures elapsed time, because polls take longer on a loaded machine.
-pub fn has_timed_out(attempts: i32) -> bool {
+pub(crate) fn has_timed_out(attempts: i32) -> bool {
     let since = WAIT_STARTED_AT.get().filter(|_| attempts > 0).unwrap_or_else(Instant::now);
     WAIT_STARTED_AT.set(Some(since));
     since.elapsed() >= BUSY_TIMEOUT.get()
@@ -45,7 +45,7 @@ pub fn with_short_timeout<T>(change: impl FnOnce() -> T) -> T {
 
 /// Converts an error from starting a transaction. `SQLITE_BUSY` becomes `FunctionFailed`, with a message that names the
 /// process holding the lock.
-pub fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
+pub(crate) fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
         return sql_error(error);
     }

@@ -30,7 +30,7 @@ const VERSIONS_PER_OWNER: u64 = 1 << 32;
 /// A counter that invalidates cached account data, stored with the state digest root at which it was last checked. When
 /// the counter changes, account records may have changed.
 #[derive(Default)]
-pub struct AccountGeneration(Mutex<(DigestSum, u64)>);
+pub(crate) struct AccountGeneration(Mutex<(DigestSum, u64)>);
 
 /// Returns a new generation number. The counter is process-wide, because a login can outlive the `Store` on which it
 /// was created.
@@ -88,7 +88,7 @@ pub struct WriteTransaction<'a> {
 }
 
 /// Runs `f` in one write transaction and commits it.
-pub fn with_write_transaction<T>(
+pub(crate) fn with_write_transaction<T>(
     connection: &Connection,
     keys: &StoreKeys,
     f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
@@ -101,7 +101,7 @@ pub fn with_write_transaction<T>(
 }
 
 /// The side effects of a write transaction, which the caller acts on after the commit.
-pub struct WriteEffects {
+pub(crate) struct WriteEffects {
     /// The root of the state digest before and after.
     pub roots: (DigestSum, DigestSum),
     /// Whether any data was deleted.
@@ -109,13 +109,13 @@ pub struct WriteEffects {
     /// The records that must be replicated to the other members.
     pub pending: Vec<RecordHeader>,
     /// Whether at least one record changed while the token is not in a cluster.
-    pub changed_standalone: bool,
+    pub(crate) changed_standalone: bool,
     /// Whether audit entries were appended.
-    pub audit_appended: bool,
+    pub(crate) audit_appended: bool,
 }
 
 /// Runs `f` in an already open transaction and updates the state digest. Does not commit.
-pub fn run_in_transaction<T>(
+pub(crate) fn run_in_transaction<T>(
     connection: &Connection,
     keys: &StoreKeys,
     f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
@@ -174,7 +174,7 @@ impl WriteTransaction<'_> {
 
     /// Returns whether this transaction uses the reserved disk space (`Store::write_from_reserve`). If so, callers
     /// should skip optional writes.
-    pub fn is_using_reserve(&self) -> bool {
+    pub(crate) fn is_using_reserve(&self) -> bool {
         self.uses_reserve
     }
 
@@ -203,12 +203,12 @@ impl WriteTransaction<'_> {
 
     /// Returns the account generation, which stays the same while no account record changes. `None` once this
     /// transaction has changed one.
-    pub fn account_generation(&self) -> Option<u64> {
+    pub(crate) fn account_generation(&self) -> Option<u64> {
         (!self.account_generation.1).then_some(self.account_generation.0)
     }
 
     /// The headers of all objects of an owner.
-    pub fn objects_owned_by(&mut self, owner: Id) -> Result<Vec<RecordHeader>> {
+    pub(crate) fn objects_owned_by(&mut self, owner: Id) -> Result<Vec<RecordHeader>> {
         let mut found = Vec::new();
         super::search::append_matching_records(self.connection, RecordKind::Object, owner, &[], &mut found)?;
         Ok(found)
@@ -272,7 +272,7 @@ impl WriteTransaction<'_> {
     ///
     /// Each bucket sum is updated only once. Terms are scattered across the index, so they are inserted in sorted
     /// order. Each page of a large file is thus written once, not once per record.
-    pub fn bulk_insert(&mut self, rows: &[&RecordRow]) -> Result<()> {
+    pub(crate) fn bulk_insert(&mut self, rows: &[&RecordRow]) -> Result<()> {
         self.check_state()?;
         self.account_generation.1 = true;
         let (mut terms, mut sums) = (Vec::new(), BTreeMap::new());
@@ -361,13 +361,13 @@ impl WriteTransaction<'_> {
     }
 
     /// Indexes an object's terms in an additional scope, so that searches in that scope also find it.
-    pub fn add_terms(&mut self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
+    pub(crate) fn add_terms(&mut self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         self.write_terms(object, scope, terms)
     }
 
     /// Removes a term of an object from a scope, if it is there.
-    pub fn remove_term(&mut self, object: Id, scope: Id, term: &IndexTerm) -> Result<()> {
+    pub(crate) fn remove_term(&mut self, object: Id, scope: Id, term: &IndexTerm) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         let query = "DELETE FROM terms WHERE term = ? AND object = ?";
         let mut delete = self.connection.prepare_cached(query).map_err(sql_error)?;
@@ -384,7 +384,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Adds back search index entries that the object had earlier. The object's current entries are kept.
-    pub fn restore_terms(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
+    pub(crate) fn restore_terms(&mut self, object: Id, terms: &[[u8; 16]]) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         let mut insert =
             self.connection.prepare_cached("INSERT OR IGNORE INTO terms VALUES (?, ?)").map_err(sql_error)?;
@@ -404,7 +404,7 @@ impl WriteTransaction<'_> {
 
     /// Stores an object's data key, wrapped for a grantee. If this replaces an existing wrapped key, the old one is
     /// purged like deleted data.
-    pub fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
+    pub(crate) fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
         if !self.modified_ids.contains(&(RecordKind::Object, object)) {
             self.mark_modified(RecordKind::Object, object)?;
         }
@@ -544,7 +544,11 @@ impl ReadRecords for WriteTransaction<'_> {
 }
 
 /// Runs a query and returns the ids in its first column.
-pub fn query_ids(connection: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Id>> {
+pub(crate) fn query_ids(
+    connection: &Connection,
+    query: &str,
+    values: impl rusqlite::Params,
+) -> Result<Vec<Id>> {
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     let mut rows = statement.query(values).map_err(sql_error)?;
     let mut found = Vec::new();
@@ -554,7 +558,7 @@ pub fn query_ids(connection: &Connection, query: &str, values: impl rusqlite::Pa
     Ok(found)
 }
 
-pub fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
+pub(crate) fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
     let mut statement = connection
         .prepare_cached("SELECT wrapped FROM keys WHERE object = ? AND holder = ?")
         .map_err(sql_error)?;
@@ -562,7 +566,7 @@ pub fn load_key(connection: &Connection, object: Id, grantee: Id) -> Result<Opti
 }
 
 /// Returns the change log entries after sequence number `since`.
-pub fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
+pub(crate) fn change_set(connection: &Connection, keys: &StoreKeys, since: u64) -> Result<ChangeSet> {
     StateRow::load(connection, keys)?;
     // Each subquery is a single B-tree lookup. With `min` and `max` in one query, SQLite would scan all rows.
     let bounds =

@@ -18,14 +18,14 @@ use strongroom_base::lock::{Rank, RwLock};
 
 /// Read-locked while a connection is in use, and write-locked around a fork: SQLite's locks and mappings must not be
 /// carried into a child.
-pub static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
+pub(crate) static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
 /// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
 /// `false` after ten seconds, or after one second inside [`busy::with_short_timeout`].
 ///
 /// SQLite's default handler backs off to only ten polls per second, so a process that writes continuously could starve
 /// it.
-pub fn wait_for_writer(attempts: i32) -> bool {
+pub(crate) fn wait_for_writer(attempts: i32) -> bool {
     let pause = match attempts {
         _ if busy::has_timed_out(attempts) => return false,
         0..20 => 100,
@@ -43,7 +43,7 @@ thread_local! {
 
 /// Runs `f` without logging disk-full errors. Use it when `f` retries after such an error and reports the final result
 /// itself.
-pub fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
+pub(crate) fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
     let before = EXPECTS_FULL_DISK.replace(true);
     let result = f();
     EXPECTS_FULL_DISK.set(before);
@@ -51,12 +51,12 @@ pub fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
 }
 
 /// Returns `DeviceMemory`, and logs the reason except within [`without_disk_full_logging`].
-pub fn disk_full_error(reason: impl Display) -> Error {
+pub(crate) fn disk_full_error(reason: impl Display) -> Error {
     if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
 }
 
 /// Converts a SQLite error to a PKCS#11 error, and logs the reason.
-pub fn sql_error(error: rusqlite::Error) -> Error {
+pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
     if let Some(refused) = vfs::last_wal_conflict() {
         return refused;
     }
@@ -79,7 +79,7 @@ pub fn sql_error(error: rusqlite::Error) -> Error {
 
 /// Returns whether a read failed only because SQLite cannot create the WAL or WAL index, for lack of space or
 /// permission.
-pub fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
+pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
     use rusqlite::ffi::{SQLITE_IOERR_SHMMAP, SQLITE_IOERR_SHMOPEN};
     const WAL_INDEX_ERRORS: [i32; 3] = [SQLITE_IOERR_SHMSIZE, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMMAP];
     let code = error.sqlite_error_code();
@@ -88,7 +88,7 @@ pub fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
 }
 
 /// Converts an I/O error to a PKCS#11 error, and logs the reason.
-pub fn io_error(path: &Path, error: &std::io::Error) -> Error {
+pub(crate) fn io_error(path: &Path, error: &std::io::Error) -> Error {
     let mapped = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => Error::DeviceMemory,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Error::TokenWriteProtected,
@@ -99,7 +99,7 @@ pub fn io_error(path: &Path, error: &std::io::Error) -> Error {
 
 /// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
 /// other files.
-pub fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
+pub(crate) fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
     let connection =
         Connection::open_with_flags_and_vfs(path, flags, vfs::register_and_get_name()?).map_err(sql_error)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
@@ -108,36 +108,36 @@ pub fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
 
 /// Sets whether each commit is synced to disk. Unsynced commits still reach the disk in order: a power failure may lose
 /// the most recent ones, but leaves no gaps.
-pub fn set_synchronous(connection: &Connection, wait: bool) -> Result<()> {
+pub(crate) fn set_synchronous(connection: &Connection, wait: bool) -> Result<()> {
     connection.pragma_update(None, "synchronous", if wait { "FULL" } else { "NORMAL" }).map_err(sql_error)
 }
 
 /// The WAL size, in pages, at which a commit triggers a checkpoint and so a sync to disk. This is SQLite's default.
 /// Bulk writes use the higher `BULK_CHECKPOINT_PAGES`, because they modify the same pages repeatedly.
-pub const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
+pub(crate) const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
 const BULK_CHECKPOINT_PAGES: u32 = 8_000;
 
 /// Raises the checkpoint threshold if `bulk` is set, and otherwise restores the default.
-pub fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> Result<()> {
+pub(crate) fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> Result<()> {
     let pages = if bulk { BULK_CHECKPOINT_PAGES } else { DEFAULT_CHECKPOINT_PAGES };
     connection.pragma_update(None, "wal_autocheckpoint", pages).map_err(sql_error)
 }
 
 /// Makes earlier unsynced commits durable.
-pub fn sync_wal(connection: &Connection) -> Result<()> {
+pub(crate) fn sync_wal(connection: &Connection) -> Result<()> {
     // A synced commit also makes everything before it in the WAL durable.
     connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql_error)
 }
 
 /// Closes a connection without a checkpoint, which would take too long before a fork.
-pub fn close_without_checkpoint(connection: Option<Connection>) {
+pub(crate) fn close_without_checkpoint(connection: Option<Connection>) {
     if let Some(connection) = connection {
         let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
     }
 }
 
 /// Reads a value from the `meta` table.
-pub fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
+pub(crate) fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
     let mut statement =
         connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql_error)?;
     statement.query_row([name], |row| row.get(0)).optional().map_err(sql_error)
@@ -145,7 +145,7 @@ pub fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>>
 
 /// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no
 /// new space. The WAL is not truncated, so that other files cannot take its disk space.
-pub fn restart_wal(connection: &mut Connection) {
+pub(crate) fn restart_wal(connection: &mut Connection) {
     let _ = connection.busy_timeout(WAL_PURGE_READER_TIMEOUT);
     let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
     let _ = connection.busy_handler(Some(wait_for_writer));
@@ -156,7 +156,7 @@ pub fn restart_wal(connection: &mut Connection) {
 /// cached pages when they see that the WAL was restarted.
 ///
 /// `wait` is how long to wait for active readers, which still need the WAL. Returns whether the WAL is now empty.
-pub fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
+pub(crate) fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
     let _ = connection.busy_timeout(wait);
     let busy: rusqlite::Result<i64> =
         connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));

@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
 
 /// Opens and reopens connections to one token file.
-pub struct Connector {
+pub(crate) struct Connector {
     path: PathBuf,
     /// The token file's path with symlinks resolved. SQLite creates the WAL next to this path.
     resolved_path: PathBuf,
@@ -47,7 +47,7 @@ pub struct Connector {
 impl Connector {
     /// Opens the file and checks its format, and returns the reader used for that. Returns `TokenNotRecognized` if it
     /// is not a token file or has a newer format.
-    pub fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
+    pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
         location::check_location_is_safe(config)?;
         let mut connector = Connector::for_path(&config.path);
         for _ in 0..MAX_OPEN_ATTEMPTS {
@@ -70,7 +70,10 @@ impl Connector {
     /// Creates a file under a temporary name, calls `fill` to write its content, and moves it into place atomically.
     /// Opens no connection afterwards, because nothing may fail once the file exists. Returns `DeviceError` if an
     /// earlier file's WAL is still next to the path.
-    pub fn create(config: &SlotConfig, fill: impl FnOnce(&Connection) -> Result<()>) -> Result<Connector> {
+    pub(crate) fn create(
+        config: &SlotConfig,
+        fill: impl FnOnce(&Connection) -> Result<()>,
+    ) -> Result<Connector> {
         location::check_location_is_safe(config)?;
         let path = &config.path;
         let failed = |e: std::io::Error| io_error(path, &e);
@@ -126,23 +129,23 @@ impl Connector {
     }
 
     /// Checks that the path still refers to the file that was opened. See [`location::check_not_moved`].
-    pub fn check_not_moved(&self) -> Result<()> {
+    pub(crate) fn check_not_moved(&self) -> Result<()> {
         location::check_not_moved(&self.path, self.file)
     }
 
     /// If the WAL in use has been unlinked or replaced, returns its proper path and a path through which it can still
     /// be read.
-    pub fn unlinked_wal(&self) -> Option<(PathBuf, PathBuf)> {
+    pub(crate) fn unlinked_wal(&self) -> Option<(PathBuf, PathBuf)> {
         vfs::find_unlinked_wal(self.file?)
     }
 
     /// Returns whether the WAL or WAL index has been unlinked and no other process uses the file.
-    pub fn is_sole_user_of_unlinked_wal(&self) -> bool {
+    pub(crate) fn is_sole_user_of_unlinked_wal(&self) -> bool {
         self.file.is_some_and(|file| vfs::is_only_user_of_unlinked_wal(|one| one == file))
     }
 
     /// Returns whether this process currently lacks write access to the file.
-    pub fn read_only(&self) -> bool {
+    pub(crate) fn read_only(&self) -> bool {
         match write_access_error(&self.resolved_path) {
             None => self.write_denied.load(Ordering::Relaxed),
             Some(Errno::ROFS) => true,
@@ -152,18 +155,18 @@ impl Connector {
     }
 
     /// The file's path with symlinks resolved. SQLite's sidecar files and the [`DiskReserve`] are next to it.
-    pub fn resolved_path(&self) -> &Path {
+    pub(crate) fn resolved_path(&self) -> &Path {
         &self.resolved_path
     }
 
     /// The disk space reserved for this token.
-    pub fn disk_reserve(&self) -> DiskReserve {
+    pub(crate) fn disk_reserve(&self) -> DiskReserve {
         DiskReserve::of(&self.resolved_path)
     }
 
     /// Returns whether the most recent reader was opened read-only. If so, no connection in this process can write,
     /// because SQLite shares one WAL index among them.
-    pub fn is_reader_read_only(&self) -> bool {
+    pub(crate) fn is_reader_read_only(&self) -> bool {
         self.is_reader_read_only.load(Ordering::Relaxed)
     }
 
@@ -189,7 +192,7 @@ impl Connector {
     }
 
     /// Opens the most capable read connection available to this process. Also works on a full or read-only disk.
-    pub fn reader(&self) -> Result<Reader> {
+    pub(crate) fn reader(&self) -> Result<Reader> {
         let may_write = write_access_error(&self.resolved_path).is_none();
         let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
@@ -250,7 +253,7 @@ impl Connector {
         if files.has_wal_index() { self.open_reader_with_shared_index() } else { Ok(None) }
     }
 
-    pub fn build_too_many_retries_error(&self) -> Error {
+    pub(crate) fn build_too_many_retries_error(&self) -> Error {
         Error::FunctionFailed.because(format_args!(
             "{}: cannot get a consistent read: this process has no write access to the directory, and other \
              processes change the file too often",
@@ -280,7 +283,7 @@ impl Connector {
     }
 
     /// Returns whether the WAL is empty or absent. If so, it cannot contain data left behind by a killed process.
-    pub fn is_wal_empty(&self) -> bool {
+    pub(crate) fn is_wal_empty(&self) -> bool {
         match fs::metadata(reader::sidecar_path(&self.resolved_path, reader::WAL_SUFFIX)) {
             Ok(log) => log.len() == 0,
             Err(error) => error.kind() == std::io::ErrorKind::NotFound,
@@ -291,7 +294,7 @@ impl Connector {
     ///
     /// Its page cache is smaller than a reader's, because SQLite walks the whole cache at the end of a transaction. It
     /// writes pages only at commit (`cache_spill` is off), which `vfs::frames` relies on.
-    pub fn writer(&self) -> Result<Connection> {
+    pub(crate) fn writer(&self) -> Result<Connection> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }

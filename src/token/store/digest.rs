@@ -22,7 +22,7 @@ const BUCKET_COUNT: u16 = 4096;
 
 /// A number modulo 2^256.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DigestSum([u64; 4]);
+pub(crate) struct DigestSum([u64; 4]);
 
 impl FromSql for DigestSum {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<DigestSum> {
@@ -39,14 +39,14 @@ impl DigestSum {
         DigestSum(limbs)
     }
 
-    pub fn from_bytes(bytes: &[u8]) -> Result<DigestSum> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<DigestSum> {
         bytes
             .try_into()
             .map(DigestSum::from_array)
             .map_err(|_| Error::DeviceError.because("a digest stored in the token file has the wrong length"))
     }
 
-    pub fn to_bytes(self) -> [u8; 32] {
+    pub(crate) fn to_bytes(self) -> [u8; 32] {
         let mut out = [0; 32];
         for (part, limb) in out.as_chunks_mut::<8>().0.iter_mut().zip(self.0) {
             *part = limb.to_le_bytes();
@@ -54,7 +54,7 @@ impl DigestSum {
         out
     }
 
-    pub fn plus(self, other: DigestSum) -> DigestSum {
+    pub(crate) fn plus(self, other: DigestSum) -> DigestSum {
         let (mut out, mut carry) = ([0; 4], false);
         for (position, limb) in out.iter_mut().enumerate() {
             let (partial, first) = self.0[position].overflowing_add(other.0[position]);
@@ -64,12 +64,12 @@ impl DigestSum {
         DigestSum(out)
     }
 
-    pub fn minus(self, other: DigestSum) -> DigestSum {
+    pub(crate) fn minus(self, other: DigestSum) -> DigestSum {
         self.plus(DigestSum(other.0.map(|limb| !limb))).plus(DigestSum([1, 0, 0, 0]))
     }
 }
 
-pub fn bucket_number_of(id: Id) -> u16 {
+pub(crate) fn bucket_number_of(id: Id) -> u16 {
     u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKET_COUNT
 }
 
@@ -83,7 +83,11 @@ fn root_contribution(keys: &StoreKeys, bucket: u16, sum: DigestSum) -> DigestSum
 }
 
 /// Computes a record's digest element, which covers everything stored for the record.
-pub fn compute_element(connection: &Connection, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
+pub(crate) fn compute_element(
+    connection: &Connection,
+    keys: &StoreKeys,
+    record: &Record,
+) -> Result<DigestSum> {
     let mut attached = AttachmentHasher::new();
     for query in [
         "SELECT holder, wrapped FROM keys WHERE object = ? ORDER BY holder",
@@ -128,7 +132,7 @@ impl AttachmentHasher {
 }
 
 /// Like [`element`], for a record in memory. Its keys and terms must be sorted as in the file.
-pub fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
+pub(crate) fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
     let mut attached = AttachmentHasher::new();
     for (grantee, wrapped) in &row.keys {
         attached.add(&grantee.0);
@@ -144,7 +148,7 @@ pub fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSu
 }
 
 /// Computes the root from these bucket sums.
-pub fn compute_root(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
+pub(crate) fn compute_root(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
     sums.into_iter()
         .fold(DigestSum::default(), |root, (bucket, sum)| root.plus(root_contribution(keys, bucket, sum)))
 }
@@ -161,11 +165,11 @@ fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
 ///
 /// They are read from the index `records_by_bucket`, whereas records are read from the table. A rolled-back table page
 /// holds an old record with a matching old element, so a record is current only if its element also appears here.
-pub struct VerifiedBucket(Vec<DigestSum>);
+pub(crate) struct VerifiedBucket(Vec<DigestSum>);
 
 impl VerifiedBucket {
     /// Returns `DeviceError` if the record's stored digest element is not in this bucket.
-    pub fn check_contains(&self, id: Id, stored: &[u8]) -> Result<()> {
+    pub(crate) fn check_contains(&self, id: Id, stored: &[u8]) -> Result<()> {
         if self.0.contains(&DigestSum::from_bytes(stored)?) {
             Ok(())
         } else {
@@ -180,7 +184,7 @@ fn build_altered_record_error(id: Id) -> Error {
 
 /// Verifies the bucket of `id` against its stored sum. Returns `DeviceError` if a record was deleted, added or rolled
 /// back.
-pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
+pub(crate) fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
     let bucket = bucket_number_of(id);
     let mut statement =
         connection.prepare_cached("SELECT element FROM records WHERE bucket = ?").map_err(sql_error)?;
@@ -201,7 +205,7 @@ pub fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
 
 /// Checks that the bucket index contains the record's stored digest element. Used instead of
 /// [`VerifiedBucket::check_contains`] when the bucket was not read, or the transaction has modified it.
-pub fn check_element_is_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
+pub(crate) fn check_element_is_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
     if statement.exists(params![bucket_number_of(id), stored]).map_err(sql_error)? {
@@ -213,7 +217,7 @@ pub fn check_element_is_indexed(connection: &Connection, id: Id, stored: &[u8]) 
 
 /// Confirms that a record not found by primary key is also absent from its bucket, so that a corrupt index cannot hide
 /// it.
-pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
+pub(crate) fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
     let query =
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
@@ -226,7 +230,7 @@ pub fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result
 }
 
 /// Verifies a record against its stored digest element.
-pub fn check_element(
+pub(crate) fn check_element(
     connection: &Connection,
     keys: &StoreKeys,
     record: &Record,
@@ -239,7 +243,7 @@ pub fn check_element(
 }
 
 /// As [`check_element`], for a record that was read with its keys and terms.
-pub fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
+pub(crate) fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
     if compute_row_element(keys, row)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", row.record.header.id)));
     }
@@ -247,7 +251,7 @@ pub fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Re
 }
 
 /// The root, computed from the table `digest`.
-pub fn compute_root_from_table(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
+pub(crate) fn compute_root_from_table(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
     let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql_error)?;
     let mut rows = statement.query([]).map_err(sql_error)?;
     let mut root = DigestSum::default();
@@ -262,26 +266,26 @@ pub fn compute_root_from_table(connection: &Connection, keys: &StoreKeys) -> Res
 /// records (u64 LE), the audit log's last sequence number (u64 LE), the hash of the last audit line (32 bytes), and an
 /// HMAC over these fields (32 bytes).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StateRow {
+pub(crate) struct StateRow {
     pub root: DigestSum,
     pub records: u64,
     pub log: AuditTip,
 }
 
 impl StateRow {
-    pub fn load(connection: &Connection, keys: &StoreKeys) -> Result<StateRow> {
+    pub(crate) fn load(connection: &Connection, keys: &StoreKeys) -> Result<StateRow> {
         Self::read(connection, keys)?.ok_or_else(|| {
             Error::DeviceError.because("the token file's state row fails authentication: it was altered, or the token was reinitialised")
         })
     }
 
     /// Reads the state row. Returns `None` if there is no valid row under these keys, as during token initialisation.
-    pub fn read(connection: &Connection, keys: &StoreKeys) -> Result<Option<StateRow>> {
+    pub(crate) fn read(connection: &Connection, keys: &StoreKeys) -> Result<Option<StateRow>> {
         Self::parse(&read_meta(connection, "state")?.unwrap_or_default(), keys)
     }
 
     /// Parses and authenticates a state row from any source. Returns `None` if it is not valid under these keys.
-    pub fn parse(row: &[u8], keys: &StoreKeys) -> Result<Option<StateRow>> {
+    pub(crate) fn parse(row: &[u8], keys: &StoreKeys) -> Result<Option<StateRow>> {
         let Some((payload, mac)) = row.split_last_chunk::<32>() else { return Ok(None) };
         if keys.state.sha256(&[payload]) != *mac {
             return Ok(None);
@@ -298,7 +302,7 @@ impl StateRow {
         }))
     }
 
-    pub fn save(&self, connection: &Connection, keys: &StoreKeys) -> Result<()> {
+    pub(crate) fn save(&self, connection: &Connection, keys: &StoreKeys) -> Result<()> {
         let mut row = self.root.to_bytes().to_vec();
         row.extend_from_slice(&self.records.to_le_bytes());
         row.extend_from_slice(&self.log.sequence.to_le_bytes());
@@ -313,7 +317,7 @@ impl StateRow {
     }
 
     /// Replaces an element in the bucket of `id`, updating both the `digest` table and the root.
-    pub fn replace_element(
+    pub(crate) fn replace_element(
         &mut self,
         connection: &Connection,
         keys: &StoreKeys,

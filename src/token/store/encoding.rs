@@ -63,13 +63,13 @@ impl RecordRow {
     }
 
     /// Encodes several records, each with a length prefix.
-    pub fn encode_all(rows: &[RecordRow]) -> Vec<u8> {
+    pub(crate) fn encode_all(rows: &[RecordRow]) -> Vec<u8> {
         let mut out = Vec::new();
         rows.iter().for_each(|row| append_length_prefixed(&mut out, &row.encode()));
         out
     }
 
-    pub fn decode_all(bytes: &[u8]) -> Option<Vec<RecordRow>> {
+    pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<RecordRow>> {
         let (mut rest, mut rows) = (Cursor(bytes), Vec::new());
         while !rest.0.is_empty() {
             rows.push(RecordRow::decode(rest.read_length_prefixed()?)?);

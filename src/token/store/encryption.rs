@@ -33,7 +33,7 @@ pub struct StoreKeys {
     /// The body key for records that belong to no epoch.
     pub(super) epoch_independent_key: Secret,
     /// The HMAC key that authenticates key slots.
-    pub key_slot_mac_key: Secret,
+    pub(crate) key_slot_mac_key: Secret,
     pub(super) initial_ring: CachedRing,
 }
 
@@ -60,7 +60,7 @@ impl StoreKeys {
     }
 
     /// Generates a new file key for a replica or restore of an existing token.
-    pub fn for_new_file(token: Id, ring: KeyRing) -> Result<StoreKeys> {
+    pub(crate) fn for_new_file(token: Id, ring: KeyRing) -> Result<StoreKeys> {
         Ok(StoreKeys::new(token, Secret::random(32)?, ring))
     }
 
@@ -74,13 +74,13 @@ impl StoreKeys {
     }
 
     /// Derives a secret for use outside `store`. It is the same in all epochs.
-    pub fn derive_secret(&self, purpose: &[u8]) -> Secret {
+    pub(crate) fn derive_secret(&self, purpose: &[u8]) -> Secret {
         let purpose = [b"strongroom above: ", purpose].concat();
         derive::hkdf_sha256(&self.token.0, &self.ring().root, &purpose, 32)
     }
 
     /// Computes the blind index entry for a term in an owner's scope.
-    pub fn index_entry(&self, owner: Id, (kind, value): &IndexTerm) -> [u8; 16] {
+    pub(crate) fn index_entry(&self, owner: Id, (kind, value): &IndexTerm) -> [u8; 16] {
         let hash = self.index.sha256(&[&owner.0, &kind.to_le_bytes(), value]);
         let mut index_entry = [0; 16];
         index_entry.copy_from_slice(&hash[..16]);
@@ -89,7 +89,7 @@ impl StoreKeys {
 }
 
 /// Serialises the header fields in a fixed order and width.
-pub fn header_bytes(header: &RecordHeader) -> [u8; 65] {
+pub(crate) fn header_bytes(header: &RecordHeader) -> [u8; 65] {
     let mut out = [0; 65];
     out[0] = header.kind as u8;
     out[1..17].copy_from_slice(&header.id.0);
@@ -124,7 +124,7 @@ fn build_record_aad(keys: &StoreKeys, header: &RecordHeader) -> Vec<u8> {
 }
 
 /// Encrypts the body of a record.
-pub fn encrypt_record(
+pub(crate) fn encrypt_record(
     keys: &StoreKeys,
     header: &RecordHeader,
     key: BodyKey<'_>,
@@ -135,7 +135,7 @@ pub fn encrypt_record(
 
 /// Re-encrypts a body for a new epoch. The salt is derived from the header and content, so that all hosts produce the
 /// same ciphertext for the same record, while different inputs get different salts.
-pub fn encrypt_record_deterministic(
+pub(crate) fn encrypt_record_deterministic(
     keys: &StoreKeys,
     header: &RecordHeader,
     plain: &[u8],
@@ -172,7 +172,7 @@ fn encrypt_with_salt(
 }
 
 /// Decrypts the body of a record. Returns `DeviceError` on failure.
-pub fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+pub(crate) fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     match restored::inner_record(keys, record)? {
         Some(inner) => decrypt_outer_layer(keys, &inner, key),
         None => decrypt_outer_layer(keys, record, key),
@@ -180,12 +180,12 @@ pub fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Re
 }
 
 /// Like `decrypt_record`, for a body under one of the token's own keys, but does not log failures.
-pub fn try_decrypt_record(keys: &StoreKeys, record: &Record) -> Option<Secret> {
+pub(crate) fn try_decrypt_record(keys: &StoreKeys, record: &Record) -> Option<Secret> {
     decrypt_bytes(keys.body_key_for(&record.header)?, &build_record_aad(keys, &record.header), &record.body)
 }
 
 /// Like `decrypt_record`, but removes only the outer layer of a double-encrypted body.
-pub fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+pub(crate) fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     let base = select_body_key(keys, &record.header, key)?;
     let opened = decrypt_bytes(base, &build_record_aad(keys, &record.header), &record.body);
     opened.ok_or_else(|| {
@@ -205,7 +205,7 @@ pub(super) fn decrypt_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Op
 
 /// Encrypts a message for every host that has the given epoch's secret, or the root secret if the epoch is `None`. Each
 /// purpose uses a separate key.
-pub fn encrypt_for_purpose(
+pub(crate) fn encrypt_for_purpose(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),
     associated: &[u8],
@@ -220,7 +220,7 @@ pub fn encrypt_for_purpose(
 }
 
 /// Decrypts the output of `encrypt_for_purpose`. Returns `None` on failure.
-pub fn decrypt_for_purpose(
+pub(crate) fn decrypt_for_purpose(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),
     associated: &[u8],
@@ -234,11 +234,11 @@ fn audit_line_aad(keys: &StoreKeys, sequence: u64) -> Vec<u8> {
 }
 
 /// Encrypts a line of the audit log.
-pub fn encrypt_audit_line(keys: &StoreKeys, sequence: u64, line: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn encrypt_audit_line(keys: &StoreKeys, sequence: u64, line: &[u8]) -> Result<Vec<u8>> {
     encrypt_bytes(&keys.audit_key, &audit_line_aad(keys, sequence), line)
 }
 
 /// Decrypts an audit line. Returns `None` if it does not authenticate with this sequence number.
-pub fn decrypt_audit_line(keys: &StoreKeys, sequence: u64, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn decrypt_audit_line(keys: &StoreKeys, sequence: u64, body: &[u8]) -> Option<Vec<u8>> {
     decrypt_bytes(&keys.audit_key, &audit_line_aad(keys, sequence), body).map(|line| line.to_vec())
 }

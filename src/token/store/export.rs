@@ -49,7 +49,7 @@ pub enum ExportedRow {
 
 /// Verifies exported rows: the records against the state digest, and the sequence numbers and end of the audit log. Can
 /// also decrypt bodies that are under the token's own keys.
-pub struct ExportVerifier {
+pub(crate) struct ExportVerifier {
     keys: StoreKeys,
     state: StateRow,
     sums: BTreeMap<u16, DigestSum>,
@@ -59,7 +59,7 @@ pub struct ExportVerifier {
 
 impl ExportVerifier {
     /// Creates a verifier. Returns `DeviceError` if the state row does not authenticate under the identity's secrets.
-    pub fn new(identity: &TokenIdentity) -> Result<ExportVerifier> {
+    pub(crate) fn new(identity: &TokenIdentity) -> Result<ExportVerifier> {
         // No exported row is encrypted under the file key, so the root secret is passed as a placeholder for that key.
         let keys = StoreKeys::new(identity.token, identity.ring.root.clone(), identity.ring.clone());
         let state = StateRow::parse(&identity.state, &keys)?.ok_or_else(|| {
@@ -69,21 +69,21 @@ impl ExportVerifier {
     }
 
     /// The expected number of records.
-    pub fn expected_record_count(&self) -> u64 {
+    pub(crate) fn expected_record_count(&self) -> u64 {
         self.state.records
     }
 
     /// The expected end of the audit log.
-    pub fn expected_audit_tip(&self) -> AuditTip {
+    pub(crate) fn expected_audit_tip(&self) -> AuditTip {
         self.state.log
     }
 
     /// The last audit line verified so far.
-    pub fn verified_tip(&self) -> AuditTip {
+    pub(crate) fn verified_tip(&self) -> AuditTip {
         self.log
     }
 
-    pub fn add_record_to_digest(&mut self, row: &RecordRow) -> Result<()> {
+    pub(crate) fn add_record_to_digest(&mut self, row: &RecordRow) -> Result<()> {
         let sum = self.sums.entry(digest::bucket_number_of(row.record.header.id)).or_default();
         *sum = sum.plus(digest::compute_row_element(&self.keys, row)?);
         self.records += 1;
@@ -91,7 +91,7 @@ impl ExportVerifier {
     }
 
     /// Verifies and decrypts the next audit line.
-    pub fn verified_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn verified_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<Vec<u8>> {
         let next = is_next_sequence(self.log, sequence);
         let verified_audit_line = encryption::decrypt_audit_line(&self.keys, sequence, body).filter(|_| next);
         let verified_audit_line = verified_audit_line.ok_or_else(|| {
@@ -102,17 +102,17 @@ impl ExportVerifier {
     }
 
     /// Decrypts a body that is under one of the token's own keys.
-    pub fn decrypt_body(&self, record: &Record) -> Result<Secret> {
+    pub(crate) fn decrypt_body(&self, record: &Record) -> Result<Secret> {
         encryption::decrypt_record(&self.keys, record, BodyKey::Seal)
     }
 
     /// Returns whether the record's owner can find it by searching for `term`.
-    pub fn has_term(&self, row: &RecordRow, term: &IndexTerm) -> bool {
+    pub(crate) fn has_term(&self, row: &RecordRow, term: &IndexTerm) -> bool {
         row.terms.contains(&self.keys.index_entry(row.record.header.owner, term))
     }
 
     /// Checks that the rows seen match the state row exactly. Returns `DeviceError` otherwise.
-    pub fn finish(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
         if self.log != self.state.log {
             return Err(
                 Error::DeviceError.because("the end of the audit log does not match the token's state")
@@ -208,7 +208,7 @@ impl Store {
 
     /// Truncates the WAL, where deleted data lingers during a long read. This can fail if readers are continuously
     /// active. In that case the WAL is truncated at the next deletion, or when the last process closes the file.
-    pub fn purge_wal(&self) {
+    pub(crate) fn purge_wal(&self) {
         if self.read_only() {
             return;
         }
@@ -273,7 +273,7 @@ impl Store {
     }
 
     /// Returns whether this store has the token id and root secret of `identity`.
-    pub fn has_identity(&self, identity: &TokenIdentity) -> bool {
+    pub(crate) fn has_identity(&self, identity: &TokenIdentity) -> bool {
         self.keys.token == identity.token && self.keys.ring().root == identity.ring.root
     }
 }
@@ -308,7 +308,7 @@ pub(super) fn read_search_terms(connection: &Connection, object: Id) -> Result<V
 
 impl WriteTransaction<'_> {
     /// Deletes all records but keeps the audit log. Other processes then discard their caches.
-    pub fn delete_all_records(&mut self) -> Result<()> {
+    pub(crate) fn delete_all_records(&mut self) -> Result<()> {
         for table in ["records", "keys", "terms", "digest", "changes"] {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
@@ -321,14 +321,14 @@ impl WriteTransaction<'_> {
     }
 
     /// Deletes the audit log, so that a longer version of the same log can be imported in its place.
-    pub fn delete_audit_log(&mut self) -> Result<()> {
+    pub(crate) fn delete_audit_log(&mut self) -> Result<()> {
         self.connection.execute("DELETE FROM audit", []).map_err(sql_error)?;
         self.state.log = AuditTip::default();
         Ok(())
     }
 
     /// Imports an exported record unchanged, replacing any existing one.
-    pub fn import_record(&mut self, row: &RecordRow) -> Result<()> {
+    pub(crate) fn import_record(&mut self, row: &RecordRow) -> Result<()> {
         let Record { header, body } = &row.record;
         self.remove(header.kind, header.id)?;
         self.mark_modified(header.kind, header.id)?;
@@ -337,7 +337,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Imports the next exported audit line unchanged.
-    pub fn import_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<()> {
+    pub(crate) fn import_audit_line(&mut self, sequence: u64, body: &[u8]) -> Result<()> {
         let line = encryption::decrypt_audit_line(self.keys, sequence, body)
             .filter(|_| is_next_sequence(self.state.log, sequence))
             .ok_or_else(|| {
@@ -351,7 +351,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Returns whether the file now has the digest root and record count recorded in `identity`.
-    pub fn matches_exported_state(&mut self, identity: &TokenIdentity) -> Result<bool> {
+    pub(crate) fn matches_exported_state(&mut self, identity: &TokenIdentity) -> Result<bool> {
         self.write_state()?;
         let expected = StateRow::parse(&identity.state, self.keys)?;
         Ok(expected.is_some_and(|expected| {

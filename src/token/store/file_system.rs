@@ -56,7 +56,7 @@ fn network_file_system_name(magic: u32, mount_type: &str) -> Option<String> {
 }
 
 /// Returns the name of a directory's file system if several hosts may use it at once.
-pub fn network_file_system_of(directory: &Path) -> Option<String> {
+pub(crate) fn network_file_system_of(directory: &Path) -> Option<String> {
     // Magic numbers have 32 bits; some platforms sign-extend them.
     let magic = rustix::fs::statfs(directory).ok()?.f_type as u32;
     let device = rustix::fs::stat(directory).ok()?.st_dev;
@@ -79,7 +79,7 @@ fn mount_type_of<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
 }
 
 /// Returns whether a file is bind-mounted separately from its directory, as with `docker run -v …/token.db:…/token.db`.
-pub fn is_mounted_separately(file: &Path, directory: &Path) -> bool {
+pub(crate) fn is_mounted_separately(file: &Path, directory: &Path) -> bool {
     match (mount_id(file), mount_id(directory)) {
         (Some(file), Some(directory)) => file != directory,
         _ => is_mount_point(&read_mountinfo(), file),

@@ -17,7 +17,7 @@ const FIRST_FORMAT_VERSION: i64 = 4;
 const CURRENT_FORMAT_VERSION: i64 = version_after_migrations(MIGRATIONS);
 
 /// The tables that are emptied when a token is reinitialised.
-pub const TABLES_CLEARED_ON_INIT: &[&str] =
+pub(crate) const TABLES_CLEARED_ON_INIT: &[&str] =
     &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
 
 /// SQL that brings a file from one format to the next. The first migration leads from 4 to 5.
@@ -50,7 +50,7 @@ const fn version_after_migrations(migrations: &[&str]) -> i64 {
 }
 
 /// Creates the tables of a new file.
-pub fn create_schema(connection: &Connection) -> Result<()> {
+pub(crate) fn create_schema(connection: &Connection) -> Result<()> {
     create_schema_with(connection, MIGRATIONS)
 }
 
@@ -70,7 +70,7 @@ fn read_version(connection: &Connection) -> Result<i64> {
 
 /// Atomically migrates a file to the current format. Builds that support only the older format reject the file
 /// afterwards.
-pub fn migrate(connection: &Connection) -> Result<()> {
+pub(crate) fn migrate(connection: &Connection) -> Result<()> {
     migrate_with(connection, MIGRATIONS)
 }
 
@@ -94,7 +94,7 @@ fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
 }
 
 /// Returns `TokenNotRecognized` if the file is not a token file, or has an unsupported format version.
-pub fn check_format_supported(connection: &Connection, path: &Path) -> Result<()> {
+pub(crate) fn check_format_supported(connection: &Connection, path: &Path) -> Result<()> {
     let pragma = |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
     let unrecognized =
         |reason: &str| Error::TokenNotRecognized.because(format_args!("{}: {reason}", path.display()));

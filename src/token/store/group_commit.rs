@@ -20,7 +20,7 @@ use strongroom_base::lock::{MutexGuard, locked};
 const MAX_GROUP_SIZE: u32 = 64;
 
 /// The write connection and its uncommitted group.
-pub struct Writer {
+pub(crate) struct Writer {
     pub connection: Connection,
     open_group: Option<CommitGroup>,
 }
@@ -185,7 +185,7 @@ impl Store {
     }
 
     /// Like `write`, with a choice of durability. Also returns the write's side effects.
-    pub fn write_with_durability<T>(
+    pub(crate) fn write_with_durability<T>(
         &self,
         commit: CommitMode,
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
@@ -270,7 +270,7 @@ impl Store {
     /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted the data,
     /// waits up to `wait` for the readers to finish. If there is nothing to purge, the call is cheap: one atomic load,
     /// and a check that the WAL has not been unlinked.
-    pub fn purge_deleted_data(&self, wait: Duration) {
+    pub(crate) fn purge_deleted_data(&self, wait: Duration) {
         self.checkpoint_if_wal_unlinked();
         if self.wal_residue.load(Ordering::Relaxed) == WAL_CLEAN {
             return;

@@ -19,7 +19,7 @@ use strongroom_crypto::{Secret, derive};
 
 const KEY_RING_ROW_NAME: &str = "ring";
 /// The epoch of a new token.
-pub const FIRST_EPOCH: u32 = 1;
+pub(crate) const FIRST_EPOCH: u32 = 1;
 
 /// The token's secrets, as sent to a new member and stored in a backup.
 #[derive(Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub(super) struct CachedRing {
 }
 
 impl CachedRing {
-    pub fn new(token: Id, row: Vec<u8>, ring: KeyRing) -> CachedRing {
+    pub(crate) fn new(token: Id, row: Vec<u8>, ring: KeyRing) -> CachedRing {
         let body_keys = |(number, secret): (&u32, &Secret)| {
             (*number, derive::hkdf_sha256(&token.0, secret, encryption::BODY_KEY_INFO, 32))
         };
@@ -118,7 +118,7 @@ impl StoreKeys {
     }
 
     /// Returns the epoch for a record that is being written now.
-    pub fn epoch_for_write(&self, header: &RecordHeader) -> u32 {
+    pub(crate) fn epoch_for_write(&self, header: &RecordHeader) -> u32 {
         if is_epoch_independent(header) { FIRST_EPOCH } else { self.ring().current_epoch() }
     }
 
@@ -211,7 +211,7 @@ impl WriteTransaction<'_> {
     /// Installs a backup's epoch secrets during a full restore, overwriting local secrets with the same epoch number.
     /// The backup may come from a clone of this token that generated a different secret for that number, and the
     /// backup's records need the clone's secret.
-    pub fn replace_epochs(&mut self, epochs: &BTreeMap<u32, Secret>) -> Result<()> {
+    pub(crate) fn replace_epochs(&mut self, epochs: &BTreeMap<u32, Secret>) -> Result<()> {
         let mut ring = self.ring()?;
         ring.epochs.extend(epochs.iter().map(|(number, secret)| (*number, secret.clone())));
         self.removed = true;

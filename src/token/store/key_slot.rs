@@ -56,7 +56,7 @@ pub struct KeySlotFields {
     /// Creation time in Unix seconds.
     pub created_at: u64,
     /// The number of the slot that this one replaces, or 0.
-    pub replaces: u32,
+    pub(crate) replaces: u32,
     kdf: KdfParameters,
 }
 
@@ -81,7 +81,7 @@ impl KeySlotKey {
     }
 
     /// Derives a wrapping key from `material`, with a new salt.
-    pub fn from_material(provider: SealProvider, material: &Secret) -> Result<KeySlotKey> {
+    pub(crate) fn from_material(provider: SealProvider, material: &Secret) -> Result<KeySlotKey> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
         let (memory_kib, passes) = match provider {
@@ -167,7 +167,7 @@ impl KeySlotRow {
 
     /// Returns whether the slot that this one replaces is still among `rows`. If so, a seal rotation is in progress or
     /// was interrupted.
-    pub fn is_pending_replacement(&self, rows: &[KeySlotRow]) -> bool {
+    pub(crate) fn is_pending_replacement(&self, rows: &[KeySlotRow]) -> bool {
         let replaces = self.fields().map_or(0, |fields| fields.replaces);
         replaces != 0 && rows.iter().any(|row| row.number == replaces)
     }
@@ -181,7 +181,7 @@ impl KeySlotRow {
     }
 
     /// Returns whether the row is well-formed and its HMAC is valid.
-    pub fn is_authentic(&self, keys: &StoreKeys) -> bool {
+    pub(crate) fn is_authentic(&self, keys: &StoreKeys) -> bool {
         let has_valid_mac =
             |(row, mac): (&[u8], &[u8; 32])| Hmac::sha256(&keys.key_slot_mac_key, &[row]) == *mac;
         self.fields().is_some() && self.bytes.split_last_chunk().is_some_and(has_valid_mac)
@@ -212,13 +212,13 @@ impl KeySlotRow {
 impl UnlockedKeySlot {
     /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
     /// the slot was unlocked.
-    pub fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
+    pub(crate) fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
         rows.contains(&self.row) && provider::load_key_material(config).is_ok_and(|now| now == self.material)
     }
 }
 
 /// Reads all key slots, sorted by slot number.
-pub fn key_slot_rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
+pub(crate) fn key_slot_rows(connection: &Connection) -> Result<Vec<KeySlotRow>> {
     let mut statement = connection
         .prepare_cached("SELECT name, value FROM meta WHERE name GLOB 'seal-*'")
         .map_err(sql_error)?;
@@ -268,7 +268,7 @@ fn build_no_key_slot_error() -> Error {
 
 /// Unlocks the slot that the configured key or passphrase opens, if any. `rows` reads the current slots. Returns
 /// `TokenNotRecognized` if the key or passphrase is missing or invalid.
-pub fn unlock_with_configured_key(
+pub(crate) fn unlock_with_configured_key(
     rows: impl Fn() -> Result<Vec<KeySlotRow>>,
     token: Id,
     config: &SealConfig,
@@ -293,7 +293,7 @@ pub fn unlock_with_configured_key(
 }
 
 /// Unwraps the file key and loads the token's keys. On failure, logs the reason and returns `TokenNotRecognized`.
-pub fn unseal(connection: &Connection, config: &SlotConfig) -> Result<StoreKeys> {
+pub(crate) fn unseal(connection: &Connection, config: &SlotConfig) -> Result<StoreKeys> {
     let token = Id::from_bytes(&read_meta(connection, "token")?.ok_or_else(build_no_key_slot_error)?)?;
     let present = key_slot_rows(connection)?;
     let fits = |row: &KeySlotRow| {
@@ -347,7 +347,7 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
 }
 
 /// Returns one message for each key slot that was tampered with.
-pub fn describe_tampered_slots(connection: &Connection, keys: &StoreKeys) -> Result<Vec<String>> {
+pub(crate) fn describe_tampered_slots(connection: &Connection, keys: &StoreKeys) -> Result<Vec<String>> {
     let altered = key_slot_rows(connection)?.into_iter().filter(|row| !row.is_authentic(keys));
     Ok(altered.map(|row| format!("seal {} was altered", row.number)).collect())
 }

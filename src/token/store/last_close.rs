@@ -18,7 +18,7 @@ const MAX_CHECKPOINT_ATTEMPTS: usize = 10;
 
 /// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the
 /// file.
-pub fn checkpoint_if_unused(path: &Path) {
+pub(crate) fn checkpoint_if_unused(path: &Path) {
     for _ in 0..MAX_CHECKPOINT_ATTEMPTS {
         if !has_wal(path) || is_in_use(path) {
             return;

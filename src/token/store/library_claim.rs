@@ -80,7 +80,7 @@ impl Drop for Marker {
 
 /// A reference to this library copy's claim on a file. The claim is released with its last reference.
 #[derive(Default)]
-pub struct LibraryClaim(Mutex<Option<ClaimRef>>);
+pub(crate) struct LibraryClaim(Mutex<Option<ClaimRef>>);
 
 struct ClaimRef {
     name: String,
@@ -91,7 +91,7 @@ struct ClaimRef {
 impl LibraryClaim {
     /// Claims the file currently at `path` for the current process (a forked child must claim it again). Returns
     /// `TokenNotRecognized` if another copy of the library in this process has claimed it.
-    pub fn acquire(&self, path: &Path) -> Result<()> {
+    pub(crate) fn acquire(&self, path: &Path) -> Result<()> {
         // If the file is missing, opening it will give a better error.
         let Ok(file) = fs::metadata(path) else { return Ok(()) };
         let name = marker_name(file.dev(), file.ino());
@@ -169,9 +169,9 @@ fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
 }
 
 /// Held during a fork, so that the child finds the list complete and unlocked.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
+pub(crate) struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
 
-pub fn fork_guard() -> ForkGuard {
+pub(crate) fn fork_guard() -> ForkGuard {
     ForkGuard(locked(&HELD_CLAIM_MARKERS))
 }
 

@@ -13,11 +13,11 @@ use strongroom_base::warning::print_warning;
 use strongroom_model::config::SlotConfig;
 
 /// Device and inode of a file.
-pub type FileId = (u64, u64);
+pub(crate) type FileId = (u64, u64);
 
 /// Returns `DeviceRemoved` if the opened file is no longer at its path. Later writes would be lost with the file, and
 /// SQLite would not notice.
-pub fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
+pub(crate) fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
     let reason = match file_id(path) {
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
         Ok(_) => "the token file was replaced by another file; programs that use it must be restarted",
@@ -28,13 +28,13 @@ pub fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
     Err(Error::DeviceRemoved.because(format_args!("{}: {reason}", path.display())))
 }
 
-pub fn file_id(path: &Path) -> std::io::Result<FileId> {
+pub(crate) fn file_id(path: &Path) -> std::io::Result<FileId> {
     fs::metadata(path).map(|file| (file.dev(), file.ino()))
 }
 
 /// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.
 /// The file need not exist yet.
-pub fn check_location_is_safe(slot: &SlotConfig) -> Result<()> {
+pub(crate) fn check_location_is_safe(slot: &SlotConfig) -> Result<()> {
     match find_location_problem(&slot.path, slot.one_host_only) {
         Some(reason) => {
             Err(report_setup_error(Error::TokenNotRecognized, format!("{}: {reason}", slot.path.display())))
@@ -102,7 +102,7 @@ fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
 
 /// Reports a setup error. If logging is off, the reason is printed to standard error for the administrator. Each reason
 /// is printed only once, because clients keep retrying.
-pub fn report_setup_error(error: Error, reason: String) -> Error {
+pub(crate) fn report_setup_error(error: Error, reason: String) -> Error {
     static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut reported = locked(&REPORTED_REASONS);
     if log::max_level() == log::LevelFilter::Off && !reported.contains(&reason) {

@@ -9,7 +9,7 @@ use strongroom_crypto::Hash;
 
 /// The sort key for resolving a conflict between two versions of a record. Fields are compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Precedence {
+pub(crate) struct Precedence {
     /// How many times an officer has explicitly restored the record (`WriteTransaction::restore_record`). A higher
     /// count overrides all earlier changes, including deletion.
     restore_count: u32,
@@ -35,7 +35,7 @@ pub struct Precedence {
 }
 
 impl Precedence {
-    pub fn of(row: &RecordRow) -> Precedence {
+    pub(crate) fn of(row: &RecordRow) -> Precedence {
         let header = &row.record.header;
         let is_tombstone = header.kind == RecordKind::Gone;
         let mut hash = [0; 32];

@@ -26,12 +26,12 @@ mod group_commit;
 mod key_ring;
 mod key_slot;
 mod last_close;
-pub mod library_claim;
+pub(crate) mod library_claim;
 mod location;
 pub mod merge;
 mod new_file;
 mod opening;
-pub mod process_lock;
+pub(crate) mod process_lock;
 mod provider;
 mod read_records;
 mod reader;
@@ -51,30 +51,37 @@ mod vfs;
 #[cfg(test)]
 mod tests;
 
-pub use audit_table::{AuditLine, AuditLogEnd};
-pub use bulk_read::skip_if_tampered;
+pub(crate) use audit_table::AuditLine;
+pub(crate) use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_short_timeout};
-pub use change::{WriteEffects, WriteTransaction};
-pub use connection::{FORK_LOCK, io_error as file_error, without_disk_full_logging};
-pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
-pub use key_ring::{KeyRing, ReencryptCursor};
-pub use key_slot::{KeySlotKey, UnlockedKeySlot};
-pub use location::report_setup_error;
-pub use new_file::{create_directory, create_file};
-pub use provider::{SealProvider, forbidden_mode_bits, passphrase};
+pub(crate) use change::WriteEffects;
+pub use change::WriteTransaction;
+pub(crate) use connection::{FORK_LOCK, io_error as file_error, without_disk_full_logging};
+pub use export::RecordRow;
+pub(crate) use export::{ExportVerifier, ExportedRow, TokenIdentity};
+pub(crate) use key_ring::KeyRing;
+pub use key_ring::ReencryptCursor;
+pub(crate) use key_slot::{KeySlotKey, UnlockedKeySlot};
+pub(crate) use location::report_setup_error;
+pub use new_file::create_directory;
+pub(crate) use new_file::create_file;
+pub(crate) use provider::SealProvider;
+pub use provider::{forbidden_mode_bits, passphrase};
 pub use read_records::ReadRecords;
 pub use real_path::real_path;
-pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
+pub(crate) use record::IndexTerm;
+pub use record::{BodyKey, Record, RecordHeader, RecordKind};
 pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
 pub use reserve::free_space;
-pub use seals::{SealInfo, SealRotation, SealState};
-pub use search::RowId;
+pub use seals::SealState;
+pub(crate) use seals::{SealInfo, SealRotation};
+pub(crate) use search::RowId;
 use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
-pub use temp_file::sync_parent_directory;
+pub(crate) use temp_file::sync_parent_directory;
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
 #[cfg(test)]
-pub use vfs::work_counter::WorkCounter;
+pub(crate) use vfs::work_counter::WorkCounter;
 
 use connector::Connector;
 use digest::DigestSum;
@@ -93,7 +100,7 @@ use strongroom_crypto::Secret;
 
 /// The records changed since a given position in the change log.
 #[derive(Clone, Debug, Default)]
-pub struct ChangeSet {
+pub(crate) struct ChangeSet {
     /// The current position in the change log. Pass it to the next call.
     pub upto: u64,
     pub records: Vec<(RecordKind, Id)>,
@@ -102,11 +109,11 @@ pub struct ChangeSet {
 }
 
 /// A record, its row id, and its data key wrapped for one grantee, if any.
-pub type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
+pub(crate) type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 
 /// The durability of a transaction that has returned `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommitMode {
+pub(crate) enum CommitMode {
     /// Survives `kill -9` and power failure.
     Durable,
     /// Survives `kill -9`. A power failure may lose the most recent such commits, but never loses one while keeping a
@@ -173,12 +180,12 @@ pub struct Store {
 }
 
 impl Store {
-    pub fn read_only(&self) -> bool {
+    pub(crate) fn read_only(&self) -> bool {
         self.connector.read_only()
     }
 
     /// Returns an id that differs from that of every store opened earlier in this process.
-    pub fn instance_id(&self) -> u32 {
+    pub(crate) fn instance_id(&self) -> u32 {
         self.instance_id
     }
 
@@ -213,7 +220,7 @@ impl Store {
     }
 
     /// Closes the read connection if it was opened read-only, since it would prevent this process from writing.
-    pub fn close_read_only_reader(&self) {
+    pub(crate) fn close_read_only_reader(&self) {
         if self.connector.is_reader_read_only() {
             *self.reader.lock() = None;
         }
@@ -252,7 +259,12 @@ impl Store {
     }
 
     /// Like `load`, but also returns the row id and the data key wrapped for `grantee`.
-    pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
+    pub(crate) fn load_with_key(
+        &self,
+        kind: RecordKind,
+        id: Id,
+        grantee: Id,
+    ) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
             let record = self.load_verified_record(connection, kind, id)?;
             record
@@ -264,7 +276,7 @@ impl Store {
     /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first list has the objects that the
     /// user owns and whose wrapped data key is `own_length` bytes long. The second list has the rest of the user's
     /// objects, and the objects that are indexed for the user under the search term `shared`.
-    pub fn list_private_objects(
+    pub(crate) fn list_private_objects(
         &self,
         user: Id,
         own_length: usize,
@@ -274,12 +286,12 @@ impl Store {
     }
 
     /// Like `find`, but returns only the ids. Twice as fast for large results.
-    pub fn find_ids(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<Id>> {
+    pub(crate) fn find_ids(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<Id>> {
         self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
     }
 
     /// Returns a value that changes with every commit by any process, and after a fork. Takes 2 microseconds.
-    pub fn data_version(&self) -> Result<i64> {
+    pub(crate) fn data_version(&self) -> Result<i64> {
         let version = self.with_reader(Reader::data_version)?;
         // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
         // connection's serial number in the upper 32 bits prevents that.
@@ -292,7 +304,7 @@ impl Store {
     }
 
     /// Like [`Store::data_version`], but returns `None` if the file no longer holds the token that was opened.
-    pub fn current_version(&self) -> Result<Option<i64>> {
+    pub(crate) fn current_version(&self) -> Result<Option<i64>> {
         let version = self.data_version()?;
         if self.confirmed_version.load(Ordering::Acquire) == version {
             return Ok(Some(version));
@@ -304,7 +316,7 @@ impl Store {
     }
 
     /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
-    pub fn changes_since(&self, since: u64) -> Result<ChangeSet> {
+    pub(crate) fn changes_since(&self, since: u64) -> Result<ChangeSet> {
         self.read(|connection| change::change_set(connection, &self.keys, since))
     }
 
@@ -314,13 +326,13 @@ impl Store {
     }
 
     /// Like [`Store::verify`], calling `progress` with the number of records verified and the total.
-    pub fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
+    pub(crate) fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
         self.read(|connection| verify::verify(connection, &self.keys, progress))
     }
 
     /// Closes the connections so that a fork inherits none; the next use opens them again. The
     /// caller holds [`FORK_LOCK`] for writing.
-    pub fn close_for_fork(&self) {
+    pub(crate) fn close_for_fork(&self) {
         self.checkpoint_unlinked_wal_before_close();
         connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
         connection::close_without_checkpoint(self.writer.lock().take().map(|writer| writer.connection));

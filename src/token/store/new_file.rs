@@ -12,7 +12,7 @@ use strongroom_base::error::Result;
 /// Creates a file. If `owner_from` is set, the file gets the same owner as that path, so that the token's owner can
 /// open files created by root. Fails if the path exists, because it could be a symlink planted to make root write
 /// elsewhere.
-pub fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io::Result<File> {
+pub(crate) fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io::Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     copy_owner(&file, owner_from);
     grant_group_access(path);

@@ -51,7 +51,7 @@ impl Drop for HeldLock {
 
 /// An exclusive lock on a file, released when dropped.
 #[derive(Debug)]
-pub struct ProcessLock {
+pub(crate) struct ProcessLock {
     process: u32,
     serial: u64,
 }
@@ -69,7 +69,7 @@ fn held_locks() -> MutexGuard<'static, Vec<HeldLock>> {
 impl ProcessLock {
     /// Acquires the lock at `path`, creating the lock file if needed. Returns `None` if the lock is held, by this
     /// process or another.
-    pub fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
+    pub(crate) fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
         let mut held = held_locks();
         if device_and_inode(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
@@ -90,7 +90,7 @@ impl ProcessLock {
     }
 
     /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
-    pub fn holder_pid(path: &Path) -> Option<u32> {
+    pub(crate) fn holder_pid(path: &Path) -> Option<u32> {
         let held = held_locks();
         let file_id = device_and_inode(path)?;
         if held.iter().any(|lock| lock.file_id == file_id) {
@@ -112,14 +112,14 @@ impl Drop for ProcessLock {
 }
 
 /// Held during a fork, so that the child finds the list complete and unlocked.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
+pub(crate) struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
-pub fn fork_guard() -> ForkGuard {
+pub(crate) fn fork_guard() -> ForkGuard {
     ForkGuard(locked(&HELD_FILE_LOCKS))
 }
 
 /// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.
-pub fn close_inherited_locks() {
+pub(crate) fn close_inherited_locks() {
     drop(held_locks());
 }
 

@@ -39,7 +39,7 @@ impl SealProvider {
         }
     }
 
-    pub fn from_number(number: u8) -> Option<SealProvider> {
+    pub(crate) fn from_number(number: u8) -> Option<SealProvider> {
         [SealProvider::Key, SealProvider::Passphrase].into_iter().find(|provider| *provider as u8 == number)
     }
 
@@ -68,7 +68,7 @@ impl SealProvider {
 }
 
 /// Describes the source of the configured seal key, for messages.
-pub fn describe_source(config: &SealConfig) -> String {
+pub(crate) fn describe_source(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
         SealConfig::Credential { name, .. } => format!("credential {name}"),
@@ -81,7 +81,7 @@ pub fn describe_source(config: &SealConfig) -> String {
 
 /// Loads the configured key material: a 32-byte key, or the bytes of a passphrase. Returns `TokenNotRecognized`, and
 /// logs the reason, if it is missing or invalid.
-pub fn load_key_material(config: &SealConfig) -> Result<Secret> {
+pub(crate) fn load_key_material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),
         // systemd grants the service's user access through an ACL, which shows up in the group permission bits.
@@ -101,7 +101,7 @@ pub fn load_key_material(config: &SealConfig) -> Result<Secret> {
 
 /// Returns the raw bytes of a passphrase file if they differ from the decoded passphrase ([`load_key_material`]). Older
 /// builds (up to commit 02bb76b) sealed tokens with the raw bytes, including any byte-order mark or UTF-16 encoding.
-pub fn load_raw_passphrase_file(config: &SealConfig) -> Option<Secret> {
+pub(crate) fn load_raw_passphrase_file(config: &SealConfig) -> Option<Secret> {
     let SealConfig::Passphrase(PassphraseSource::File(path)) = config else { return None };
     let bytes = read_small(path).ok()?;
     let undecoded = trim_line_endings(bytes.clone());
@@ -109,7 +109,7 @@ pub fn load_raw_passphrase_file(config: &SealConfig) -> Option<Secret> {
 }
 
 /// Like `load_key_material`, but creates the key file if it is missing.
-pub fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
+pub(crate) fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) = config
         && !path.exists()
     {
@@ -214,7 +214,7 @@ fn write_temp_file(temp_path: &Path, text: &[u8]) -> std::io::Result<()> {
 
 /// New seal key material, staged in a temporary file next to the file that it will replace. The temporary file is
 /// removed on drop unless it was installed.
-pub struct StagedSealKey {
+pub(crate) struct StagedSealKey {
     pub material: Secret,
     temp_path: PathBuf,
     target: PathBuf,
@@ -223,7 +223,7 @@ pub struct StagedSealKey {
 impl StagedSealKey {
     /// Stages a new random key for a key file, or `new_passphrase` for a passphrase file, preserving owner and mode.
     /// Returns `ActionProhibited` for an environment variable or a credential, which this code cannot write.
-    pub fn stage(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
+    pub(crate) fn stage(config: &SealConfig, new_passphrase: Option<Secret>) -> Result<StagedSealKey> {
         let (path, material, text) = match (config, new_passphrase) {
             (SealConfig::KeyFile(path), None) => {
                 let key = Secret::random(32)?;
@@ -262,7 +262,7 @@ impl StagedSealKey {
     }
 
     /// Atomically and durably replaces the old file with the staged one.
-    pub fn install(&self) -> Result<()> {
+    pub(crate) fn install(&self) -> Result<()> {
         let moved = fs::rename(&self.temp_path, &self.target);
         moved.and_then(|()| sync_parent_directory(&self.target)).map_err(|e| io_error(&self.target, &e))
     }

@@ -19,10 +19,10 @@ use strongroom_base::error::{Error, Result};
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_millis(20);
 
 /// The file name suffixes of SQLite's WAL and WAL index.
-pub const WAL_SUFFIX: &str = "-wal";
+pub(crate) const WAL_SUFFIX: &str = "-wal";
 const WAL_INDEX_SUFFIX: &str = "-shm";
 
-pub fn sidecar_path(path: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn sidecar_path(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.to_owned().into_os_string();
     name.push(suffix);
     name.into()
@@ -36,7 +36,7 @@ fn access_error(path: &Path, access: Access) -> Option<Errno> {
 
 /// Returns the error that currently prevents this process from writing to the token, if any. `ROFS` means a read-only
 /// mount or disk. The result may change over time.
-pub fn write_access_error(path: &Path) -> Option<Errno> {
+pub(crate) fn write_access_error(path: &Path) -> Option<Errno> {
     let files = [WAL_SUFFIX, WAL_INDEX_SUFFIX].map(|suffix| sidecar_path(path, suffix));
     let mut found = access_error(path, Access::WRITE_OK);
     for file in &files {
@@ -73,31 +73,31 @@ impl FileMetadataSnapshot {
 
 /// A metadata snapshot of the token file, the WAL and the WAL index.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct TokenFilesSnapshot {
+pub(crate) struct TokenFilesSnapshot {
     token: Option<FileMetadataSnapshot>,
     wal: Option<FileMetadataSnapshot>,
     index: Option<FileMetadataSnapshot>,
 }
 
 impl TokenFilesSnapshot {
-    pub fn of(path: &Path) -> TokenFilesSnapshot {
+    pub(crate) fn of(path: &Path) -> TokenFilesSnapshot {
         let [wal, index] = [WAL_SUFFIX, WAL_INDEX_SUFFIX]
             .map(|suffix| FileMetadataSnapshot::of(&sidecar_path(path, suffix)));
         TokenFilesSnapshot { token: FileMetadataSnapshot::of(path), wal, index }
     }
 
     /// Returns whether both the WAL and its index exist.
-    pub fn has_wal_index(&self) -> bool {
+    pub(crate) fn has_wal_index(&self) -> bool {
         self.wal.is_some() && self.index.is_some()
     }
 
     /// Returns whether the WAL may hold commits that are not in the token file yet.
-    pub fn has_wal_content(&self) -> bool {
+    pub(crate) fn has_wal_content(&self) -> bool {
         self.wal.is_some_and(|wal| wal.length > 0)
     }
 
     /// Returns whether the next change to any of the files will be detectable.
-    pub fn is_next_change_detectable(&self) -> bool {
+    pub(crate) fn is_next_change_detectable(&self) -> bool {
         [self.token, self.wal, self.index]
             .iter()
             .flatten()
@@ -106,14 +106,14 @@ impl TokenFilesSnapshot {
 }
 
 /// Returns the path of the WAL or WAL index if this process may not read it. The latest commits are stored there.
-pub fn find_unreadable_wal_file(path: &Path) -> Option<PathBuf> {
+pub(crate) fn find_unreadable_wal_file(path: &Path) -> Option<PathBuf> {
     let files = [WAL_SUFFIX, WAL_INDEX_SUFFIX].map(|suffix| sidecar_path(path, suffix));
     files.into_iter().find(|file| access_error(file, Access::READ_OK).is_some())
 }
 
 /// Returns the error for an unreadable WAL or WAL index. The token cannot be opened in that case, because the main file
 /// alone may lack the latest commits.
-pub fn build_unreadable_wal_error(path: &Path, unreadable: &Path) -> Error {
+pub(crate) fn build_unreadable_wal_error(path: &Path, unreadable: &Path) -> Error {
     Error::DeviceError.because(format_args!(
         "{}: this user cannot read this file, which holds the latest changes: give it the same group and mode as \
          {} (chgrp, chmod)",
@@ -134,18 +134,18 @@ enum ChangeDetection {
 }
 
 /// A read connection to the token file.
-pub struct Reader {
+pub(crate) struct Reader {
     connection: Connection,
     path: PathBuf,
     detection: ChangeDetection,
 }
 
 impl Reader {
-    pub fn with_write_access(path: &Path, connection: Connection) -> Reader {
+    pub(crate) fn with_write_access(path: &Path, connection: Connection) -> Reader {
         Reader { connection, path: path.to_owned(), detection: ChangeDetection::OwnWalIndex }
     }
 
-    pub fn with_shared_index(path: &Path, connection: Connection) -> Reader {
+    pub(crate) fn with_shared_index(path: &Path, connection: Connection) -> Reader {
         Reader {
             connection,
             path: path.to_owned(),
@@ -153,29 +153,29 @@ impl Reader {
         }
     }
 
-    pub fn with_file_stamps(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
+    pub(crate) fn with_file_stamps(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
         Reader { connection, path: path.to_owned(), detection: ChangeDetection::FileMetadata(files) }
     }
 
-    pub fn connection(&self) -> &Connection {
+    pub(crate) fn connection(&self) -> &Connection {
         &self.connection
     }
 
-    pub fn connection_mut(&mut self) -> &mut Connection {
+    pub(crate) fn connection_mut(&mut self) -> &mut Connection {
         &mut self.connection
     }
 
-    pub fn into_connection(self) -> Connection {
+    pub(crate) fn into_connection(self) -> Connection {
         self.connection
     }
 
     /// Returns whether the application has closed a descriptor that this reader depends on.
-    pub fn has_revoked_descriptors(&self) -> bool {
+    pub(crate) fn has_revoked_descriptors(&self) -> bool {
         super::vfs::is_revoked(&self.connection)
     }
 
     /// Returns whether this reader can still detect commits, and has missed none.
-    pub fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         match &self.detection {
             ChangeDetection::OwnWalIndex => true,
             ChangeDetection::SharedWalIndex(opened) => token_and_index_ids(&self.path) == *opened,
@@ -185,7 +185,7 @@ impl Reader {
 
     /// Runs `f` in one read transaction. Returns `None` if the files changed in a way that SQLite cannot detect; the
     /// caller must then retry with a new reader.
-    pub fn read<T>(&self, f: impl FnOnce(&Connection) -> Result<T>) -> Option<Result<T>> {
+    pub(crate) fn read<T>(&self, f: impl FnOnce(&Connection) -> Result<T>) -> Option<Result<T>> {
         let reading = match ReadTransaction::begin(&self.connection) {
             Ok(reading) => reading,
             Err(error) => return Some(Err(sql_error(error))),
@@ -202,7 +202,7 @@ impl Reader {
 
     /// Returns SQLite's `data_version`, which changes with each commit by another connection. `None` has the same
     /// meaning as for `read`.
-    pub fn data_version(&self) -> Option<Result<i64>> {
+    pub(crate) fn data_version(&self) -> Option<Result<i64>> {
         let version = (|| {
             let mut statement = self.connection.prepare_cached("PRAGMA data_version")?;
             statement.query_row([], |row| row.get(0))

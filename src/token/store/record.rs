@@ -84,7 +84,7 @@ pub enum BodyKey<'a> {
 
 /// A search term, consisting of an attribute type and its value. The file stores only a keyed hash of the term and its
 /// scope.
-pub type IndexTerm = (u64, Vec<u8>);
+pub(crate) type IndexTerm = (u64, Vec<u8>);
 
 /// The columns of a [`RecordHeader`], in the order that [`read_header_from_row`] reads them.
 pub(super) const HEADER_COLUMNS: &str = "kind, id, version, epoch, author, owner, flags";

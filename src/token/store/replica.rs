@@ -103,7 +103,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Takes this file out of its cluster, deleting its replication state and outbox.
-    pub fn leave_cluster(&mut self) -> Result<()> {
+    pub(crate) fn leave_cluster(&mut self) -> Result<()> {
         for query in [
             "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness')",
             "DELETE FROM outbox",
@@ -116,7 +116,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Marks the rest of this transaction as applying replicated changes, which are not added to the outbox.
-    pub fn skip_outbox(&mut self) {
+    pub(crate) fn skip_outbox(&mut self) {
         self.outgoing = false;
     }
 
@@ -250,7 +250,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Returns whether this transaction has changes to replicate.
-    pub fn has_outgoing_changes(&self) -> bool {
+    pub(crate) fn has_outgoing_changes(&self) -> bool {
         self.member.is_some() && self.outgoing && !(self.modified_ids.is_empty() && self.pending.is_empty())
     }
 
@@ -295,7 +295,7 @@ impl Store {
     }
 
     /// Computes what `derived_secret` returns for the token with this id and key ring.
-    pub fn derive_secret(token: Id, ring: &KeyRing, purpose: &[u8]) -> Secret {
+    pub(crate) fn derive_secret(token: Id, ring: &KeyRing, purpose: &[u8]) -> Secret {
         // `derive_secret` does not use the file key, so the root secret is passed as a placeholder for that key.
         StoreKeys::new(token, ring.root.clone(), ring.clone()).derive_secret(purpose)
     }

@@ -25,13 +25,13 @@ const RESERVE_SIZE: u64 = 32 * RESERVE_CHUNK_SIZE;
 const MIN_FREE_SPACE_FOR_RESERVE: u64 = 8 * RESERVE_SIZE;
 
 /// The preallocated file that holds the reserved space.
-pub struct DiskReserve {
+pub(crate) struct DiskReserve {
     path: PathBuf,
 }
 
 impl DiskReserve {
     /// Returns the reserve for the token file at this path.
-    pub fn of(token: &Path) -> DiskReserve {
+    pub(crate) fn of(token: &Path) -> DiskReserve {
         DiskReserve { path: sidecar_path(token, "-reserve") }
     }
 
@@ -125,7 +125,7 @@ impl Store {
 
     /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
     /// if possible.
-    pub fn can_record_failed_login(&self) -> bool {
+    pub(crate) fn can_record_failed_login(&self) -> bool {
         self.renew_reserve();
         self.connector.disk_reserve().length() > 0
             || free_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
@@ -138,7 +138,7 @@ impl Store {
 
     /// Like [`Store::write`], but may use the reserve. `f` is retried after each released chunk, and must skip optional
     /// writes (`WriteTransaction::is_using_reserve`). Returns `DeviceMemory` once the reserve is exhausted.
-    pub fn write_from_reserve<T>(
+    pub(crate) fn write_from_reserve<T>(
         &self,
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {

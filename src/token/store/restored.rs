@@ -26,17 +26,17 @@ const HEADER_LENGTH: usize = 65;
 
 impl RecordHeader {
     /// How often an officer has restored the record. A restore supersedes all earlier changes.
-    pub fn restore_count(&self) -> u32 {
+    pub(crate) fn restore_count(&self) -> u32 {
         self.flags >> RESTORE_COUNT_SHIFT
     }
 
     /// Returns the strictness bits of the flags, which rank how restricted this version is when a replication conflict
     /// is resolved. The value only increases, unless an officer restores the record.
-    pub fn strictness(&self) -> u32 {
+    pub(crate) fn strictness(&self) -> u32 {
         self.flags & STRICTNESS_MASK
     }
 
-    pub fn set_strictness(&mut self, strictness: u32) {
+    pub(crate) fn set_strictness(&mut self, strictness: u32) {
         self.flags = self.flags & !STRICTNESS_MASK | strictness.min(STRICTNESS_MASK);
     }
 
@@ -88,7 +88,7 @@ pub(super) fn inner_record(keys: &StoreKeys, record: &Record) -> Result<Option<R
 impl WriteTransaction<'_> {
     /// Restores a record, replacing the current one with its id. In a cluster, or over a tombstone, its restore count
     /// and version are increased so that it wins conflict resolution. Returns `ActionProhibited` after 4,095 restores.
-    pub fn restore_record(&mut self, row: &RecordRow) -> Result<()> {
+    pub(crate) fn restore_record(&mut self, row: &RecordRow) -> Result<()> {
         let header = row.record.header;
         match replica::load_header_by_id(self.connection, header.id)? {
             Some(now) if self.member_id().is_some() || now.kind == RecordKind::Gone => {
@@ -104,7 +104,7 @@ impl WriteTransaction<'_> {
     /// Increments the version of a private object without decrypting it. Call this after changing the object's grantees
     /// or terms. Otherwise the version would stay the same, and conflict resolution on other members would keep the
     /// copy with fewer grantees.
-    pub fn bump_version(&mut self, id: Id) -> Result<()> {
+    pub(crate) fn bump_version(&mut self, id: Id) -> Result<()> {
         let Some(row) = self.full_record(id)? else { return Ok(()) };
         let header = row.record.header;
         let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
@@ -140,14 +140,14 @@ impl WriteTransaction<'_> {
 
 impl Store {
     /// Returns whether both files belong to the same token: same id and same root secret.
-    pub fn is_clone_of(&self, other: &Store) -> bool {
+    pub(crate) fn is_clone_of(&self, other: &Store) -> bool {
         self.keys.token == other.keys.token && self.keys.ring().root == other.keys.ring().root
     }
 
     /// Re-encrypts a record from another file of this token for this file's current epoch. `open` decrypts the
     /// original. The record is returned unchanged if it is already under that epoch's key, or is encrypted for its
     /// grantees. The output is deterministic.
-    pub fn reencrypt_for_current_epoch(
+    pub(crate) fn reencrypt_for_current_epoch(
         &self,
         row: &RecordRow,
         open: impl FnOnce(&Record) -> Result<Secret>,

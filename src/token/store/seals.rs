@@ -45,7 +45,7 @@ pub enum SealState {
 }
 
 /// A seal rotation in progress. The new key is staged in a file next to the old one.
-pub struct SealRotation {
+pub(crate) struct SealRotation {
     old: UnlockedKeySlot,
     new: KeySlotKey,
     /// `None` if the passphrase is kept and only the salt changes.
@@ -79,7 +79,7 @@ fn find_seals_in_same_rotation(old: &KeySlotRow, rows: &[KeySlotRow], keys: &Sto
 
 impl Store {
     /// Returns the seal that the configured key or passphrase opens, if any. Holds no lock while trying them.
-    pub fn unlock_key_slot(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
+    pub(crate) fn unlock_key_slot(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
         key_slot::unlock_with_configured_key(|| self.read(key_slot::key_slot_rows), self.keys.token, config)
     }
 
@@ -184,7 +184,7 @@ impl SealRotation {
     /// Stages the new key or passphrase in a file next to the old one. If no new passphrase is given, the old one is
     /// kept with a new salt. Returns `ActionProhibited` if the source cannot be written, or if the new passphrase
     /// equals the old one.
-    pub fn begin(
+    pub(crate) fn begin(
         old: UnlockedKeySlot,
         config: &SealConfig,
         new_passphrase: Option<Secret>,
@@ -203,16 +203,16 @@ impl SealRotation {
     }
 
     /// The number of the seal that is replaced.
-    pub fn replaced_seal_number(&self) -> u32 {
+    pub(crate) fn replaced_seal_number(&self) -> u32 {
         self.old.row.number
     }
 
-    pub fn provider(&self) -> SealProvider {
+    pub(crate) fn provider(&self) -> SealProvider {
         self.new.provider()
     }
 
     /// Returns whether the key or passphrase changes, rather than only the salt.
-    pub fn changes_key(&self) -> bool {
+    pub(crate) fn changes_key(&self) -> bool {
         self.staged_key.is_some()
     }
 
@@ -221,7 +221,7 @@ impl SealRotation {
     ///
     /// Fails if the old slot no longer exists. Without the old slot, a crash before the key file is installed would
     /// leave a new slot that looks valid but that no key opens.
-    pub fn add_new_key_slot(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
+    pub(crate) fn add_new_key_slot(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
         if !key_slot::key_slot_rows(change.connection)?.contains(&self.old.row) {
             return Err(build_concurrent_change_error());
         }
@@ -230,7 +230,7 @@ impl SealRotation {
 
     /// Completes the rotation: installs the new key file and deletes the old key slot. `number` is the result of
     /// `add_new_key_slot`. Returns the numbers of the seal now in use and of the deleted seals.
-    pub fn finish(
+    pub(crate) fn finish(
         &self,
         change: &mut WriteTransaction<'_>,
         config: &SealConfig,
@@ -269,7 +269,7 @@ impl SealRotation {
     /// Returns whether the new key file may have been installed, in which case its key slot must be kept. If the key
     /// file cannot be read, this returns true to be safe: the failure that stopped the rotation may also prevent
     /// reading.
-    pub fn may_be_installed(&self, config: &SealConfig) -> bool {
+    pub(crate) fn may_be_installed(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
         provider::load_key_material(config).map_or(true, |now| now == staged_key.material)
     }

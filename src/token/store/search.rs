@@ -14,11 +14,11 @@ use strongroom_base::error::{Error, Result};
 /// SQLite's rowid of a record, which reflects the order in which records were added to this file. It does not change
 /// when the record is modified. Rowids are not authenticated, and differ between the hosts of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RowId(i64);
+pub(crate) struct RowId(i64);
 
 impl WriteTransaction<'_> {
     /// Finds a record id with this prefix. The result is not authenticated until the record is loaded.
-    pub fn find_id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
+    pub(crate) fn find_id_with_prefix(&self, kind: RecordKind, prefix: &[u8]) -> Result<Option<Id>> {
         let padded_prefix =
             |filler: u8| -> [u8; 16] { std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(filler)) };
         let query = "SELECT id FROM records WHERE kind = ? AND id BETWEEN ? AND ? LIMIT 1";

@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 
 /// Fails if a WAL or journal from an earlier database exists next to `path`, because SQLite would apply it to the new
 /// file. The leftover file is not deleted, because it may hold the earlier token's last commits.
-pub fn check_no_leftover_wal(path: &Path) -> Result<()> {
+pub(crate) fn check_no_leftover_wal(path: &Path) -> Result<()> {
     for suffix in ["-wal", "-journal"] {
         let mut log = path.to_owned().into_os_string();
         log.push(suffix);
@@ -60,7 +60,7 @@ fn remove_stale_temp_files(path: &Path) {
 }
 
 /// Returns an unused temporary path next to `path`. Removes any file that a dead process left under that name.
-pub fn temp_path_for(path: &Path) -> PathBuf {
+pub(crate) fn temp_path_for(path: &Path) -> PathBuf {
     static TEMP_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
     remove_stale_temp_files(path);
     let number = TEMP_FILE_COUNTER.fetch_add(1, Ordering::Relaxed);
@@ -70,6 +70,6 @@ pub fn temp_path_for(path: &Path) -> PathBuf {
 }
 
 /// Syncs the directory that contains `path`, making its entries durable.
-pub fn sync_parent_directory(path: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_parent_directory(path: &Path) -> std::io::Result<()> {
     fs::File::open(parent_directory(path))?.sync_all()
 }

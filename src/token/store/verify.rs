@@ -10,7 +10,7 @@ use strongroom_base::error::Result;
 
 /// Verifies each record against its digest element, each bucket against its records, and the root against the buckets.
 /// Also runs SQLite's integrity check. Calls `progress` with the number of records verified and the total.
-pub fn verify(
+pub(crate) fn verify(
     connection: &Connection,
     keys: &StoreKeys,
     progress: &mut dyn FnMut(u64, u64),

@@ -19,12 +19,12 @@ mod marker_locks;
 mod shared_wal;
 mod wal_hooks;
 #[cfg(test)]
-pub mod work_counter;
+pub(crate) mod work_counter;
 
-pub use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
-pub use marker_locks::is_used_by_others;
-pub use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
-pub use wal_hooks::last_wal_conflict;
+pub(crate) use descriptors::{check_all as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
+pub(crate) use marker_locks::is_used_by_others;
+pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
+pub(crate) use wal_hooks::last_wal_conflict;
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};
@@ -38,13 +38,13 @@ const VFS_NAME: &CStr = c"strongroom";
 /// The maximum number of pages in a token file. The limit makes B-tree pages recognisable by their first byte, which is
 /// a page type of 2 or more. Other pages start with a big-endian page number, whose first byte is 0 or 1 within this
 /// limit.
-pub const MAX_DATABASE_PAGES: u32 = 0x01ff_ffff;
+pub(crate) const MAX_DATABASE_PAGES: u32 = 0x01ff_ffff;
 
 /// SQLite's original I/O methods for a database file, and our overridden copy.
 static IO_METHODS: OnceLock<(&'static ffi::sqlite3_io_methods, ffi::sqlite3_io_methods)> = OnceLock::new();
 
 /// Registers this VFS with SQLite if necessary, and returns its name.
-pub fn register_and_get_name() -> Result<&'static CStr> {
+pub(crate) fn register_and_get_name() -> Result<&'static CStr> {
     static REGISTERED: OnceLock<bool> = OnceLock::new();
     if *REGISTERED.get_or_init(register_vfs) {
         return Ok(VFS_NAME);

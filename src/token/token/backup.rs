@@ -34,10 +34,11 @@ mod stream;
 mod tests;
 mod versions;
 
-pub use contents::{BackupContents, BackupCounts, VerifiedBackup};
 pub use create::{BackupDestination, CreatedBackup};
-pub use details::{RestoreDetails, RestoredObject};
-pub use header::{BACKUP_EXTENSION, BackupFile, BackupHeader, parse_id};
+pub use details::RestoredObject;
+#[cfg(test)]
+use header::BACKUP_EXTENSION;
+pub use header::{BackupFile, parse_id};
 pub use notices::{RestoreNotices, RestoredKeyNotice};
 pub use origin::BackupOrigin;
 pub use recipients::{BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, generate_recovery_key};

@@ -21,22 +21,19 @@ mod transaction;
 pub mod write_tokens;
 
 pub use accounts::resumable_logins::boot_id;
-pub use audit::{AuditFilter, AuditPruneResult, AuditUserFilter, AuditVerification};
+pub use audit::{AuditFilter, AuditUserFilter};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
 pub use objects::idempotency;
-pub use objects::key_use::{KeyUse, UsableKey};
-pub use objects::profile;
+pub(crate) use objects::key_use::{KeyUse, UsableKey};
+pub(crate) use objects::profile;
 pub use objects::sealed::SealedObject;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;
-pub use records::host::HostIdentity;
 pub use records::login::Login;
 pub use records::resets::ShareholderStatus;
-pub use resets::approvals::PendingReset;
-pub use seal::SealRotationResult;
 use strongroom_model::token::{Handle, Role, TokenDetails};
 
-pub use crate::store::{SealInfo, SealState};
+pub use crate::store::SealState;
 
 use crate::store::{IntegrityReport, ReadRecords, Store};
 use crate::token::records::token::ReadTokenRecord;
@@ -125,7 +122,7 @@ struct CachedTokenInfo {
 }
 
 /// Guards for all of a token's locks, held across a fork.
-pub struct ForkGuards<'a> {
+pub(crate) struct ForkGuards<'a> {
     store: ForkGuard<'a, Option<Arc<Store>>>,
     _verifiers: ForkGuard<'a, PasswordCache>,
     _index: ForkGuard<'a, HandleTable>,
@@ -135,7 +132,7 @@ pub struct ForkGuards<'a> {
 
 impl ForkGuards<'_> {
     /// Closes the database connections before a fork. The caller must hold `store::FORK_LOCK` for writing.
-    pub fn close_database_connections(&self) {
+    pub(crate) fn close_database_connections(&self) {
         if let Some(store) = &*self.store {
             store.close_for_fork();
         }
@@ -145,7 +142,7 @@ impl ForkGuards<'_> {
 impl Token {
     /// Creates a token with the same configuration, for use in a forked child. The password cache is moved to the new
     /// token, so that a web server's workers do not each run the KDF on the same PIN.
-    pub fn for_forked_child(&self) -> Token {
+    pub(crate) fn for_forked_child(&self) -> Token {
         let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
         let password_cache = std::mem::take(&mut *self.verifiers.write());
         *token.verifiers.write() = password_cache;
@@ -198,7 +195,7 @@ impl Token {
     }
 
     /// Clears all per-application state, so that another application can reuse this value. The file stays open.
-    pub fn reset_application_state(&self) {
+    pub(crate) fn reset_application_state(&self) {
         self.flush_login_counts();
         self.set_allowed_users(&[]);
         self.unprivileged_client.store(true, Ordering::Relaxed);
@@ -207,7 +204,7 @@ impl Token {
     }
 
     /// Sets the writer that replicates changes to the other cluster members when no agent is running on this host.
-    pub fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
+    pub(crate) fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
         self.majority_writer = majority_writer;
         self
     }
@@ -250,7 +247,7 @@ impl Token {
     }
 
     /// Returns a counter that changes whenever previously looked-up keys may have become invalid.
-    pub fn key_cache_generation(&self) -> u64 {
+    pub(crate) fn key_cache_generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
@@ -349,7 +346,7 @@ impl Token {
 
     /// Closes the token permanently. Also empties the handle table, because threads that are still inside a call keep
     /// this `Token` from being dropped.
-    pub fn close_permanently(&self) {
+    pub(crate) fn close_permanently(&self) {
         self.close();
         *self.lock_handles_for_change() = HandleTable::empty();
     }
@@ -392,7 +389,7 @@ impl Token {
     }
 
     /// Takes all of this token's locks, to be held across a fork.
-    pub fn lock_for_fork(&self) -> ForkGuards<'_> {
+    pub(crate) fn lock_for_fork(&self) -> ForkGuards<'_> {
         ForkGuards {
             store: self.store.write_for_fork(),
             _verifiers: self.verifiers.write_for_fork(),

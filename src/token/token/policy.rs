@@ -4,7 +4,7 @@
 //! objects' own attributes (CKA_DESTROYABLE, CKA_SIGN and so on) apply in addition. To add an operation, add a variant
 //! to [`Operation`], its rows, and a call to [`check_object_permission`] where it is performed.
 
-pub mod attacks;
+pub(crate) mod attacks;
 pub mod defaults;
 #[cfg(test)]
 mod page;
@@ -22,7 +22,7 @@ use strongroom_model::object::template::CallerRole;
 
 /// The caller's relationship to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Principal {
+pub(crate) enum Principal {
     Anonymous,
     /// A crypto user (CU) acting on an object that they create or own, on a session object, or on an object without an
     /// owner.
@@ -37,7 +37,7 @@ pub enum Principal {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// Find the object and read its attributes.
     See,
     /// Sign, decrypt, unwrap, derive with a private or secret key.
@@ -82,7 +82,7 @@ pub enum Operation {
 
 /// The kind of object that an operation acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PolicyTarget {
+pub(crate) enum PolicyTarget {
     SessionPublic,
     SessionPrivate,
     TokenPublic,
@@ -198,7 +198,7 @@ impl Operation {
 }
 
 impl PolicyTarget {
-    pub fn of(token: bool, private: bool) -> PolicyTarget {
+    pub(crate) fn of(token: bool, private: bool) -> PolicyTarget {
         match (token, private) {
             (false, false) => SessionPublic,
             (false, true) => SessionPrivate,
@@ -254,7 +254,7 @@ fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Princ
     if owner.is_empty() || owner == login.user.0 { Principal::User } else { Principal::OtherUser }
 }
 
-pub fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
+pub(crate) fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
     match principal_for_login(login) {
         Principal::Anonymous | Principal::Appliance => CallerRole::Public,
         Principal::Officer => CallerRole::Officer,
@@ -269,7 +269,7 @@ fn check_session_writable(access: Access<'_>, operation: Operation, target: Poli
 }
 
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
-pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
+pub(crate) fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     let target = PolicyTarget::of(object.is_token(), object.is_private());
     look_up_verdict(principal_for_login(access.login), Make, target)?;
     check_session_writable(access, Make, target)
@@ -277,7 +277,7 @@ pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
 
 /// Checks that the caller may perform `operation` on an object. Fails with the table's error, or `SessionReadOnly`.
 /// `found` is `None` for an in-memory object.
-pub fn check_object_permission(
+pub(crate) fn check_object_permission(
     access: Access<'_>,
     operation: Operation,
     key: &Key,
@@ -292,7 +292,12 @@ pub fn check_object_permission(
 
 /// Checks that the caller may perform `operation` on a record that has not been decrypted. `owner` is the owner of a
 /// private object, or the creator of a public object.
-pub fn may_access_record(access: Access<'_>, operation: Operation, owner: Id, private: bool) -> Result<()> {
+pub(crate) fn may_access_record(
+    access: Access<'_>,
+    operation: Operation,
+    owner: Id,
+    private: bool,
+) -> Result<()> {
     let who = match (principal_for_login(access.login), access.login) {
         (Principal::User, Some(login)) if login.user != owner => Principal::OtherUser,
         (who, _) => who,
@@ -303,18 +308,18 @@ pub fn may_access_record(access: Access<'_>, operation: Operation, owner: Id, pr
 }
 
 /// Checks that the caller may perform a management operation on the token or its users.
-pub fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
+pub(crate) fn may_manage(access: Access<'_>, operation: Operation) -> Result<()> {
     look_up_verdict(principal_for_login(access.login), operation, Token)?;
     check_session_writable(access, operation, Token)
 }
 
 /// Returns whether the caller may see objects of this kind at all. Ownership and sharing are checked separately.
-pub fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
+pub(crate) fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
     look_up_verdict(principal_for_login(login), See, PolicyTarget::of(token, private)).is_ok()
 }
 
 /// Returns the operation that a cryptographic use of this key counts as.
-pub fn operation_for_key_use(key: &Key) -> Operation {
+pub(crate) fn operation_for_key_use(key: &Key) -> Operation {
     if matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) { UseSecret } else { UsePublic }
 }
 

@@ -58,7 +58,7 @@ pub enum ImportRejection {
 
 /// Returns the reason to skip an incoming record, or `None` if it should be stored. `local` is the existing record with
 /// the same id.
-pub fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option<ImportOutcome> {
+pub(crate) fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option<ImportOutcome> {
     let is_gone = |row: &RecordRow| row.record.header.kind == RecordKind::Gone;
     match resolve_conflict(local, incoming) {
         MergeOutcome::TakeRemote => None,
@@ -72,7 +72,7 @@ pub fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) -> Option
 }
 
 /// The source of imported records, with the users as recorded at that source.
-pub enum ImportSource<'a> {
+pub(crate) enum ImportSource<'a> {
     Backup(&'a BTreeMap<Id, User>),
     /// A clone of this token, with the clone's reset key if it is known.
     Clone(&'a BTreeMap<Id, User>, Option<ResetKey>),
@@ -80,7 +80,7 @@ pub enum ImportSource<'a> {
 
 /// Whether a user can decrypt imported data that was encrypted for that user's keys on the source token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decryptability {
+pub(crate) enum Decryptability {
     Yes,
     /// The user can decrypt the data only after entering their former password once.
     WithFormerPassword,
@@ -88,7 +88,7 @@ pub enum Decryptability {
 }
 
 /// Imports records within one transaction, on behalf of an officer or the objects' owner.
-pub struct RecordImporter<'a> {
+pub(crate) struct RecordImporter<'a> {
     login: &'a Login,
     policy: ResetPolicy,
     users: &'a BTreeMap<Id, User>,
@@ -102,7 +102,7 @@ pub struct RecordImporter<'a> {
 impl<'a> RecordImporter<'a> {
     /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`cluster/history.rs`).
     /// The caller must store any imported restrictions first.
-    pub fn new(
+    pub(crate) fn new(
         change: &WriteTransaction<'_>,
         login: &'a Login,
         origin: ImportSource<'a>,
@@ -134,7 +134,7 @@ impl<'a> RecordImporter<'a> {
 
     /// Stores a record unless the local version wins the conflict. `by_name` means that an officer explicitly requested
     /// this record, in which case it replaces any local version.
-    pub fn import(
+    pub(crate) fn import(
         &mut self,
         change: &mut WriteTransaction<'_>,
         row: &RecordRow,
@@ -236,12 +236,16 @@ impl<'a> RecordImporter<'a> {
     }
 
     /// Returns the owner's restrictions on the key of which this record is a version.
-    pub fn restrictions_of(&self, change: &WriteTransaction<'_>, row: &RecordRow) -> Option<&Restrictions> {
+    pub(crate) fn restrictions_of(
+        &self,
+        change: &WriteTransaction<'_>,
+        row: &RecordRow,
+    ) -> Option<&Restrictions> {
         self.restrictions.find(|first| is_version_of(change, row, first))
     }
 
     /// Returns whether the owner revoked a user's access to this key.
-    pub fn is_access_revoked(&self, change: &WriteTransaction<'_>, row: &RecordRow, user: Id) -> bool {
+    pub(crate) fn is_access_revoked(&self, change: &WriteTransaction<'_>, row: &RecordRow, user: Id) -> bool {
         self.restrictions_of(change, row)
             .is_some_and(|restrictions| restrictions.is_share_revoked(user.0, row.record.header.id.0))
     }
@@ -252,7 +256,11 @@ impl<'a> RecordImporter<'a> {
 
     /// Returns whether an owner can decrypt what was encrypted for them at the source, possibly only with a former
     /// password.
-    pub fn owner_can_decrypt(&mut self, change: &mut WriteTransaction<'_>, id: Id) -> Result<Decryptability> {
+    pub(crate) fn owner_can_decrypt(
+        &mut self,
+        change: &mut WriteTransaction<'_>,
+        id: Id,
+    ) -> Result<Decryptability> {
         self.link_source_keys(change, id, true)
     }
 

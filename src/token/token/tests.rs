@@ -28,21 +28,21 @@ mod shareholders;
 mod sharing;
 mod tickets;
 
-pub struct TokenFixture {
+pub(crate) struct TokenFixture {
     _directory: tempfile::TempDir,
     pub config: SlotConfig,
 }
 
-pub const OFFICER_PIN: &[u8] = b"officer-1";
+pub(crate) const OFFICER_PIN: &[u8] = b"officer-1";
 
 impl TokenFixture {
-    pub fn new() -> TokenFixture {
+    pub(crate) fn new() -> TokenFixture {
         TokenFixture::with_policy(strongroom_model::config::ResetPolicy::Keeps, &[])
     }
 
     /// Creates a fixture with additional officers. Like the users, each has the password `pw-` followed by the account
     /// name.
-    pub fn with_policy(
+    pub(crate) fn with_policy(
         reset_policy: strongroom_model::config::ResetPolicy,
         officers: &[&str],
     ) -> TokenFixture {
@@ -82,16 +82,16 @@ impl TokenFixture {
     }
 
     /// Opens the token as a separate process would.
-    pub fn open_token(&self) -> Token {
+    pub(crate) fn open_token(&self) -> Token {
         Token::new(self.config.clone())
     }
 }
 
-pub fn read_write_access(login: &Arc<Login>) -> Access<'_> {
+pub(crate) fn read_write_access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
 }
 
-pub fn insert_object(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
+pub(crate) fn insert_object(token: &Token, access: Access<'_>, object: Object) -> Result<Handle> {
     token
         .insert_all(access, vec![object], &|| PendingAuditEntry::of(Event::Generate))
         .map(|handles| handles[0])
@@ -106,7 +106,7 @@ fn list_object_headers(store: &Store) -> Vec<crate::store::RecordHeader> {
 
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
 
-pub fn make_aes_key(label: &str, private: bool) -> Object {
+pub(crate) fn make_aes_key(label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
         (CKA_PRIVATE, Value::Bool(private)),
@@ -119,7 +119,7 @@ pub fn make_aes_key(label: &str, private: bool) -> Object {
 }
 
 /// Returns a wrapping key that is eligible to be marked as trusted.
-pub fn make_wrapping_key(label: &str) -> Object {
+pub(crate) fn make_wrapping_key(label: &str) -> Object {
     let mut key = make_aes_key(label, true);
     for kind in [CKA_WRAP, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE] {
         key.set(kind, Value::Bool(true));
@@ -127,7 +127,7 @@ pub fn make_wrapping_key(label: &str) -> Object {
     key
 }
 
-pub fn label_template(label: &str) -> strongroom_model::object::Template {
+pub(crate) fn label_template(label: &str) -> strongroom_model::object::Template {
     vec![(CKA_LABEL, Value::Bytes(label.as_bytes().to_vec()))]
 }
 

@@ -12,7 +12,7 @@ use strongroom_client::protocol::{CATCH_UP_TIMEOUT, MAX_WRITE_TOKEN_LENGTH};
 use strongroom_model::Id;
 
 /// The length of a write token in bytes: the record id, then the fields that decide conflicts, most significant first.
-pub const WRITE_TOKEN_LENGTH: usize = 16 + 4 + 1 + 4 + 8;
+pub(crate) const WRITE_TOKEN_LENGTH: usize = 16 + 4 + 1 + 4 + 8;
 
 /// The write token for every change on a host that is not in a cluster. A constant is enough, because another service
 /// that uses the same file already has the change and only needs to refresh its caches.
@@ -25,7 +25,7 @@ thread_local! {
 }
 
 /// Returns the write token of a record version. A later version of the same record never has a smaller token.
-pub fn encode_write_token(header: &RecordHeader) -> Vec<u8> {
+pub(crate) fn encode_write_token(header: &RecordHeader) -> Vec<u8> {
     let is_gone = header.kind == RecordKind::Gone;
     let (restore_count, strictness) =
         (header.restore_count().to_be_bytes(), header.strictness().to_be_bytes());

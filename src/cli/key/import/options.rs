@@ -6,7 +6,7 @@ use strongroom_crypto::Secret;
 use strongroom_keyfile::read::{self, PasswordSource};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     Binary,
     Hex,
     Base64,
@@ -24,7 +24,7 @@ impl From<Encoding> for read::Encoding {
 
 /// The source of the password for encrypted key files.
 #[derive(clap::Args)]
-pub struct KeyPassword {
+pub(crate) struct KeyPassword {
     /// A file that contains the key file's password [or STRONGROOM_KEY_PASSWORD].
     #[arg(long, value_name = "FILE")]
     key_password_file: Option<PathBuf>,
@@ -36,7 +36,7 @@ pub struct KeyPassword {
 impl KeyPassword {
     /// Returns a source of key file passwords. A password from a file or an environment variable is read once and
     /// reused. Otherwise the user is prompted for each key file.
-    pub fn password_source(&self) -> PasswordSource<'_> {
+    pub(crate) fn password_source(&self) -> PasswordSource<'_> {
         let mut cached: Option<Secret> = None;
         PasswordSource::new(move |path| {
             if let Some(password) = &cached {

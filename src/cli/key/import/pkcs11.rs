@@ -27,7 +27,7 @@ const IMPORTABLE_CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
     [(CKO_PRIVATE_KEY, "private key"), (CKO_SECRET_KEY, "secret key"), (CKO_CERTIFICATE, "certificate")];
 
 #[derive(clap::Args)]
-pub struct Pkcs11 {
+pub(crate) struct Pkcs11 {
     /// The source token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so. The PIN is read from
     /// STRONGROOM_FROM_PIN, or prompted for.
     module: PathBuf,
@@ -223,7 +223,7 @@ impl SourceObject {
 }
 
 impl Pkcs11 {
-    pub fn run(&self, context: &mut Context) -> CommandResult {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         // Open the destination token before loading the module. The module may load another copy of Strongroom, for
         // example through p11-kit's proxy, and that copy could otherwise claim the token's file first.
         context.session()?;

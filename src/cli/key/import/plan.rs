@@ -5,7 +5,7 @@ mod renewal;
 mod secret;
 mod unwrap;
 
-pub use unwrap::plan_unwrap;
+pub(crate) use unwrap::plan_unwrap;
 
 use crate::ignored;
 use crate::key::attributes::{AttributeEntry, assignment};
@@ -32,26 +32,26 @@ use strongroom_model::token::Handle;
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
-pub struct ImportOptions {
+pub(crate) struct ImportOptions {
     /// The key's label [default: the name that comes with the key, else the file's name].
     #[arg(long)]
-    pub label: Option<String>,
+    pub(crate) label: Option<String>,
     /// CKA_ID in hex [default: the one that comes with the key, else SHA-1 of the public key].
     #[arg(long, value_name = "HEX", value_parser = hex)]
-    pub id: Option<Bytes>,
+    pub(crate) id: Option<Bytes>,
     /// Attributes of the private or secret key, such as extractable=true. If only a public key is imported, they apply
     /// to it.
     #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    pub attributes: Vec<AttributeEntry>,
+    pub(crate) attributes: Vec<AttributeEntry>,
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
-    pub share_with: Vec<String>,
+    pub(crate) share_with: Vec<String>,
     /// Keep an existing certificate with the same key and subject, instead of replacing it with the imported one.
     #[arg(long)]
-    pub beside: bool,
+    pub(crate) beside: bool,
     /// Skip what the token already has, without an error.
     #[arg(long)]
-    pub skip_existing: bool,
+    pub(crate) skip_existing: bool,
 }
 
 /// CKA_ALLOWED_MECHANISMS of a key that may sign with PSS only.
@@ -61,7 +61,7 @@ fn pss_only_mechanisms() -> Value {
 }
 
 /// Why an import failed: the source is invalid, the key is not extractable, or this token rejects it.
-pub enum ImportError {
+pub(crate) enum ImportError {
     Source(Failure),
     #[cfg_attr(windows, expect(dead_code))]
     NotExtractable(Failure),
@@ -82,19 +82,19 @@ impl From<Error> for ImportError {
 
 /// The result of importing one source: a file, or a key of another token.
 #[derive(Default)]
-pub struct ImportResult {
-    pub label: String,
-    pub id: Vec<u8>,
+pub(crate) struct ImportResult {
+    pub(crate) label: String,
+    pub(crate) id: Vec<u8>,
     /// Descriptions of the created objects: `private RSA-3072`, `certificate`.
-    pub created: Vec<String>,
+    pub(crate) created: Vec<String>,
     /// Whether everything was already in the token.
-    pub present: bool,
+    pub(crate) present: bool,
     /// The start and end of the validity period of the source's first certificate, in RFC 3339 format.
-    pub dates: Option<[String; 2]>,
+    pub(crate) dates: Option<[String; 2]>,
     /// The key rotations that the imported certificates finished.
-    pub finished: Vec<FinishedRotation>,
+    pub(crate) finished: Vec<FinishedRotation>,
     /// Notices for the user.
-    pub notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 /// Collects the objects to create from one source.
@@ -504,7 +504,7 @@ impl ImportPlanner<'_> {
 /// Performs a dry run of [`import_items`], and returns the same result without storing anything. To have the token
 /// validate the objects, they are created as session objects and destroyed at once.
 #[cfg(unix)]
-pub fn preview(
+pub(crate) fn preview(
     session: &Session,
     options: &ImportOptions,
     items: &[KeyFileItem],
@@ -524,7 +524,7 @@ pub fn preview(
 }
 
 /// Imports all items of a file atomically.
-pub fn import_items(
+pub(crate) fn import_items(
     session: &Session,
     options: &ImportOptions,
     items: &[KeyFileItem],

@@ -10,7 +10,7 @@ use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 
 /// Finds the private transport key. Fails if it has expired.
-pub fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub(crate) fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> {
     let key = find_unique_key(session, name, &[CKO_PRIVATE_KEY])?;
     let values = session.attributes(key, [CKA_END_DATE])?;
     match values.first() {
@@ -27,7 +27,7 @@ pub fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> 
 
 /// Checks that --delete-transport would delete only a transport key. A key from `key transport create` can only unwrap,
 /// and has an end date.
-pub fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
+pub(crate) fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
     let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
     let values = session.attributes(key, kinds)?;
     let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
@@ -43,7 +43,7 @@ pub fn require_transport_key(session: &Session, key: Handle, name: &str) -> Resu
 }
 
 /// Deletes the transport key pair after use.
-pub fn delete_transport_pair(session: &Session, private: Handle) -> Result<(), Failure> {
+pub(crate) fn delete_transport_pair(session: &Session, private: Handle) -> Result<(), Failure> {
     let mut keys = session.public_keys_of(private)?;
     keys.push(private);
     session.destroy(keys).map_err(|error| {

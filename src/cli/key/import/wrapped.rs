@@ -15,7 +15,7 @@ use strongroom_model::token::Handle;
 
 /// The type and class of a wrapped key, named as in the CloudHSM CLI.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum KeyTypeClass {
+pub(crate) enum KeyTypeClass {
     Aes,
     GenericSecret,
     RsaPrivate,
@@ -38,15 +38,15 @@ impl KeyTypeClass {
 }
 
 /// A wrapped key to import into the token.
-pub struct WrappedKeyImport<'a> {
-    pub method: WrapMethod,
-    pub kind: KeyTypeClass,
-    pub hashes: &'a OaepHashes,
-    pub unwrapping: Handle,
+pub(crate) struct WrappedKeyImport<'a> {
+    pub(crate) method: WrapMethod,
+    pub(crate) kind: KeyTypeClass,
+    pub(crate) hashes: &'a OaepHashes,
+    pub(crate) unwrapping: Handle,
     /// The name of the unwrapping key, as the user typed it.
-    pub name: &'a str,
-    pub blob: &'a [u8],
-    pub placing: &'a ImportOptions,
+    pub(crate) name: &'a str,
+    pub(crate) blob: &'a [u8],
+    pub(crate) placing: &'a ImportOptions,
 }
 
 fn build_unwrap_error(error: Error) -> Failure {
@@ -93,7 +93,7 @@ impl WrappedKeyImport<'_> {
 
     /// Unwraps the key into a token object. It is first unwrapped as a session object and inspected, because its CKA_ID
     /// depends on the key.
-    pub fn import(&self, session: &Session, label: &str) -> CommandResult {
+    pub(crate) fn import(&self, session: &Session, label: &str) -> CommandResult {
         let session_key = self
             .unwrap_unless_present(session, self.kind.class_and_type_attributes().to_vec(), &[])?
             .ok_or(Error::GeneralError)?;

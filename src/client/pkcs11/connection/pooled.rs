@@ -18,31 +18,31 @@ const MAX_RESPONSE_LENGTH: usize = u32::MAX as usize;
 
 /// A pooled connection. The calling program may close the connection's file descriptor, and may even reuse its number
 /// for another file. In that case we never touch the descriptor again.
-pub struct PooledConnection {
+pub(crate) struct PooledConnection {
     pub entry: DescriptorRegistration,
     pub stream: Stream,
     pub incoming: ReceiveBuffer,
     /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
-    pub login_generation: Option<u64>,
+    pub(crate) login_generation: Option<u64>,
     /// Whether a query timed out on this connection. Its late response must be read and discarded
     /// before the next response.
-    pub has_abandoned_response: bool,
+    pub(crate) has_abandoned_response: bool,
 }
 
 impl PooledConnection {
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.entry.is_same_file(self.stream.socket())
     }
 
     /// Checks without blocking that the service has not closed the connection. The service never sends unsolicited
     /// data.
-    pub fn is_peer_connected(&self) -> bool {
+    pub(crate) fn is_peer_connected(&self) -> bool {
         let peeked = recv(self.stream.socket(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
         matches!(peeked, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
     /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
-    pub fn send_query(
+    pub(crate) fn send_query(
         &mut self,
         message: &[u8],
         timeout: Duration,
@@ -63,7 +63,7 @@ impl PooledConnection {
     }
 
     /// Reads `count` responses and passes each to `on_response`. Returns the write token that came with them.
-    pub fn read_responses(
+    pub(crate) fn read_responses(
         &mut self,
         count: usize,
         mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,

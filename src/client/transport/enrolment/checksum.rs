@@ -99,6 +99,6 @@ pub fn format_trust_line(keys: &[PublicKey]) -> String {
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))
 }
 
-pub fn keys_checksum(keys: &[PublicKey]) -> String {
+pub(crate) fn keys_checksum(keys: &[PublicKey]) -> String {
     compute_truncated_hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
 }

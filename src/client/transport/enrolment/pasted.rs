@@ -15,7 +15,7 @@ use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The length in base64 characters of an invitation code followed by its host's key. `KEY_BASE64_LENGTH` is the length of
 /// a key alone.
-pub const SECRET_BASE64_LENGTH: usize = 64;
+pub(crate) const SECRET_BASE64_LENGTH: usize = 64;
 const KEY_BASE64_LENGTH: usize = 43;
 
 /// The maximum length of an address list. A DNS name has up to 253 characters.

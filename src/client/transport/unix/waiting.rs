@@ -16,7 +16,7 @@ const MAX_SPIN_BACKOFF_EXPONENT: u32 = 10;
 
 /// Tracks how often spinning has recently succeeded on one connection.
 #[derive(Default)]
-pub struct SpinReader {
+pub(crate) struct SpinReader {
     failures: u32,
     /// The number of reads that will block without spinning first.
     reads_to_skip: u32,
@@ -24,7 +24,7 @@ pub struct SpinReader {
 
 impl SpinReader {
     /// Reads from a socket.
-    pub fn read(&mut self, socket: impl AsFd, to: &mut [u8]) -> Result<usize> {
+    pub(crate) fn read(&mut self, socket: impl AsFd, to: &mut [u8]) -> Result<usize> {
         if self.should_spin() {
             let start = Instant::now();
             while start.elapsed() < SPIN_DURATION {

@@ -3,22 +3,22 @@
 use super::*;
 use std::cell::RefCell;
 
-pub fn p224(rng: &mut InputGenerator) {
+pub(crate) fn p224(rng: &mut InputGenerator) {
     ec_case(Curve::P224, rng);
 }
-pub fn p256(rng: &mut InputGenerator) {
+pub(crate) fn p256(rng: &mut InputGenerator) {
     ec_case(Curve::P256, rng);
 }
-pub fn p384(rng: &mut InputGenerator) {
+pub(crate) fn p384(rng: &mut InputGenerator) {
     ec_case(Curve::P384, rng);
 }
-pub fn p521(rng: &mut InputGenerator) {
+pub(crate) fn p521(rng: &mut InputGenerator) {
     ec_case(Curve::P521, rng);
 }
-pub fn brainpool_p256(rng: &mut InputGenerator) {
+pub(crate) fn brainpool_p256(rng: &mut InputGenerator) {
     ec_case(Curve::BrainpoolP256, rng);
 }
-pub fn brainpool_p384(rng: &mut InputGenerator) {
+pub(crate) fn brainpool_p384(rng: &mut InputGenerator) {
     ec_case(Curve::BrainpoolP384, rng);
 }
 
@@ -56,7 +56,7 @@ fn ec_case(curve: Curve, rng: &mut InputGenerator) {
     }
 }
 
-pub fn ed25519(rng: &mut InputGenerator) {
+pub(crate) fn ed25519(rng: &mut InputGenerator) {
     let (seed, message) = (rng.bytes(32), rng.up_to(300));
     let ours = aws_lc::ed25519::PrivateKey::new(&seed).unwrap();
     let theirs = portable::ed25519::PrivateKey::new(&seed).unwrap();
@@ -75,19 +75,19 @@ pub fn ed25519(rng: &mut InputGenerator) {
     }
 }
 
-pub fn x25519(rng: &mut InputGenerator) {
+pub(crate) fn x25519(rng: &mut InputGenerator) {
     let (private, peer) = (rng.array(), rng.array());
     assert_eq!(aws_lc::x25519::public(&private), portable::x25519::public(&private));
     assert_eq!(aws_lc::x25519::agree(&private, &peer), portable::x25519::agree(&private, &peer));
 }
 
-pub fn ml_dsa_44(rng: &mut InputGenerator) {
+pub(crate) fn ml_dsa_44(rng: &mut InputGenerator) {
     ml_dsa(ml_dsa::Set::ALL[0], rng);
 }
-pub fn ml_dsa_65(rng: &mut InputGenerator) {
+pub(crate) fn ml_dsa_65(rng: &mut InputGenerator) {
     ml_dsa(ml_dsa::Set::ALL[1], rng);
 }
-pub fn ml_dsa_87(rng: &mut InputGenerator) {
+pub(crate) fn ml_dsa_87(rng: &mut InputGenerator) {
     ml_dsa(ml_dsa::Set::ALL[2], rng);
 }
 
@@ -117,13 +117,13 @@ fn ml_dsa(set: ml_dsa::Set, rng: &mut InputGenerator) {
     }
 }
 
-pub fn ml_kem_512(rng: &mut InputGenerator) {
+pub(crate) fn ml_kem_512(rng: &mut InputGenerator) {
     ml_kem(ml_kem::Set::ALL[0], rng);
 }
-pub fn ml_kem_768(rng: &mut InputGenerator) {
+pub(crate) fn ml_kem_768(rng: &mut InputGenerator) {
     ml_kem(ml_kem::Set::ALL[1], rng);
 }
-pub fn ml_kem_1024(rng: &mut InputGenerator) {
+pub(crate) fn ml_kem_1024(rng: &mut InputGenerator) {
     ml_kem(ml_kem::Set::ALL[2], rng);
 }
 
@@ -178,7 +178,7 @@ fn with_rsa(rng: &mut InputGenerator, case: impl FnOnce(&mut InputGenerator, &Rs
 
 const HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha3_256];
 
-pub fn rsa_signatures(rng: &mut InputGenerator) {
+pub(crate) fn rsa_signatures(rng: &mut InputGenerator) {
     with_rsa(rng, |rng, key| {
         let (data, mut first, mut second) = (rng.up_to(100), vec![0; key.length], vec![0; key.length]);
         key.ours.sign_pkcs1(&data, &mut first).unwrap();
@@ -201,7 +201,7 @@ pub fn rsa_signatures(rng: &mut InputGenerator) {
     });
 }
 
-pub fn rsa_encryption(rng: &mut InputGenerator) {
+pub(crate) fn rsa_encryption(rng: &mut InputGenerator) {
     with_rsa(rng, |rng, key| {
         // Either random bytes, which are hardly ever valid padding, or a block that begins like valid padding.
         let mut block = rng.bytes(key.length);
@@ -232,7 +232,7 @@ pub fn rsa_encryption(rng: &mut InputGenerator) {
 
 /// Tests modular exponentiation: occasionally in the smallest Diffie-Hellman groups, which is slow, otherwise modulo a
 /// random odd number.
-pub fn power(rng: &mut InputGenerator) {
+pub(crate) fn power(rng: &mut InputGenerator) {
     let modulus = if rng.next_below(20) == 0 {
         let groups = dh::groups::all();
         groups[rng.next_below(2)].clone()

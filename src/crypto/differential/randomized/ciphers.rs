@@ -5,7 +5,7 @@ use crate::sha512_t::IncrementalHash;
 use hmac::digest::{Digest, block_api::BlockSizeUser};
 use hmac::{KeyInit, Mac, SimpleHmac};
 
-pub fn aes_modes(rng: &mut InputGenerator) {
+pub(crate) fn aes_modes(rng: &mut InputGenerator) {
     let bits = 1 + rng.next_below(128) as u32;
     let mode = rng.choose(&[
         Mode::Ecb,
@@ -35,7 +35,7 @@ pub fn aes_modes(rng: &mut InputGenerator) {
     }
 }
 
-pub fn aes_gcm(rng: &mut InputGenerator) {
+pub(crate) fn aes_gcm(rng: &mut InputGenerator) {
     let (key, tag) = (rng.aes_key(), rng.choose(&[4, 8, 12, 13, 14, 15, 16]));
     let iv = if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.up_to(70)].concat() };
     let (aad, plain) = (rng.up_to(100), rng.up_to(600));
@@ -69,7 +69,7 @@ pub fn aes_gcm(rng: &mut InputGenerator) {
     }
 }
 
-pub fn aes_ccm(rng: &mut InputGenerator) {
+pub(crate) fn aes_ccm(rng: &mut InputGenerator) {
     let (key, tag, length) = (rng.aes_key(), rng.choose(&[4, 6, 8, 10, 12, 14, 16]), 7 + rng.next_below(7));
     let (nonce, aad, plain) = (rng.bytes(length), rng.up_to(100), rng.up_to(600));
     let (mut first, mut second) = (vec![0; plain.len() + tag], vec![0; plain.len() + tag]);
@@ -83,7 +83,7 @@ pub fn aes_ccm(rng: &mut InputGenerator) {
     }
 }
 
-pub fn aes_cmac(rng: &mut InputGenerator) {
+pub(crate) fn aes_cmac(rng: &mut InputGenerator) {
     let key = rng.aes_key();
     let mut ours = aws_lc::aes::Cmac::new(&key).unwrap();
     let mut theirs = portable::aes::Cmac::new(&key).unwrap();
@@ -95,7 +95,7 @@ pub fn aes_cmac(rng: &mut InputGenerator) {
     assert_eq!(ours.finish(), theirs.finish());
 }
 
-pub fn aes_key_wrap(rng: &mut InputGenerator) {
+pub(crate) fn aes_key_wrap(rng: &mut InputGenerator) {
     let (key, padded) = (rng.aes_key(), rng.next_below(2) == 0);
     let block = rng.array();
     assert_eq!(aws_lc::aes::encrypt_block(&key, &block), portable::aes::encrypt_block(&key, &block));
@@ -110,7 +110,7 @@ pub fn aes_key_wrap(rng: &mut InputGenerator) {
     }
 }
 
-pub fn chacha20_poly1305(rng: &mut InputGenerator) {
+pub(crate) fn chacha20_poly1305(rng: &mut InputGenerator) {
     let (key, nonce, aad, plain) = (rng.array(), rng.array(), rng.up_to(100), rng.up_to(600));
     let (mut first, mut second) = (vec![0; plain.len() + 16], vec![0; plain.len() + 16]);
     aws_lc::chacha20_poly1305::seal(&key, &nonce, &aad, &plain, &mut first).unwrap();
@@ -125,7 +125,7 @@ pub fn chacha20_poly1305(rng: &mut InputGenerator) {
 }
 
 /// Tests only AES-256, because AWS-LC has no AES-128-XTS.
-pub fn aes_xts(rng: &mut InputGenerator) {
+pub(crate) fn aes_xts(rng: &mut InputGenerator) {
     let (key, unit, length) = (rng.bytes(64), rng.array(), 16 + rng.next_below(600));
     let data = rng.bytes(length);
     for direction in [Direction::Encrypt, Direction::Decrypt] {
@@ -137,7 +137,7 @@ pub fn aes_xts(rng: &mut InputGenerator) {
 }
 
 /// Compares AWS-LC's digests and HMACs with RustCrypto's.
-pub fn sha(rng: &mut InputGenerator) {
+pub(crate) fn sha(rng: &mut InputGenerator) {
     digest::<sha1::Sha1>(Hash::Sha1, rng);
     digest::<sha2::Sha224>(Hash::Sha224, rng);
     digest::<sha2::Sha256>(Hash::Sha256, rng);

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 /// The ID of a quota owner. [`UNMETERED`] has no total and no limit. [`EXEMPT_FROM_TOTAL`] has the per-owner limit, but
 /// does not count towards the shared one.
 pub type QuotaOwner = u16;
-pub const UNMETERED: QuotaOwner = 0;
+pub(crate) const UNMETERED: QuotaOwner = 0;
 pub const EXEMPT_FROM_TOTAL: QuotaOwner = 1;
 /// The highest valid owner ID.
 pub const MAX_OWNER: QuotaOwner = 255;
 
 /// The size of the owner tag that follows each block.
-pub const TAG_SIZE: usize = size_of::<QuotaOwner>();
+pub(crate) const TAG_SIZE: usize = size_of::<QuotaOwner>();
 
 /// How many bytes a thread accumulates before it updates the totals.
 const FLUSH_THRESHOLD: isize = 64 << 10;
@@ -49,7 +49,7 @@ pub fn set_thread_owner(owner: QuotaOwner) -> QuotaOwner {
 
 /// Whether this thread's owner may allocate `more` bytes.
 #[inline]
-pub fn can_allocate(more: usize) -> bool {
+pub(crate) fn can_allocate(more: usize) -> bool {
     !ENABLED.load(Relaxed) || is_within_quota(more)
 }
 
@@ -98,7 +98,7 @@ fn record_usage(owner: QuotaOwner, bytes: isize) {
 /// # Safety
 /// The block has `size` bytes, followed by space for the tag.
 #[inline]
-pub unsafe fn tag_block(start: *mut u8, size: usize) {
+pub(crate) unsafe fn tag_block(start: *mut u8, size: usize) {
     let mut owner = UNMETERED;
     if ENABLED.load(Relaxed) {
         (owner, _) = THREAD_USAGE.get();
@@ -113,7 +113,7 @@ pub unsafe fn tag_block(start: *mut u8, size: usize) {
 /// # Safety
 /// The block was tagged with this size.
 #[inline]
-pub unsafe fn untag_block(start: *mut u8, size: usize) {
+pub(crate) unsafe fn untag_block(start: *mut u8, size: usize) {
     if ENABLED.load(Relaxed) {
         // SAFETY: guaranteed by the caller.
         let owner = unsafe { start.add(size).cast::<QuotaOwner>().read_unaligned() };

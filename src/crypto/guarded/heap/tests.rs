@@ -10,7 +10,7 @@ use std::sync::mpsc;
 
 thread_local! {
     /// Makes mappings fail for this thread, as if the kernel had none left.
-    pub static FAIL_MMAP: Cell<bool> = const { Cell::new(false) };
+    pub(crate) static FAIL_MMAP: Cell<bool> = const { Cell::new(false) };
 }
 
 const SIZES: [usize; 8] =

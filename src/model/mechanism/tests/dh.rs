@@ -10,7 +10,7 @@ fn build_dh_template(prime: &[u8], base: &[u8]) -> Object {
 }
 
 /// Generates a key pair in the 2048-bit group of RFC 7919.
-pub fn generate_dh_pair() -> (Arc<Key>, Arc<Key>) {
+pub(crate) fn generate_dh_pair() -> (Arc<Key>, Arc<Key>) {
     generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, build_dh_template(&groups::all()[0], &[2])).unwrap()
 }
 

@@ -33,7 +33,7 @@ pub enum Default {
 
 /// One attribute of a class or key type.
 #[derive(Clone, Copy, Debug)]
-pub struct AttributeRule {
+pub(crate) struct AttributeRule {
     pub kind: AttributeType,
     pub default: Default,
     flags: u32,
@@ -42,34 +42,34 @@ pub struct AttributeRule {
 }
 
 /// The attribute is required in the template of C_CreateObject (footnote 1 of the PKCS#11 attribute tables).
-pub const REQUIRED_ON_CREATE: u32 = 1;
+pub(crate) const REQUIRED_ON_CREATE: u32 = 1;
 /// The attribute is required in the template of C_GenerateKey or C_GenerateKeyPair (footnote 3).
-pub const REQUIRED_ON_GENERATE: u32 = 2;
+pub(crate) const REQUIRED_ON_GENERATE: u32 = 2;
 /// Not allowed in a template for generate, unwrap or derive, because the mechanism produces it (footnotes 4 and 6).
-pub const SET_BY_MECHANISM: u32 = 4;
+pub(crate) const SET_BY_MECHANISM: u32 = 4;
 /// The token computes the attribute, so no template may contain it (footnotes 2, 4 and 6 together).
-pub const COMPUTED: u32 = 8;
+pub(crate) const COMPUTED: u32 = 8;
 /// C_SetAttributeValue may change the attribute (footnote 8).
-pub const MODIFIABLE: u32 = 16;
+pub(crate) const MODIFIABLE: u32 = 16;
 /// C_CopyObject may change the attribute.
-pub const MODIFIABLE_ON_COPY: u32 = 32;
+pub(crate) const MODIFIABLE_ON_COPY: u32 = 32;
 /// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7).
-pub const SECRET_MATERIAL: u32 = 64;
+pub(crate) const SECRET_MATERIAL: u32 = 64;
 /// The attribute cannot be changed back once it is true (footnote 11 of the PKCS#11 attribute tables).
-pub const STAYS_TRUE: u32 = 128;
+pub(crate) const STAYS_TRUE: u32 = 128;
 /// The attribute cannot be changed back once it is false (footnote 12 of the PKCS#11 attribute tables).
-pub const STAYS_FALSE: u32 = 256;
+pub(crate) const STAYS_FALSE: u32 = 256;
 /// Only an officer may set or clear the attribute (footnote 10). PKCS#11 lets anyone clear CKA_TRUSTED. Strongroom does
 /// not, because a user could then enable decryption on the wrapping key and decrypt the keys that it wrapped.
-pub const OFFICER_ONLY: u32 = 512;
+pub(crate) const OFFICER_ONLY: u32 = 512;
 /// C_SetAttributeValue and C_CopyObject may set the attribute to an empty value, but to no other (CKA_CHECK_VALUE,
 /// §4.10.2).
-pub const ERASABLE: u32 = 1024;
+pub(crate) const ERASABLE: u32 = 1024;
 /// A permission to use the key. While the key is trusted, only an officer may add one.
-pub const IS_KEY_USAGE: u32 = 2048;
+pub(crate) const IS_KEY_USAGE: u32 = 2048;
 
 impl AttributeRule {
-    pub const fn has(&self, flag: u32) -> bool {
+    pub(crate) const fn has(&self, flag: u32) -> bool {
         self.flags & flag != 0
     }
 
@@ -118,12 +118,12 @@ const fn number(kind: AttributeType, default: u64, flags: u32) -> AttributeRule 
 
 /// The rules for the objects of a class and key type.
 #[derive(Clone, Copy, Debug)]
-pub struct AttributeRules(&'static table::RuleTable);
+pub(crate) struct AttributeRules(&'static table::RuleTable);
 
 impl AttributeRules {
     /// Returns the rules for a class and key type. Fails with `AttributeValueInvalid` if either is unknown, and with
     /// `TemplateIncomplete` for a key without a key type.
-    pub fn new(class: u64, key_type: Option<u64>) -> Result<AttributeRules> {
+    pub(crate) fn new(class: u64, key_type: Option<u64>) -> Result<AttributeRules> {
         if let Some(table) = rows::table_for_class(class) {
             return Ok(AttributeRules(table));
         }
@@ -134,32 +134,37 @@ impl AttributeRules {
         rows::table_for_key_type(class, key_type).map(AttributeRules).ok_or(Error::AttributeValueInvalid)
     }
 
-    pub fn of(object: &Object) -> Result<AttributeRules> {
+    pub(crate) fn of(object: &Object) -> Result<AttributeRules> {
         AttributeRules::new(object.class(), object.key_type())
     }
 
-    pub fn find(&self, kind: AttributeType) -> Option<&'static AttributeRule> {
+    pub(crate) fn find(&self, kind: AttributeType) -> Option<&'static AttributeRule> {
         self.0.rows.binary_search_by_key(&kind, |rule| rule.kind).ok().map(|index| &self.0.rows[index])
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
+    #[cfg(test)]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
         self.0.rows.iter()
     }
 
     /// Returns two bit masks (see [`attribute::bit`]): the CK_BBOOL attributes that have a fixed default, and those
     /// whose default is true.
-    pub fn fixed_flags(&self) -> (u32, u32) {
+    pub(crate) fn fixed_flags(&self) -> (u32, u32) {
         self.0.flags
     }
 
     /// Returns the rules that must be evaluated for each new object: required attributes, numeric defaults, and
     /// defaults that depend on other attributes.
-    pub fn other_defaults(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
+    pub(crate) fn other_defaults(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
         self.0.evaluated_rows.iter()
     }
 
     /// Like [`read`], for an object that these rules apply to, and without copying the value.
-    pub fn read_borrowed<'a>(&self, object: &'a Object, kind: AttributeType) -> Result<Cow<'a, Value>> {
+    pub(crate) fn read_borrowed<'a>(
+        &self,
+        object: &'a Object,
+        kind: AttributeType,
+    ) -> Result<Cow<'a, Value>> {
         let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
         if rule.has(SECRET_MATERIAL) && object.is_sensitive_or_unextractable() {
             return Err(Error::AttributeSensitive);
@@ -175,7 +180,8 @@ impl AttributeRules {
 
 /// Returns the attributes that objects of this class and key type have. The result is empty if the combination is not
 /// supported.
-pub fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterator<Item = AttributeType> {
+#[cfg(test)]
+pub(crate) fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterator<Item = AttributeType> {
     AttributeRules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
 }
 

@@ -6,18 +6,18 @@ use crate::object::AttributeType;
 /// The rules of a class and key type, sorted by attribute and without duplicates, plus precomputed defaults for new
 /// objects.
 #[derive(Debug)]
-pub struct RuleTable {
+pub(crate) struct RuleTable {
     pub rows: &'static [AttributeRule],
     /// Two bit masks (see `attribute::bit`): the CK_BBOOL attributes that have a fixed default, and those whose
     /// default is true.
     pub flags: (u32, u32),
     /// The rules that must be evaluated for each new object: required attributes, numeric defaults, and defaults that
     /// depend on other attributes.
-    pub evaluated_rows: &'static [AttributeRule],
+    pub(crate) evaluated_rows: &'static [AttributeRule],
 }
 
 /// Counts the distinct attributes in all parts.
-pub const fn count(parts: &[&[AttributeRule]]) -> usize {
+pub(crate) const fn count(parts: &[&[AttributeRule]]) -> usize {
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
         let mut row = 0;
@@ -50,7 +50,7 @@ const fn occurs_in_earlier_part(parts: &[&[AttributeRule]], end: usize, kind: At
 /// Joins the parts into one table, sorted by attribute. The most specific part comes first, and its rows replace
 /// those of later parts. The compiler does this: there is no work at start-up, and no lock that a fork could leave
 /// held.
-pub const fn merge<const COUNT: usize>(parts: &[&[AttributeRule]]) -> [AttributeRule; COUNT] {
+pub(crate) const fn merge<const COUNT: usize>(parts: &[&[AttributeRule]]) -> [AttributeRule; COUNT] {
     let mut table = [bytes(0, 0); COUNT];
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
@@ -84,7 +84,7 @@ const fn needs_evaluation(rule: &AttributeRule) -> bool {
     !plain || rule.has(REQUIRED_ON_CREATE) || rule.has(REQUIRED_ON_GENERATE)
 }
 
-pub const fn count_evaluated_rules(rows: &[AttributeRule]) -> usize {
+pub(crate) const fn count_evaluated_rules(rows: &[AttributeRule]) -> usize {
     let (mut row, mut count) = (0, 0);
     while row < rows.len() {
         count += needs_evaluation(&rows[row]) as usize;
@@ -93,7 +93,9 @@ pub const fn count_evaluated_rules(rows: &[AttributeRule]) -> usize {
     count
 }
 
-pub const fn collect_evaluated_rules<const COUNT: usize>(rows: &[AttributeRule]) -> [AttributeRule; COUNT] {
+pub(crate) const fn collect_evaluated_rules<const COUNT: usize>(
+    rows: &[AttributeRule],
+) -> [AttributeRule; COUNT] {
     let mut table = [bytes(0, 0); COUNT];
     let (mut row, mut count) = (0, 0);
     while row < rows.len() {
@@ -107,7 +109,7 @@ pub const fn collect_evaluated_rules<const COUNT: usize>(rows: &[AttributeRule])
 }
 
 /// Returns two bit masks: the CK_BBOOL attributes that have a fixed default, and those whose default is true.
-pub const fn flags(rows: &[AttributeRule]) -> (u32, u32) {
+pub(crate) const fn flags(rows: &[AttributeRule]) -> (u32, u32) {
     let (mut row, mut all, mut set) = (0, 0, 0);
     while row < rows.len() {
         if let Default::Flag(flag) = rows[row].default {

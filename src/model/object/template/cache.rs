@@ -7,11 +7,11 @@ use cryptoki_sys::CKO_SECRET_KEY;
 use std::sync::Mutex;
 
 /// The origin, the mechanism's class and key type, and the caller's role.
-pub type CreationContext = (Origin, Option<u64>, Option<u64>, CallerRole);
+pub(crate) type CreationContext = (Origin, Option<u64>, Option<u64>, CallerRole);
 
 /// Everything that the validation of a template depends on.
 #[derive(PartialEq)]
-pub struct CacheKey {
+pub(crate) struct CacheKey {
     pub context: CreationContext,
     pub template: Template,
 }
@@ -30,7 +30,7 @@ static TEMPLATE_CACHE: Mutex<TemplateCache> = Mutex::new(TemplateCache {
 });
 
 /// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
-pub fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
+pub(crate) fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
     let Ok(recent) = TEMPLATE_CACHE.try_lock() else { return Err(cache_key) };
     match recent.validated_templates.iter().flatten().find(|(before, _)| *before == cache_key) {
         Some((_, object)) => Ok(ObjectBuilder {
@@ -42,11 +42,11 @@ pub fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
 }
 
 /// Whether a template has only flags and numbers, and so no secret.
-pub fn is_cacheable(template: &Template) -> bool {
+pub(crate) fn is_cacheable(template: &Template) -> bool {
     template.iter().all(|(_, value)| matches!(value, Value::Bool(_) | Value::Ulong(_)))
 }
 
-pub fn insert(cache_key: CacheKey, builder: &ObjectBuilder) {
+pub(crate) fn insert(cache_key: CacheKey, builder: &ObjectBuilder) {
     if builder.object.class() == CKO_SECRET_KEY
         && let Ok(mut recent) = TEMPLATE_CACHE.try_lock()
     {

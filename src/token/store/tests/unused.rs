@@ -29,7 +29,10 @@ struct PageWalker {
 
 /// Returns the locations of nonzero unused bytes in a checkpointed file. Panics unless every page occurs exactly once
 /// in the B-trees, overflow chains and free list.
-pub fn find_nonzero_unused_bytes(config: &SlotConfig, connection: &rusqlite::Connection) -> Vec<String> {
+pub(crate) fn find_nonzero_unused_bytes(
+    config: &SlotConfig,
+    connection: &rusqlite::Connection,
+) -> Vec<String> {
     let mut statement =
         connection.prepare_cached("SELECT rootpage FROM sqlite_schema WHERE rootpage > 0").unwrap();
     let roots =

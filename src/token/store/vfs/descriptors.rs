@@ -113,29 +113,29 @@ impl DescriptorTable {
 }
 
 /// Returns how many times the descriptors have been revoked. State that was cached under an earlier count is invalid.
-pub fn generation() -> u32 {
+pub(crate) fn generation() -> u32 {
     read_descriptor_table().generation
 }
 
 /// Checks all descriptors, and revokes them all if the application has closed any of them.
-pub fn check_all() {
+pub(crate) fn check_all() {
     write_descriptor_table().revoke_all_if_any_was_closed();
 }
 
 /// Closes all descriptors, so that every store opens its files again. The caller holds `FORK_LOCK` for writing.
-pub fn revoke_all() {
+pub(crate) fn revoke_all() {
     write_descriptor_table().revoke();
 }
 
 /// Returns false if this descriptor has been revoked. This only looks at the table and makes no system call, so it does
 /// not detect a newly closed descriptor.
-pub fn is_not_revoked(fd: RawFd) -> bool {
+pub(crate) fn is_not_revoked(fd: RawFd) -> bool {
     read_descriptor_table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
 }
 
 /// Returns whether all descriptors of the token that `fd` belongs to are still valid, and so still hold their locks. If
 /// any is not, revokes all descriptors.
-pub fn are_token_descriptors_valid(fd: RawFd) -> bool {
+pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
     let table = read_descriptor_table();
     let Some(this) = table.find(fd) else { return true };
     if this.offset.is_none() {
@@ -154,7 +154,7 @@ pub fn are_token_descriptors_valid(fd: RawFd) -> bool {
 
 /// Returns whether the connection's file descriptors have been revoked. Such a connection can only be closed, and
 /// closing it does not touch any file.
-pub fn is_revoked(connection: &Connection) -> bool {
+pub(crate) fn is_revoked(connection: &Connection) -> bool {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
     // SAFETY: the connection is open, and `to` can hold the file pointer. A file with methods was opened by the "unix"
     // VFS.
@@ -168,7 +168,7 @@ pub fn is_revoked(connection: &Connection) -> bool {
 }
 
 /// Calls `open` on SQLite's behalf and tracks the new descriptor. `name` is the path that SQLite requested.
-pub fn open_and_track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
+pub(crate) fn open_and_track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd {
     let mut table = write_descriptor_table();
     table.revoke_all_if_any_was_closed();
     let reserved = table.reserve_descriptor_numbers();
@@ -220,7 +220,7 @@ fn fail_with_errno<T: From<i8>>(error: c_int) -> T {
 }
 
 /// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
-pub fn call_if_descriptor_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
+pub(crate) fn call_if_descriptor_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
     call_with_generation_if_valid(fd, |_| call())
 }
 
@@ -326,7 +326,7 @@ guarded_calls! {
 ///
 /// # Safety
 /// `unix` must be SQLite's "unix" VFS, and must not have opened any file yet.
-pub unsafe fn install_system_call_overrides(unix: *mut ffi::sqlite3_vfs) -> bool {
+pub(crate) unsafe fn install_system_call_overrides(unix: *mut ffi::sqlite3_vfs) -> bool {
     let calls: [(&CStr, *const ()); 12] = [
         (c"close", close as _),
         (c"stat", stat as _),

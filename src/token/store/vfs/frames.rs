@@ -37,7 +37,7 @@ static BUFFERED_METHODS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
 static BUFFER_POINTER_OFFSET: OnceLock<usize> = OnceLock::new();
 
 /// Records the size of SQLite's file structure, and returns the number of extra bytes needed after it.
-pub fn extra_file_size(base_size: c_int) -> c_int {
+pub(crate) fn extra_file_size(base_size: c_int) -> c_int {
     BUFFER_POINTER_OFFSET.get_or_init(|| usize::try_from(base_size).unwrap_or_default());
     size_of::<*mut FrameBuffer>() as c_int
 }
@@ -46,7 +46,7 @@ pub fn extra_file_size(base_size: c_int) -> c_int {
 ///
 /// # Safety
 /// `file` must be a WAL opened by SQLite's "unix" VFS, followed by [`extra_file_size`] spare bytes.
-pub unsafe fn enable_buffering(file: *mut ffi::sqlite3_file) {
+pub(crate) unsafe fn enable_buffering(file: *mut ffi::sqlite3_file) {
     // SAFETY: the method table of an open file is a SQLite constant.
     unsafe {
         let original = ORIGINAL_METHODS.get_or_init(|| &*(*file).pMethods);

@@ -17,7 +17,7 @@ const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (LOCK_RANGE_BYTES_PER_WAL << 
 /// A byte-range lock on the token file. Its start offset encodes which WAL and WAL index a process uses, and its length
 /// encodes the path by which the process opened the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MarkerLock {
+pub(crate) struct MarkerLock {
     start: i64,
     length: i64,
 }
@@ -25,17 +25,17 @@ pub struct MarkerLock {
 impl MarkerLock {
     /// Computes a marker lock. `pair` identifies the WAL and its index, and `location` identifies the directory and
     /// file name by which the token file was opened.
-    pub fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
+    pub(crate) fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
         let start = MARKER_RANGE_START + i64::from(fnv_hash(&pair)) * LOCK_RANGE_BYTES_PER_WAL;
         MarkerLock { start, length: 1 + i64::from(fnv_hash(location) % 0x00ff_fffe) }
     }
 
-    pub fn refers_to_same_wal_files(self, other: MarkerLock) -> bool {
+    pub(crate) fn refers_to_same_wal_files(self, other: MarkerLock) -> bool {
         self.start == other.start
     }
 
-    pub fn has_same_location(self, other: MarkerLock) -> bool {
+    pub(crate) fn has_same_location(self, other: MarkerLock) -> bool {
         self.length == other.length
     }
 }
@@ -48,13 +48,16 @@ fn fnv_hash(bytes: &[u8]) -> u32 {
 }
 
 /// Takes this process's marker lock on an open token file.
-pub fn acquire_marker_lock(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
+pub(crate) fn acquire_marker_lock(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
     fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
 /// Returns a marker lock held by another process, and that process's PID (0 if it is in another container). Locks that
 /// refer to the same WAL and WAL index as `except` are ignored.
-pub fn find_lock_of_other_process(file: RawFd, except: Option<MarkerLock>) -> Option<(MarkerLock, i32)> {
+pub(crate) fn find_lock_of_other_process(
+    file: RawFd,
+    except: Option<MarkerLock>,
+) -> Option<(MarkerLock, i32)> {
     let ranges = match except {
         None => [(MARKER_RANGE_START, MARKER_RANGE_END), (MARKER_RANGE_END, MARKER_RANGE_END)],
         Some(mark) => {
@@ -71,7 +74,7 @@ pub fn find_lock_of_other_process(file: RawFd, except: Option<MarkerLock>) -> Op
 
 /// Returns whether another process has the token file open. Must be called only by a process that does not have the
 /// token open itself.
-pub fn is_used_by_others(file: RawFd) -> bool {
+pub(crate) fn is_used_by_others(file: RawFd) -> bool {
     find_lock_of_other_process(file, None).is_some()
 }
 

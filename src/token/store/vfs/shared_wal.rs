@@ -67,7 +67,7 @@ fn connections() -> MutexGuard<'static, Vec<OpenConnection>> {
 /// Why a token file cannot be opened. Holds the PID of the process that has it open, or 0 if that is in another
 /// container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WalConflict {
+pub(crate) enum WalConflict {
     /// The WAL or its index was deleted, and cannot be reached through that process.
     WalUnlinked(i32),
     /// The file is open under another name, or on another host.
@@ -86,7 +86,7 @@ impl WalConflict {
 
 /// Determines which WAL and WAL index a connection must use, before it opens them. The connection already holds
 /// SQLite's shared lock on the database, so an exiting process cannot delete these files.
-pub fn select_wal_files(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
+pub(crate) fn select_wal_files(connection: usize, file: RawFd, log: &Path) -> Result<(), WalConflict> {
     let Some(name) = log.as_os_str().as_bytes().strip_suffix(WAL_FILE_SUFFIXES[0].as_bytes()) else {
         return Ok(());
     };
@@ -179,7 +179,7 @@ fn find_wal_files_of_other_processes(
 
 /// Tells other processes, with a marker lock, which WAL and WAL index this connection uses. Then checks that no other
 /// process has meanwhile opened different files. Called after the WAL index is opened and before it is read.
-pub fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConflict> {
+pub(crate) fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConflict> {
     let mut connections = connections();
     let Some(entry) = connections.iter_mut().find(|entry| entry.connection == connection) else {
         return Ok(());
@@ -202,12 +202,12 @@ pub fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConf
 }
 
 /// Unregisters a connection that has closed its WAL and index.
-pub fn unregister_connection(connection: usize) {
+pub(crate) fn unregister_connection(connection: usize) {
     connections().retain(|entry| entry.connection != connection);
 }
 
 /// Returns the path to open instead of `name`, or `None` if `name` is correct.
-pub fn find_redirected_path(name: &Path) -> Option<PathBuf> {
+pub(crate) fn find_redirected_path(name: &Path) -> Option<PathBuf> {
     let connections = connections();
     let location = |entry: &OpenConnection| {
         let at = entry.paths.iter().position(|known| known == name)?;
@@ -221,7 +221,7 @@ pub fn find_redirected_path(name: &Path) -> Option<PathBuf> {
 /// If this process's WAL for `file` has been unlinked or replaced, returns its normal path and a path through which it
 /// can be read. Usually costs one `stat`. Returns `None` if the token file itself has moved, since its WAL is then
 /// still next to it.
-pub fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
+pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     let mut connections = connections();
     let entry = connections.iter_mut().find(|entry| entry.file == file && entry.pair.is_some())?;
     let pair = entry.pair?;
@@ -247,7 +247,7 @@ pub fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
 }
 
 /// Returns whether this process is the only user of a `wanted` file whose WAL or WAL index has been unlinked.
-pub fn is_only_user_of_unlinked_wal(wanted: impl Fn(FileId) -> bool) -> bool {
+pub(crate) fn is_only_user_of_unlinked_wal(wanted: impl Fn(FileId) -> bool) -> bool {
     let has_lost = |name: &PathBuf, file: FileId| {
         file_id(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
     };

@@ -18,7 +18,7 @@ type SystemOpen = unsafe extern "C" fn(*const c_char, c_int, c_int) -> c_int;
 ///
 /// # Safety
 /// `unix` must be SQLite's "unix" VFS.
-pub unsafe fn install_open_hook(unix: *mut ffi::sqlite3_vfs) -> bool {
+pub(crate) unsafe fn install_open_hook(unix: *mut ffi::sqlite3_vfs) -> bool {
     // SAFETY: SQLite stores the pointer as a function without arguments, and casts it back to the signature of "open".
     unsafe {
         let open = std::mem::transmute::<SystemOpen, unsafe extern "C" fn()>(open_hook);
@@ -29,7 +29,7 @@ pub unsafe fn install_open_hook(unix: *mut ffi::sqlite3_vfs) -> bool {
 
 /// Overrides a database file's I/O methods to observe when its WAL index is mapped and unmapped, and to refuse locks
 /// once the application has closed one of the token's descriptors.
-pub fn with_wal_hooks(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
+pub(crate) fn with_wal_hooks(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods {
     ffi::sqlite3_io_methods {
         xLock: Some(lock),
         xShmLock: Some(lock_wal_index),
@@ -43,7 +43,7 @@ pub fn with_wal_hooks(methods: ffi::sqlite3_io_methods) -> ffi::sqlite3_io_metho
 ///
 /// # Safety
 /// `name` must be the name that SQLite passed to `xOpen` for a WAL.
-pub unsafe fn may_open_wal(name: ffi::sqlite3_filename) -> bool {
+pub(crate) unsafe fn may_open_wal(name: ffi::sqlite3_filename) -> bool {
     // SAFETY: SQLite can map such a name to the WAL's database file, which is open.
     unsafe {
         let token = ffi::sqlite3_database_file_object(name);
@@ -172,7 +172,7 @@ fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>)
 
 /// Takes the reason for this thread's last SQLite error, if it was that other processes use a different WAL or a
 /// different name for the file.
-pub fn last_wal_conflict() -> Option<Error> {
+pub(crate) fn last_wal_conflict() -> Option<Error> {
     let last_wal_conflict = LAST_CONFLICT.take()?;
     let process = |number: i32| match number {
         0 => "a process in another container or on another host".to_owned(),

@@ -12,40 +12,40 @@ thread_local! {
 
 /// The work that one thread did in the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoreWork {
+pub(crate) struct StoreWork {
     /// Steps of SQLite's virtual machine.
-    pub sql_steps: u64,
+    pub(crate) sql_steps: u64,
     /// Encryptions and decryptions of records and audit entries.
-    pub cipher_calls: u64,
+    pub(crate) cipher_calls: u64,
 }
 
 impl StoreWork {
     /// Returns whether both counts are nonzero in `baseline`, and at most `factor` times as high in `self`.
-    pub fn is_within(self, factor: u64, baseline: StoreWork) -> bool {
+    pub(crate) fn is_within(self, factor: u64, baseline: StoreWork) -> bool {
         let counts = [(self.sql_steps, baseline.sql_steps), (self.cipher_calls, baseline.cipher_calls)];
         counts.into_iter().all(|(count, baseline)| baseline > 0 && count <= factor * baseline)
     }
 }
 
 /// Measures [`StoreWork`]. Install it before the token is opened, because only later connections are counted.
-pub struct WorkCounter(());
+pub(crate) struct WorkCounter(());
 
 impl WorkCounter {
-    pub fn install() -> WorkCounter {
+    pub(crate) fn install() -> WorkCounter {
         // SAFETY: the callback has the signature of an extension's entry point. SQLite ignores a repeated registration.
         assert_eq!(unsafe { ffi::sqlite3_auto_extension(Some(install_step_counter)) }, ffi::SQLITE_OK);
         WorkCounter(())
     }
 
     /// Runs `f`, and returns the work that it did on this thread.
-    pub fn measure(&self, f: impl FnOnce()) -> StoreWork {
+    pub(crate) fn measure(&self, f: impl FnOnce()) -> StoreWork {
         WORK.take();
         f();
         WORK.take()
     }
 }
 
-pub fn count_cipher_call() {
+pub(crate) fn count_cipher_call() {
     WORK.with(|work| work.update(|work| StoreWork { cipher_calls: work.cipher_calls + 1, ..work }));
 }
 

@@ -12,23 +12,23 @@ use strongroom_model::token::Role;
 
 impl Token {
     /// Restricts this application to logging in as the given users. An empty list allows any user.
-    pub fn set_allowed_users(&self, users: &[String]) {
+    pub(crate) fn set_allowed_users(&self, users: &[String]) {
         *self.allowed_users.write() = users.to_vec();
     }
 
     /// Returns whether this application is a service client without rights to the token file. Such a client may not
     /// initialise the token, even if none exists yet, because it would become the officer.
-    pub fn is_unprivileged_client(&self) -> bool {
+    pub(crate) fn is_unprivileged_client(&self) -> bool {
         self.unprivileged_client.load(Ordering::Relaxed)
     }
 
     /// Marks the client as privileged: it runs as the service's account or as root, so it could create the file itself.
-    pub fn mark_client_privileged(&self) {
+    pub(crate) fn mark_client_privileged(&self) {
         self.unprivileged_client.store(false, Ordering::Relaxed);
     }
 
     /// Whether this application may log in as the user.
-    pub fn is_user_allowed(&self, name: &str) -> bool {
+    pub(crate) fn is_user_allowed(&self, name: &str) -> bool {
         let allowed = self.allowed_users.read();
         allowed.is_empty() || allowed.iter().any(|one| one == name)
     }

@@ -23,7 +23,7 @@ const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 const MAX_CLIENT_NAME_LENGTH: usize = 64;
 
 /// Returns the Unix time in seconds, the only clock that hosts have in common.
-pub fn unix_time() -> u64 {
+pub(crate) fn unix_time() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 

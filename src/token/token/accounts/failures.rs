@@ -32,7 +32,7 @@ pub(in crate::token) struct FailureSource([u8; FAILURE_SOURCE_LENGTH]);
 impl FailureSource {
     /// Returns a separate failure source for this caller's `name:password` PINs in which the name matches no user. Such
     /// a PIN is tried, as a whole, as the default user's password.
-    pub fn for_unknown_user_names() -> FailureSource {
+    pub(crate) fn for_unknown_user_names() -> FailureSource {
         FailureSource(
             FailureSource::for_current_caller()
                 .map_or([0; FAILURE_SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
@@ -40,7 +40,7 @@ impl FailureSource {
     }
 
     /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
-    pub fn for_current_caller() -> Option<FailureSource> {
+    pub(crate) fn for_current_caller() -> Option<FailureSource> {
         let AuditProcess { client, account, .. } = AuditProcess::client()?;
         let name = match client {
             Some(client) => format!("client {client}"),
@@ -63,7 +63,7 @@ fn failures_row_name(user: Id) -> String {
 }
 
 impl LocalFailures {
-    pub fn load(records: &impl ReadRecords, user: &User) -> Result<LocalFailures> {
+    pub(crate) fn load(records: &impl ReadRecords, user: &User) -> Result<LocalFailures> {
         let row = records.local_value(&failures_row_name(user.header.id))?.unwrap_or_default();
         let entries = row.strip_prefix(&user.header.strictness().to_be_bytes()).unwrap_or_default();
         let decode = |entry: &[u8; FAILURE_ENTRY_LENGTH]| {
@@ -80,12 +80,12 @@ impl LocalFailures {
         change.set_local(&failures_row_name(user.header.id), &row)
     }
 
-    pub fn clear(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
+    pub(crate) fn clear(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
         change.set_local(&failures_row_name(user), &[])
     }
 
     /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
-    pub fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
+    pub(crate) fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
         if self.0.len() >= (ALL_SOURCES_FAILURE_LIMIT_FACTOR * max_failures) as usize {
             return max_failures;
         }
@@ -103,7 +103,7 @@ pub(super) struct FailureCounter {
 }
 
 impl FailureCounter {
-    pub fn new(
+    pub(crate) fn new(
         records: &impl ReadRecords,
         user: User,
         source: Option<FailureSource>,
@@ -113,28 +113,28 @@ impl FailureCounter {
         Ok(FailureCounter { local: source.map(load).transpose()?, user, max_failures })
     }
 
-    pub fn source(&self) -> Option<FailureSource> {
+    pub(crate) fn source(&self) -> Option<FailureSource> {
         self.local.as_ref().map(|(source, _)| *source)
     }
 
-    pub fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.source_failure_count().max(self.user.failures)
     }
 
-    pub fn source_failure_count(&self) -> u32 {
+    pub(crate) fn source_failure_count(&self) -> u32 {
         self.local.as_ref().map_or(0, |(source, all)| all.count(*source, self.max_failures))
     }
 
     /// Returns whether further attempts are rejected, because the user is locked or the source is blocked.
-    pub fn is_limit_reached(&self) -> bool {
+    pub(crate) fn is_limit_reached(&self) -> bool {
         self.count() >= self.max_failures
     }
 
-    pub fn is_user_locked(&self) -> bool {
+    pub(crate) fn is_user_locked(&self) -> bool {
         self.user.failures >= self.max_failures
     }
 
-    pub fn is_already_counted(&self, tag: FailureTag) -> bool {
+    pub(crate) fn is_already_counted(&self, tag: FailureTag) -> bool {
         match &self.local {
             Some((source, all)) => all.0.contains(&(*source, tag)),
             None => self.user.failure_tags.contains(&tag),
@@ -142,7 +142,7 @@ impl FailureCounter {
     }
 
     /// Counts a wrong password, unless the same password has already been counted. Returns whether the count increased.
-    pub fn add(&mut self, tag: FailureTag) -> bool {
+    pub(crate) fn add(&mut self, tag: FailureTag) -> bool {
         if self.is_already_counted(tag) {
             return false;
         }
@@ -157,7 +157,7 @@ impl FailureCounter {
     }
 
     /// Resets the count after a correct password.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.user.clear_failures();
         if let Some((source, all)) = &mut self.local {
             all.0.retain(|(from, _)| from != source);
@@ -165,7 +165,7 @@ impl FailureCounter {
     }
 
     /// Saves this host's per-source failure counts. Does not save the user's record.
-    pub fn save_local_failures(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+    pub(crate) fn save_local_failures(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.local.iter().try_for_each(|(_, all)| all.save(change, &self.user))
     }
 }

@@ -28,7 +28,7 @@ use strongroom_model::token::Role;
 
 /// Returns whether the user's password is temporary, that is, set by someone else. For an officer under policy
 /// `quorum`, this follows from the shareholder status.
-pub fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
+pub(crate) fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
     match (policy, user.role) {
         (ResetPolicy::Quorum { .. }, Role::Officer) => {
             user.shareholder_status == ShareholderStatus::TemporaryPassword
@@ -42,7 +42,7 @@ pub fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
 ///
 /// If escrow is not possible, the keys are unchanged and the password still counts as temporary; with `end_logins` this
 /// fails with `ActionProhibited`.
-pub fn renew_keys_on_password_change(
+pub(crate) fn renew_keys_on_password_change(
     change: &mut WriteTransaction<'_>,
     policy: ResetPolicy,
     user: &mut User,
@@ -119,14 +119,14 @@ fn escrow_keys(
 
 /// The numbers of objects re-encrypted for a user's new keys.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ReencryptionCounts {
+pub(crate) struct ReencryptionCounts {
     pub own: usize,
     pub shared: usize,
 }
 
 impl ReencryptionCounts {
     /// Adds the key renewal and these counts to an audit entry.
-    pub fn add_to_audit_entry(&self, audit_entry: PendingAuditEntry) -> PendingAuditEntry {
+    pub(crate) fn add_to_audit_entry(&self, audit_entry: PendingAuditEntry) -> PendingAuditEntry {
         audit_entry.detail("keys", "renewed").detail("objects", self.own).detail("shares", self.shared)
     }
 }
@@ -136,7 +136,7 @@ impl ReencryptionCounts {
 /// Fails with `DeviceError` if an object is corrupt. The whole change is then rolled back, because an object left under
 /// the old keys could never be decrypted again. With `skip_unreadable`, objects encrypted for keys that this host does
 /// not have yet are skipped instead.
-pub fn reencrypt_objects(
+pub(crate) fn reencrypt_objects(
     change: &mut WriteTransaction<'_>,
     old: &Login,
     new: &Arc<Login>,
@@ -153,7 +153,7 @@ pub fn reencrypt_objects(
 }
 
 /// Re-encrypts one object from the keys of `old` to those of `new`.
-pub fn reencrypt_object(
+pub(crate) fn reencrypt_object(
     change: &mut WriteTransaction<'_>,
     old: &Login,
     new: &Arc<Login>,

@@ -64,7 +64,7 @@ struct RejectionCounter {
 
 /// The events that this process has recently audited. Timestamps come from [`now`].
 #[derive(Default)]
-pub struct RecentAuditEvents {
+pub(crate) struct RecentAuditEvents {
     logins: HashMap<LoginDedupKey, u64>,
     rejections: HashMap<Option<(Option<FailureSource>, String)>, RejectionCounter>,
 }

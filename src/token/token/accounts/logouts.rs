@@ -18,7 +18,7 @@ use strongroom_model::Id;
 impl Token {
     /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
     /// again.
-    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
+    pub(crate) fn log_out_everywhere(&self, user: Id) -> Result<()> {
         self.prune_resumable_logins(Some(user));
         let store = self.store()?;
         // This must also work on a partitioned host, so it does not wait for a quorum.

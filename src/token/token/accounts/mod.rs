@@ -3,16 +3,16 @@
 
 mod clients;
 mod deletion;
-pub mod enrolment;
+pub(crate) mod enrolment;
 mod failures;
 mod host_key;
-pub mod key_renewal;
+pub(crate) mod key_renewal;
 mod login_audit;
 mod logouts;
 mod officers;
 mod password_cache;
 mod passwords;
-pub mod resumable_logins;
+pub(crate) mod resumable_logins;
 mod tickets;
 mod unknown_users;
 mod users;

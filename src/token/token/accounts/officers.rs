@@ -28,7 +28,7 @@ use strongroom_model::token::Role;
 
 const MAX_USER_NAME_LENGTH: usize = 64;
 
-pub fn validate_user_name(name: &str) -> Result<()> {
+pub(crate) fn validate_user_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     if name.is_empty() || name.len() > MAX_USER_NAME_LENGTH || !name.chars().all(is_allowed) {
         return Err(Error::ArgumentsBad.because("a user name must be 1 to 64 characters long, and contain only letters, digits and the characters . _ - @"));

@@ -18,7 +18,7 @@ const MAX_CACHED_WRONG_PASSWORDS: usize = 8;
 /// Caches correct passwords: each user's KEK, with the credential version that it belongs to. The KEK is encrypted
 /// under a key derived from the password and a random per-process key.
 #[derive(Default)]
-pub struct PasswordCache {
+pub(crate) struct PasswordCache {
     process_key: Option<Secret>,
     correct_passwords: HashMap<Id, (u64, Vec<u8>)>,
     /// The KEKs of the most recent wrong passwords, so that a retry loop with a stale PIN does not run Argon2id each
@@ -45,7 +45,7 @@ fn unwritten_failures_key(counter: &FailureCounter) -> UnwrittenFailuresKey {
 
 impl PasswordCache {
     /// Clears all cached passwords. Logins stay registered, so that they can still be ended.
-    pub fn clear_passwords(&mut self) {
+    pub(crate) fn clear_passwords(&mut self) {
         *self = PasswordCache { logins: std::mem::take(&mut self.logins), ..PasswordCache::default() };
     }
 
@@ -126,7 +126,7 @@ impl PasswordCache {
     }
 
     /// The logins that are still in use.
-    pub fn logins(&self) -> Vec<Arc<Login>> {
+    pub(crate) fn logins(&self) -> Vec<Arc<Login>> {
         self.logins.iter().filter_map(Weak::upgrade).collect()
     }
 

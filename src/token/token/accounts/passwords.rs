@@ -19,7 +19,7 @@ use strongroom_model::token::Role;
 /// A password attempt after key derivation. It holds the key-encryption key (KEK) derived from the password, and any
 /// earlier user keys that the password decrypts.
 pub(super) struct PasswordAttempt {
-    pub kek: Secret,
+    pub(crate) kek: Secret,
     /// User keys that a partitioned host protected with this password, and that are not yet linked to the user's
     /// current keys.
     unlinked: Vec<UserKeys>,

@@ -99,7 +99,7 @@ impl Token {
     }
 
     /// Removes stale login files. If `ended` names a user, also removes all of that user's login files.
-    pub fn prune_resumable_logins(&self, ended: Option<Id>) {
+    pub(crate) fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
             let user =

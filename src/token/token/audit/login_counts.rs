@@ -16,14 +16,14 @@ struct UserLoginCounts {
 
 /// Per-user login and logout counts that have not been written to the audit log yet.
 #[derive(Default)]
-pub struct PendingLoginCounts {
+pub(crate) struct PendingLoginCounts {
     /// The id of the process that collected the counts. A forked child must not log the counts that it inherited.
     process: u32,
     users: BTreeMap<Id, UserLoginCounts>,
 }
 
 impl PendingLoginCounts {
-    pub fn record_event(&mut self, user: Id, principal: AuditPrincipal, is_login: bool) {
+    pub(crate) fn record_event(&mut self, user: Id, principal: AuditPrincipal, is_login: bool) {
         let process = std::process::id();
         if self.process != process {
             *self = PendingLoginCounts { process, users: BTreeMap::new() };
@@ -37,7 +37,7 @@ impl PendingLoginCounts {
     }
 
     /// Adds back counts that were taken for an audit write that then failed.
-    pub fn add(&mut self, earlier: PendingLoginCounts) {
+    pub(crate) fn add(&mut self, earlier: PendingLoginCounts) {
         if self.process != earlier.process {
             if self.users.is_empty() {
                 *self = earlier;
@@ -57,7 +57,7 @@ impl PendingLoginCounts {
     }
 
     /// Returns one audit entry per user: a single logout, or the aggregated counts.
-    pub fn audit_entries(&self) -> Vec<PendingAuditEntry> {
+    pub(crate) fn audit_entries(&self) -> Vec<PendingAuditEntry> {
         if self.process != std::process::id() {
             return Vec::new();
         }

@@ -26,8 +26,7 @@ mod rule_changes;
 
 pub(in crate::token) use entries::for_each_entry;
 pub(in crate::token) use login_counts::PendingLoginCounts;
-pub use prune::AuditPruneResult;
-pub use read::{AuditFilter, AuditUserFilter, AuditVerification};
+pub use read::{AuditFilter, AuditUserFilter};
 
 /// A signed checkpoint is written at every sequence number that is a multiple of this interval.
 const CHECKPOINT_INTERVAL: u64 = 256;
@@ -103,13 +102,13 @@ pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
 impl Token {
     /// Writes an audit entry for an action that changes nothing else. Does nothing if the token file is read-only. This
     /// does not weaken auditing: anyone who can write-protect the file could also use a copy of it.
-    pub fn record_audit_event(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
+    pub(crate) fn record_audit_event(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
         self.record_audit_entry(entry.with_actor(access.login.map(|login| login.audit_principal())))
     }
 
     /// Like [`Token::record_audit_event`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
     /// counted instead of being written.
-    pub fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
+    pub(crate) fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
@@ -137,7 +136,13 @@ impl Token {
     }
 
     /// Records that a key was wrapped. For a session key, does so only if its use is audited.
-    pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
+    pub(crate) fn record_wrap(
+        &self,
+        access: Access<'_>,
+        key: &Key,
+        wrapping: &Key,
+        mechanism: &str,
+    ) -> Result<()> {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
         }

@@ -32,7 +32,7 @@ pub(super) struct RotationLog {
 }
 
 impl RotationLog {
-    pub fn read(store: &Store) -> Result<RotationLog> {
+    pub(crate) fn read(store: &Store) -> Result<RotationLog> {
         let mut log = RotationLog::default();
         for_each_entry(store, 1, &mut |_, entry| {
             let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
@@ -144,11 +144,11 @@ impl<'a> RotationStateComparison<'a> {
 /// A key whose active version was changed by the restore.
 pub(super) struct ChangedKey {
     /// The key's index in the `keys` of the restore's notices.
-    pub notice_index: usize,
+    pub(crate) notice_index: usize,
     /// The active version and then the pending ones, with their numbers if known.
     pub current: Vec<(Id, Option<u64>)>,
     /// The number of the version that was active before.
-    pub previous_number: u64,
+    pub(crate) previous_number: u64,
 }
 
 /// Holds the rotation state, from before the restore, of every key that was ever rotated.
@@ -163,7 +163,7 @@ pub(super) struct ActiveVersions<'a> {
 impl<'a> ActiveVersions<'a> {
     /// Reads the current rotation state. Call this before anything is restored. If `only` is set, only that key is
     /// read.
-    pub fn read(
+    pub(crate) fn read(
         change: &WriteTransaction<'_>,
         log: &'a RotationLog,
         only: Option<Id>,
@@ -202,7 +202,7 @@ impl<'a> ActiveVersions<'a> {
     }
 
     /// Loads the backup's restrictions records for comparison.
-    pub fn load_backup_restrictions(
+    pub(crate) fn load_backup_restrictions(
         &mut self,
         change: &WriteTransaction<'_>,
         records: &[RecordRow],
@@ -212,14 +212,14 @@ impl<'a> ActiveVersions<'a> {
     }
 
     /// Records all of a key's versions in the backup, including those that will not be restored.
-    pub fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
+    pub(crate) fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
         let headers = rows.iter().map(|row| &row.record.header);
         self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
     }
 
     /// Returns the other versions that must be restored along with `restored`, because they become active or pending
     /// again. Call [`Self::set_backup_versions`] first.
-    pub fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+    pub(crate) fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
         let Some(before) = self.before.get(&series) else { return Vec::new() };
         let key = self.build_comparison(
             series,
@@ -255,7 +255,7 @@ impl<'a> ActiveVersions<'a> {
 
     /// Records the active version of each restored key. Call this after the key's records are stored and the
     /// restrictions are merged. `is_restored` reports whether an object was restored from the backup.
-    pub fn record_active_versions(
+    pub(crate) fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
         is_restored: impl Fn(Id) -> bool,

@@ -50,7 +50,7 @@ const EVENTS_DISCARDABLE_ON_RESTORE: &[Event] = &[
 ];
 
 /// Compares a backup's audit log with the current one, row by row.
-pub struct LogComparator<'a> {
+pub(crate) struct LogComparator<'a> {
     store: &'a Store,
     /// The tip of the current log when the comparison began.
     current_tip: AuditTip,
@@ -61,9 +61,9 @@ pub struct LogComparator<'a> {
 
 /// How the current token differs from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogComparison {
+pub(crate) struct LogComparison {
     /// The tip of the current log.
-    pub current_tip: AuditTip,
+    pub(crate) current_tip: AuditTip,
     /// Whether the current log contains the backup's entire log.
     contains_backup_log: bool,
     /// Number of changes to the token since the backup. `first_change` has the sequence number and event of the
@@ -75,7 +75,7 @@ pub struct LogComparison {
 }
 
 impl<'a> LogComparator<'a> {
-    pub fn new(store: &'a Store) -> Result<LogComparator<'a>> {
+    pub(crate) fn new(store: &'a Store) -> Result<LogComparator<'a>> {
         Ok(LogComparator {
             store,
             current_tip: store.audit_log_end()?.tip,
@@ -85,7 +85,7 @@ impl<'a> LogComparator<'a> {
     }
 
     /// Processes the backup's next row.
-    pub fn process_row(&mut self, reading: &BackupReadState, row: &ExportedRow) -> Result<()> {
+    pub(crate) fn process_row(&mut self, reading: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Line(sequence, _) = row else { return Ok(()) };
         // Either log may have been pruned. Entries are hash-chained, so if one entry matches, all earlier ones did too.
         if *sequence <= self.current_tip.sequence {
@@ -103,7 +103,7 @@ impl<'a> LogComparator<'a> {
     }
 
     /// Finishes the comparison. `backup` is the tip of the backup's log.
-    pub fn finish(self, backup: AuditTip) -> Result<LogComparison> {
+    pub(crate) fn finish(self, backup: AuditTip) -> Result<LogComparison> {
         let mut comparison = LogComparison {
             current_tip: self.current_tip,
             contains_backup_log: self.last_common_sequence == backup.sequence,
@@ -159,13 +159,13 @@ fn is_full_restore_of(entry: &AuditEntry, backup: &AuditTip) -> bool {
 impl LogComparison {
     /// Returns whether the backup's log should replace the current one: it has entries that the current log lacks, and
     /// only discardable entries would be lost.
-    pub fn should_use_backup_log(&self) -> bool {
+    pub(crate) fn should_use_backup_log(&self) -> bool {
         !self.contains_backup_log && self.is_discardable
     }
 
     /// Returns whether the comparison is still valid in this transaction. Logins and key uses in the meantime do not
     /// invalidate it.
-    pub fn is_still_valid(&self, change: &WriteTransaction<'_>) -> Result<bool> {
+    pub(crate) fn is_still_valid(&self, change: &WriteTransaction<'_>) -> Result<bool> {
         let tip = change.audit_tip();
         if self.should_use_backup_log() || tip.sequence <= self.current_tip.sequence {
             return Ok(tip == self.current_tip);
@@ -182,7 +182,7 @@ impl LogComparison {
     }
 
     /// Returns the reason why the restore needs `force`, if it does.
-    pub fn reason_to_require_force(&self) -> Option<String> {
+    pub(crate) fn reason_to_require_force(&self) -> Option<String> {
         let (sequence, event) = self.first_change.as_ref()?;
         let what = match self.contains_backup_log {
             true => "the token is newer than this backup",

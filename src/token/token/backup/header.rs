@@ -23,7 +23,7 @@ use strongroom_model::Id;
 const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 const FORMAT_VERSION: &[u8] = b"1\n";
 const MAX_HEADER_LENGTH: usize = 1 << 20;
-pub const BACKUP_EXTENSION: &str = "strongroom-backup";
+pub(crate) const BACKUP_EXTENSION: &str = "strongroom-backup";
 
 /// The plaintext header of a backup, readable without a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub struct BackupHeader {
 }
 
 /// Formats a time as it appears in backup headers.
-pub fn format_timestamp(at: SystemTime) -> String {
+pub(crate) fn format_timestamp(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(strongroom_base::format::clamp_to_printable_time(at)).to_string()
 }
 
@@ -52,11 +52,11 @@ impl BackupHeader {
         humantime::parse_rfc3339(&self.made).ok()
     }
 
-    pub fn is_for_token(&self, token: Id) -> bool {
+    pub(crate) fn is_for_token(&self, token: Id) -> bool {
         self.token == token.to_string()
     }
 
-    pub fn matches_tip(&self, tip: AuditTip) -> bool {
+    pub(crate) fn matches_tip(&self, tip: AuditTip) -> bool {
         self.sequence == tip.sequence && self.hash == strongroom_base::format::hex(&tip.hash)
     }
 
@@ -154,7 +154,7 @@ impl BackupFile {
 
     /// Opens the encrypted stream. Fails with `PinIncorrect` if the file is intact but `secrets` opens none of its key
     /// slots, and with `EncryptedDataInvalid` if it is damaged.
-    pub fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
+    pub(crate) fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
         let token = parse_id(&self.header.token)
             .ok_or_else(|| build_damaged_file_error(&self.path, "the backup's header is damaged"))?;
         let opened = self.header.recipients.iter().map(|slot| slot.unwrap_backup_key(secrets, token));

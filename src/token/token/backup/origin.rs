@@ -34,7 +34,7 @@ pub enum BackupOrigin {
 
 impl BackupOrigin {
     /// Returns whether the backup is a past state of this token.
-    pub fn is_of_this_token(self) -> bool {
+    pub(crate) fn is_of_this_token(self) -> bool {
         matches!(self, BackupOrigin::Own | BackupOrigin::Ancestor)
     }
 }
@@ -51,7 +51,7 @@ pub(super) struct BackupOriginClassifier<'a> {
 }
 
 impl<'a> BackupOriginClassifier<'a> {
-    pub fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
+    pub(crate) fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
         let own = host::load_host_identity(store).ok().flatten();
         let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
         let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
@@ -60,7 +60,7 @@ impl<'a> BackupOriginClassifier<'a> {
         Ok(BackupOriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
     }
 
-    pub fn classify(&self, header: &BackupHeader) -> Result<BackupOrigin> {
+    pub(crate) fn classify(&self, header: &BackupHeader) -> Result<BackupOrigin> {
         if !header.is_for_token(self.store.token_id()) {
             return Ok(BackupOrigin::OtherToken);
         }

@@ -24,11 +24,11 @@ pub const MIN_PASSPHRASE_LENGTH: usize = 12;
 
 /// Limits on the work that an untrusted header can cause: 32 key slots, each with Argon2id parameters of up to 1 GiB
 /// and 16 passes. A higher configured cost is capped at these limits.
-pub const MAX_RECIPIENTS: usize = 32;
+pub(crate) const MAX_RECIPIENTS: usize = 32;
 const MAX_KDF_MEMORY_KIB: u32 = 1 << 20;
 const MAX_KDF_PASSES: u32 = 16;
 
-pub fn build_too_many_recipients_error() -> Error {
+pub(crate) fn build_too_many_recipients_error() -> Error {
     Error::ArgumentsBad.because(format_args!("a backup can have at most {MAX_RECIPIENTS} recipients"))
 }
 
@@ -86,7 +86,7 @@ pub enum Recipient {
 
 impl Recipient {
     /// Returns the recipient's name for the audit log.
-    pub fn audit_name(&self) -> String {
+    pub(crate) fn audit_name(&self) -> String {
         match self {
             Recipient::Passphrase(_) => "passphrase".into(),
             Recipient::Recovery(key) => key.fingerprint(),
@@ -157,7 +157,7 @@ impl RecipientSlot {
 
     /// Unwraps the backup key. Returns `None` if `secrets` does not match this slot. Fails with `HostMemory` if there
     /// is too little memory for Argon2id, in which case the passphrase may still be correct.
-    pub fn unwrap_backup_key(&self, secrets: &BackupSecret, token: Id) -> Result<Option<Secret>> {
+    pub(crate) fn unwrap_backup_key(&self, secrets: &BackupSecret, token: Id) -> Result<Option<Secret>> {
         let (kek, key) = match (self, secrets) {
             (
                 RecipientSlot::Passphrase { salt, memory_kib, passes, key },

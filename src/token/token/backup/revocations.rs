@@ -22,7 +22,7 @@ pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 impl DistrustedObjects {
     /// Reads the distrusted objects from the audit log and from the trust markers on private keys. The markers also
     /// reflect changes made on other hosts.
-    pub fn read(store: &Store) -> Result<DistrustedObjects> {
+    pub(crate) fn read(store: &Store) -> Result<DistrustedObjects> {
         let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
         ids.extend(
             store
@@ -37,7 +37,7 @@ impl DistrustedObjects {
     }
 
     /// Processes the backup's next row. For a public object, the current record decides whether it is still trusted.
-    pub fn process_row(
+    pub(crate) fn process_row(
         &mut self,
         store: &Store,
         read_state: &BackupReadState,
@@ -67,7 +67,7 @@ impl DistrustedObjects {
 
     /// Withdraws trust from these objects again after a full restore. Returns the ids of those that exist in the
     /// restored token.
-    pub fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
+    pub(crate) fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
         let mut untrusted = Vec::new();
         for id in &self.0 {
             if let Some(record) = change.load(RecordKind::Object, *id)? {
@@ -78,7 +78,7 @@ impl DistrustedObjects {
         Ok(untrusted)
     }
 
-    pub fn filter_restored(&self, restored: &BTreeSet<Id>) -> Vec<String> {
+    pub(crate) fn filter_restored(&self, restored: &BTreeSet<Id>) -> Vec<String> {
         self.0.intersection(restored).map(Id::to_string).collect()
     }
 }
@@ -123,7 +123,7 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
-    pub fn read(store: &Store, sequence: u64) -> Result<UsersLockedSinceBackup> {
+    pub(crate) fn read(store: &Store, sequence: u64) -> Result<UsersLockedSinceBackup> {
         let mut users = BTreeSet::new();
         for_each_entry(store, sequence + 1, &mut |_, entry| {
             let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
@@ -141,7 +141,11 @@ impl UsersLockedSinceBackup {
     }
 
     /// Relocks the users for which `is_restored` is true.
-    pub fn apply(&self, change: &mut WriteTransaction<'_>, is_restored: impl Fn(Id) -> bool) -> Result<()> {
+    pub(crate) fn apply(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<()> {
         for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
             if let Some(mut user) =
                 change.user(id)?.filter(|user| user.role == Role::User && !user.is_locked_by_officer())

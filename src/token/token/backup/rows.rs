@@ -25,7 +25,7 @@ fn encode_length(bytes: usize) -> Result<[u8; 4]> {
 }
 
 /// Encodes a row into the stream.
-pub fn write_row(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
+pub(crate) fn write_row(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
     let (kind, payload) = match row {
         // Write piece by piece, so that the token's secrets are copied only into the stream's chunk buffer.
         ExportedRow::TokenIdentity(identity) => {
@@ -46,7 +46,7 @@ pub fn write_row(out: &mut StreamEncryptor, row: &ExportedRow) -> Result<()> {
 }
 
 /// Reads the next row. Returns `None` at the end of an intact stream.
-pub fn read_row(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
+pub(crate) fn read_row(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>> {
     if from.at_end()? {
         return Ok(None);
     }

@@ -40,7 +40,7 @@ pub struct BackupSchedule {
 }
 
 impl BackupSchedule {
-    pub fn recovery_keys(&self) -> Result<Vec<RecoveryKey>> {
+    pub(crate) fn recovery_keys(&self) -> Result<Vec<RecoveryKey>> {
         self.recipients.iter().map(|text| text.parse()).collect()
     }
 

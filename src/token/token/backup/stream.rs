@@ -18,7 +18,7 @@ use strongroom_crypto::{Hash, Secret, derive};
 const CHUNK_SIZE: usize = 64 * 1024;
 const GCM_TAG_LENGTH: usize = 16;
 /// The length in bytes of the SHA-256 checksum at the end of the file.
-pub const CHECKSUM_LENGTH: u64 = 32;
+pub(crate) const CHECKSUM_LENGTH: u64 = 32;
 /// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
@@ -35,7 +35,7 @@ fn derive_stream_key(backup_key: &Secret, header: &[u8]) -> Result<GcmKey> {
 }
 
 /// A file that is hashed as it is written.
-pub struct HashingFile {
+pub(crate) struct HashingFile {
     file: File,
     path: PathBuf,
     hash: Context,
@@ -45,12 +45,12 @@ pub struct HashingFile {
 
 impl HashingFile {
     /// `path` is used only in error messages.
-    pub fn new(file: File, path: &Path) -> HashingFile {
+    pub(crate) fn new(file: File, path: &Path) -> HashingFile {
         HashingFile { file, path: path.to_owned(), hash: Context::new(Hash::Sha256), unsynced: 0, written: 0 }
     }
 
     /// Writes and hashes `bytes`. Fails with `DeviceMemory` if the disk is full.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let failed = |e| file_error(&self.path, &e);
         self.file.write_all(bytes).map_err(failed)?;
         self.hash.update(bytes);
@@ -64,7 +64,7 @@ impl HashingFile {
     }
 
     /// Returns the hash of everything written so far.
-    pub fn current_hash(&self) -> [u8; 32] {
+    pub(crate) fn current_hash(&self) -> [u8; 32] {
         let mut hash = [0; 32];
         self.hash.clone().finish(&mut hash);
         hash
@@ -79,7 +79,7 @@ impl HashingFile {
 }
 
 /// Encrypts a stream of bytes in chunks, and writes it to a backup file.
-pub struct StreamEncryptor {
+pub(crate) struct StreamEncryptor {
     out: HashingFile,
     key: GcmKey,
     header: [u8; 32],
@@ -92,14 +92,14 @@ pub struct StreamEncryptor {
 
 impl StreamEncryptor {
     /// Starts the encrypted stream. The header, and nothing else, must already have been written to `out`.
-    pub fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
+    pub(crate) fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
         let header = out.current_hash();
         let key = derive_stream_key(backup_key, &header)?;
         let (chunk, ciphertext) = (Secret::zeroed(CHUNK_SIZE), vec![0; CHUNK_SIZE + GCM_TAG_LENGTH]);
         Ok(StreamEncryptor { out, key, header, chunk, chunk_length: 0, ciphertext, chunk_index: 0 })
     }
 
-    pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
+    pub(crate) fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         while !bytes.is_empty() {
             if self.chunk_length == CHUNK_SIZE {
                 self.encrypt_and_write_chunk(false)?;
@@ -128,14 +128,14 @@ impl StreamEncryptor {
     }
 
     /// Writes the last chunk and the checksum, and syncs the file. Returns the file's length.
-    pub fn finish(mut self) -> Result<u64> {
+    pub(crate) fn finish(mut self) -> Result<u64> {
         self.encrypt_and_write_chunk(true)?;
         self.out.finish()
     }
 }
 
 /// Reads the encrypted stream of a backup file, and decrypts it chunk by chunk.
-pub struct StreamDecryptor {
+pub(crate) struct StreamDecryptor {
     file: File,
     path: PathBuf,
     key: GcmKey,
@@ -153,7 +153,7 @@ pub struct StreamDecryptor {
 
 impl StreamDecryptor {
     /// `hash` must cover the header, which was just read. `remaining` is the number of bytes up to the checksum.
-    pub fn new(
+    pub(crate) fn new(
         file: File,
         path: &Path,
         backup_key: &Secret,
@@ -223,7 +223,7 @@ impl StreamDecryptor {
     }
 
     /// Returns whether the stream is exhausted, and if so verifies the checksum.
-    pub fn at_end(&mut self) -> Result<bool> {
+    pub(crate) fn at_end(&mut self) -> Result<bool> {
         if !self.ready.is_empty() || self.decrypt_next_chunk()? && !self.ready.is_empty() {
             return Ok(false);
         }
@@ -237,7 +237,7 @@ impl StreamDecryptor {
         }
     }
 
-    pub fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
+    pub(crate) fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
             if self.ready.is_empty() && !self.decrypt_next_chunk()? {
                 return Err(self.build_corruption_error("the backup ends in the middle of a row"));
@@ -251,7 +251,7 @@ impl StreamDecryptor {
     }
 
     /// Returns the number of ciphertext bytes read so far.
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.total - self.remaining
     }
 }

@@ -28,17 +28,17 @@ use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
 
-pub const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
+pub(crate) const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
 /// The `CKA_VALUE` of every test key that the `key` helper creates.
 const TEST_KEY_VALUE: [u8; 32] = [7; 32];
 
-pub fn ignore_progress() -> impl FnMut(u64, u64) {
+pub(crate) fn ignore_progress() -> impl FnMut(u64, u64) {
     |_, _| {}
 }
 
 /// A test token, with a backup directory and a recovery key.
-pub struct BackupFixture {
-    pub token_fixture: TokenFixture,
+pub(crate) struct BackupFixture {
+    pub(crate) token_fixture: TokenFixture,
     pub directory: tempfile::TempDir,
     pub public: RecoveryKey,
     pub secrets: BackupSecret,
@@ -46,11 +46,11 @@ pub struct BackupFixture {
 }
 
 impl BackupFixture {
-    pub fn new() -> BackupFixture {
+    pub(crate) fn new() -> BackupFixture {
         BackupFixture::from_token_fixture(TokenFixture::new())
     }
 
-    pub fn from_token_fixture(token_fixture: TokenFixture) -> BackupFixture {
+    pub(crate) fn from_token_fixture(token_fixture: TokenFixture) -> BackupFixture {
         let (public, private) = generate_recovery_key().unwrap();
         BackupFixture {
             token_fixture,
@@ -62,7 +62,7 @@ impl BackupFixture {
     }
 
     /// Creates a backup and returns its path.
-    pub fn back_up(&self, token: &Token) -> PathBuf {
+    pub(crate) fn back_up(&self, token: &Token) -> PathBuf {
         self.count.set(self.count.get() + 1);
         let file = self.directory.path().join(format!("{}.{BACKUP_EXTENSION}", self.count.get()));
         let officer = log_in_officer(token);
@@ -81,7 +81,7 @@ impl BackupFixture {
     }
 
     /// Restores a backup, and returns the outcome without the per-object details.
-    pub fn restore(
+    pub(crate) fn restore(
         &self,
         token: &Token,
         file: &Path,
@@ -89,10 +89,10 @@ impl BackupFixture {
         force: bool,
     ) -> Result<RestoreOutcome> {
         let restored = self.restore_with_details(token, file, scope, force)?;
-        Ok(RestoreOutcome { details: RestoreDetails::default(), ..restored })
+        Ok(RestoreOutcome { details: details::RestoreDetails::default(), ..restored })
     }
 
-    pub fn restore_with_details(
+    pub(crate) fn restore_with_details(
         &self,
         token: &Token,
         file: &Path,
@@ -111,36 +111,36 @@ impl BackupFixture {
         )
     }
 
-    pub fn read(&self, file: &Path) -> Result<contents::BackupContents> {
+    pub(crate) fn read(&self, file: &Path) -> Result<contents::BackupContents> {
         contents::read_and_verify_backup(file, &self.secrets, &mut ignore_progress(), &mut |_, _| Ok(()))
     }
 }
 
 /// Returns the configuration of another host: an empty directory without a seal key.
-pub fn create_empty_host() -> (tempfile::TempDir, SlotConfig) {
+pub(crate) fn create_empty_host() -> (tempfile::TempDir, SlotConfig) {
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
     (directory, config)
 }
 
-pub fn log_in_officer(token: &Token) -> Arc<Login> {
+pub(crate) fn log_in_officer(token: &Token) -> Arc<Login> {
     token.log_in(Role::Officer, None, OFFICER_PIN).unwrap()
 }
 
-pub fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
+pub(crate) fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()
 }
 
-pub fn count_by_label(token: &Token, login: &Arc<Login>, label: &str) -> usize {
+pub(crate) fn count_by_label(token: &Token, login: &Arc<Login>, label: &str) -> usize {
     token.find(read_write_access(login), &label_template(label)).unwrap().len()
 }
 
-pub fn find_object_id(token: &Token, login: &Arc<Login>, label: &str) -> Id {
+pub(crate) fn find_object_id(token: &Token, login: &Arc<Login>, label: &str) -> Id {
     let handle = token.find(read_write_access(login), &label_template(label)).unwrap()[0];
     token.resolve(read_write_access(login), handle).unwrap().0.unwrap().header.id
 }
 
-pub fn assert_intact(token: &Token) {
+pub(crate) fn assert_intact(token: &Token) {
     let report = token.verify(&mut |_, _| {}).unwrap();
     assert_eq!(report.faults, Vec::<String>::new());
 }

@@ -44,7 +44,7 @@ pub(super) enum ObjectSelector {
 }
 
 impl ObjectSelector {
-    pub fn matches(self, check: &ExportVerifier, row: &RecordRow) -> bool {
+    pub(crate) fn matches(self, check: &ExportVerifier, row: &RecordRow) -> bool {
         let id = row.record.header.id;
         match self {
             ObjectSelector::One(wanted) => id == wanted,
@@ -62,12 +62,12 @@ pub(super) struct ObjectLookup {
 }
 
 impl ObjectLookup {
-    pub fn new(id: Id) -> ObjectLookup {
+    pub(crate) fn new(id: Id) -> ObjectLookup {
         ObjectLookup { id, ..ObjectLookup::default() }
     }
 
     /// Processes the backup's next row.
-    pub fn process_row(&mut self, row: &ExportedRow) {
+    pub(crate) fn process_row(&mut self, row: &ExportedRow) {
         let ExportedRow::Record(row) = row else { return };
         if row.record.header.kind == RecordKind::Object {
             self.object_ids.push(row.record.header.id);
@@ -79,7 +79,7 @@ impl ObjectLookup {
 
     /// Returns the id of the key's first version, and the object's row. `rotated` supplies more candidate ids, from
     /// keys known to have been rotated. Fails with `ArgumentsBad` if the backup has no such object.
-    pub fn resolve_first_version(
+    pub(crate) fn resolve_first_version(
         self,
         contents: &BackupContents,
         rotated: impl FnOnce() -> Result<BTreeSet<Id>>,

@@ -67,12 +67,12 @@ pub fn build_no_quorum_error(reason: &str) -> Error {
 /// Returns how long to sleep before polling a change's outcome again. The interval starts at 1 ms, which is short
 /// compared with the disk syncs that a quorum write needs. It grows to a twentieth of the time already waited, up to 20
 /// ms, so that many waiting callers use little CPU when the cluster is slow.
-pub fn poll_interval(waited: Duration) -> Duration {
+pub(crate) fn poll_interval(waited: Duration) -> Duration {
     (waited / 20).clamp(Duration::from_millis(1), Duration::from_millis(20))
 }
 
 /// A [`MajorityWriter`] that sends nothing and relies on this host's agent.
-pub struct AgentOnlyWriter;
+pub(crate) struct AgentOnlyWriter;
 
 impl MajorityWriter for AgentOnlyWriter {
     fn prepare_write<'a>(

@@ -91,7 +91,7 @@ pub fn signing_key(fields: &Object) -> Option<[u8; 32]> {
 pub struct JoinRequest {
     pub member: Member,
     /// The X25519 public key to which the response, and later each new epoch secret, is encrypted.
-    pub response_key: [u8; 32],
+    pub(crate) response_key: [u8; 32],
 }
 
 /// A join request together with its private keys.

@@ -233,12 +233,12 @@ impl Token {
     }
 
     /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or policy errors.
-    pub fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
+    pub(crate) fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
         self.resolve_and_authorize(access, operation, handle).map(drop)
     }
 
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
-    pub fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
+    pub(crate) fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
         generation == self.key_cache_generation()
             && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
     }
@@ -249,12 +249,12 @@ impl Token {
     }
 
     /// Whether this process checked the file for changes recently enough to begin an operation.
-    pub fn is_cache_fresh(&self) -> bool {
+    pub(crate) fn is_cache_fresh(&self) -> bool {
         self.cache_age_ms() <= MAX_CACHE_AGE_AT_INIT_MS
     }
 
     /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
-    pub fn can_continue_operation(&self, generation: u64) -> bool {
+    pub(crate) fn can_continue_operation(&self, generation: u64) -> bool {
         generation == self.key_cache_generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
     }
 
@@ -288,7 +288,7 @@ impl Token {
     }
 
     /// Links a session copy to its original. A copy that is a token object is an independent key, and is not linked.
-    pub fn link_copy(&self, original: Handle, copy: Handle) {
+    pub(crate) fn link_copy(&self, original: Handle, copy: Handle) {
         self.index.write().link_copy_to_original(original, copy);
     }
 

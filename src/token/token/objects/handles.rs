@@ -16,7 +16,7 @@ use strongroom_model::token::Handle;
 /// A fast, non-cryptographic hasher (about a nanosecond). It suffices for handles and ids, which are small numbers or
 /// random bytes.
 #[derive(Default)]
-pub struct HandleHasher(u64);
+pub(crate) struct HandleHasher(u64);
 
 impl Hasher for HandleHasher {
     fn finish(&self) -> u64 {
@@ -40,20 +40,20 @@ type HandleMap<T> = HashMap<u64, T, BuildHasherDefault<HandleHasher>>;
 type HandlesById = HashMap<Id, Handle, BuildHasherDefault<HandleHasher>>;
 
 /// The pseudo session handle that owns the built-in objects of [`profile`]. No real session has this handle.
-pub const BUILT_IN_OBJECTS_SESSION: u64 = 0;
+pub(crate) const BUILT_IN_OBJECTS_SESSION: u64 = 0;
 
 /// A decrypted record, with what a search needs to order it without reading the file again.
 #[derive(Clone)]
-pub struct CachedRecord {
+pub(crate) struct CachedRecord {
     pub opened: DecryptedObject,
     pub row: RowId,
     /// Whether the data key was wrapped by the user who decrypted the record. If so, that user created the object, and
     /// no other user can have planted it. False for a public object.
-    pub has_own_data_key: bool,
+    pub(crate) has_own_data_key: bool,
 }
 
 /// The object that a handle refers to.
-pub enum HandleTarget {
+pub(crate) enum HandleTarget {
     /// A record in the token file. `open` caches the decrypted record while it is known to be current. It is boxed
     /// because most records are never cached.
     Token { id: Id, open: Option<Box<CachedRecord>> },
@@ -76,7 +76,7 @@ const STABLE_HANDLE_BIT: Handle = 1 << 62;
 pub(super) const IDEMPOTENT_HANDLE_BIT: Handle = 1 << 61;
 
 /// All handles of a token in this process.
-pub struct HandleTable {
+pub(crate) struct HandleTable {
     last: Handle,
     scheme: HandleScheme,
     entries: HandleMap<HandleTarget>,
@@ -92,11 +92,11 @@ pub struct HandleTable {
     /// Sessions whose changes apply to only one version of a key.
     single_version_sessions: BTreeSet<u64>,
     /// The cached ids of all restrictions records, if they have been loaded.
-    pub restriction_ids: Option<Arc<HashSet<Id>>>,
+    pub(crate) restriction_ids: Option<Arc<HashSet<Id>>>,
     /// The number of cached decrypted records.
     cached_count: usize,
     /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
-    pub change_log_position: u64,
+    pub(crate) change_log_position: u64,
     pub version: Option<i64>,
     /// The instance id of the token file that this table belongs to. See [`crate::store::Store::instance_id`].
     pub file: Option<u32>,
@@ -106,7 +106,7 @@ pub struct HandleTable {
 
 impl HandleTable {
     /// Creates a table without the built-in objects.
-    pub fn empty() -> HandleTable {
+    pub(crate) fn empty() -> HandleTable {
         HandleTable {
             last: 0,
             scheme: HandleScheme::Sequential,
@@ -126,13 +126,13 @@ impl HandleTable {
     }
 
     /// Creates a table with the built-in objects, whose handles start at 1.
-    pub fn new() -> HandleTable {
+    pub(crate) fn new() -> HandleTable {
         HandleTable::empty().with_built_in_objects()
     }
 
     /// Creates a table with stable handles. Handles of in-memory objects start after `last`, so that a handle from a
     /// finished application is invalid in the next one. Built-in objects have the same handles in every table.
-    pub fn with_stable_handles(last: Handle) -> HandleTable {
+    pub(crate) fn with_stable_handles(last: Handle) -> HandleTable {
         let index = HandleTable::new();
         HandleTable { last: last.max(index.last), scheme: HandleScheme::Stable(None), ..index }
     }
@@ -145,14 +145,14 @@ impl HandleTable {
     }
 
     /// Derives the key for stable handles from the token's secret.
-    pub fn init_handle_key(&mut self, store: &Store) {
+    pub(crate) fn init_handle_key(&mut self, store: &Store) {
         if let HandleScheme::Stable(key @ None) = &mut self.scheme {
             *key = Some(Box::new(KeyedHmac::new(&store.derived_secret(b"object handles"))));
         }
     }
 
     /// Returns whether `handle` could belong to a record that this process has not seen yet.
-    pub fn may_be_undiscovered_record(&self, handle: Handle, user: Id) -> bool {
+    pub(crate) fn may_be_undiscovered_record(&self, handle: Handle, user: Id) -> bool {
         let is_stable = matches!(self.scheme, HandleScheme::Stable(_)) && handle & STABLE_HANDLE_BIT != 0;
         is_stable
             && (self.version.is_none()
@@ -160,7 +160,7 @@ impl HandleTable {
     }
 
     /// Assigns handles to `records`, which must list every record that `user` can see in this `version` of the file.
-    pub fn assign_handles(&mut self, records: Vec<Id>, version: Option<i64>, user: Id) -> Result<()> {
+    pub(crate) fn assign_handles(&mut self, records: Vec<Id>, version: Option<i64>, user: Id) -> Result<()> {
         self.reserve_for_records(&records)?;
         for id in records {
             self.get_or_assign_handle(id);
@@ -170,16 +170,16 @@ impl HandleTable {
     }
 
     /// Returns the last sequential handle assigned.
-    pub fn last_sequential_handle(&self) -> Handle {
+    pub(crate) fn last_sequential_handle(&self) -> Handle {
         self.last
     }
 
-    pub fn target(&self, handle: Handle) -> Option<&HandleTarget> {
+    pub(crate) fn target(&self, handle: Handle) -> Option<&HandleTarget> {
         self.entries.get(&handle)
     }
 
     /// Returns a record's decrypted form, if it is cached.
-    pub fn cached_record(&self, id: Id) -> Option<&CachedRecord> {
+    pub(crate) fn cached_record(&self, id: Id) -> Option<&CachedRecord> {
         match self.entries.get(self.by_id.get(&id)?)? {
             HandleTarget::Token { open, .. } => open.as_deref(),
             HandleTarget::Session { .. } => None,
@@ -187,13 +187,13 @@ impl HandleTable {
     }
 
     /// Reserves capacity for `additional` handles. Fails with `HostMemory`.
-    pub fn reserve(&mut self, additional: usize) -> Result<()> {
+    pub(crate) fn reserve(&mut self, additional: usize) -> Result<()> {
         let entries = self.entries.try_reserve(additional);
         entries.and_then(|()| self.by_id.try_reserve(additional)).map_err(|_| Error::HostMemory)
     }
 
     /// Reserves capacity for those of `records` that have no handle yet.
-    pub fn reserve_for_records(&mut self, records: &[Id]) -> Result<()> {
+    pub(crate) fn reserve_for_records(&mut self, records: &[Id]) -> Result<()> {
         if self.by_id.is_empty() {
             return self.reserve(records.len());
         }
@@ -206,7 +206,12 @@ impl HandleTable {
     }
 
     /// Adds a session object. `preferred` is the handle derived from the request's idempotency key, if any.
-    pub fn add_session_object(&mut self, session: u64, key: Arc<Key>, preferred: Option<Handle>) -> Handle {
+    pub(crate) fn add_session_object(
+        &mut self,
+        session: u64,
+        key: Arc<Key>,
+        preferred: Option<Handle>,
+    ) -> Handle {
         let preferred =
             preferred.map(|preferred| (preferred % IDEMPOTENT_HANDLE_BIT) | IDEMPOTENT_HANDLE_BIT);
         let free = preferred.filter(|preferred| !self.entries.contains_key(preferred));
@@ -217,7 +222,7 @@ impl HandleTable {
     }
 
     /// Returns a record's handle, assigning one if necessary.
-    pub fn get_or_assign_handle(&mut self, id: Id) -> Handle {
+    pub(crate) fn get_or_assign_handle(&mut self, id: Id) -> Handle {
         if let Some(get_or_assign_handle) = self.by_id.get(&id) {
             return *get_or_assign_handle;
         }
@@ -236,7 +241,7 @@ impl HandleTable {
     }
 
     /// Appends the handles of these records to `handles`, which has capacity for them.
-    pub fn append_handles(&mut self, records: &[Id], handles: &mut Vec<Handle>) -> Result<()> {
+    pub(crate) fn append_handles(&mut self, records: &[Id], handles: &mut Vec<Handle>) -> Result<()> {
         let known = handles.len();
         handles.extend(records.iter().map_while(|id| self.by_id.get(id).copied()));
         let rest = &records[handles.len() - known..];
@@ -246,7 +251,7 @@ impl HandleTable {
     }
 
     /// Caches a record that was decrypted for use. If the cache is full, evicts half of it first.
-    pub fn cache(&mut self, id: Id, opened: CachedRecord) {
+    pub(crate) fn cache(&mut self, id: Id, opened: CachedRecord) {
         if self.cached_count >= MAX_CACHED_RECORDS {
             let mut stays = false;
             self.evict_if(|_| {
@@ -260,7 +265,7 @@ impl HandleTable {
 
     /// Caches a record that a search decrypted, unless the cache is full. Nothing is evicted, because a search larger
     /// than the cache would then evict every record before it could be reused.
-    pub fn cache_if_not_full(&mut self, id: Id, opened: CachedRecord) {
+    pub(crate) fn cache_if_not_full(&mut self, id: Id, opened: CachedRecord) {
         if self.cached_count < MAX_CACHED_RECORDS {
             self.cache(id, opened);
         }
@@ -286,7 +291,7 @@ impl HandleTable {
         }
     }
 
-    pub fn replace_session_object(&mut self, handle: Handle, new: Arc<Key>) {
+    pub(crate) fn replace_session_object(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some((_, as_created)) = self.copies.get_mut(&handle) {
             *as_created = Arc::clone(&new);
         }
@@ -294,13 +299,13 @@ impl HandleTable {
     }
 
     /// Replaces a session copy with a more restricted key. The saved state of the copy as first created is not changed.
-    pub fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
+    pub(crate) fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some(HandleTarget::Session { key, .. }) = self.entries.get_mut(&handle) {
             *key = new;
         }
     }
 
-    pub fn remove(&mut self, handle: Handle) {
+    pub(crate) fn remove(&mut self, handle: Handle) {
         match self.entries.remove(&handle) {
             Some(HandleTarget::Token { id, open }) => {
                 self.cached_count -= usize::from(open.is_some());
@@ -315,7 +320,7 @@ impl HandleTable {
     }
 
     /// Records that an in-memory object is a copy of a token key, directly or through another copy.
-    pub fn link_copy_to_original(&mut self, original: Handle, copy: Handle) {
+    pub(crate) fn link_copy_to_original(&mut self, original: Handle, copy: Handle) {
         let original = self.original_of_copy(original).map_or(original, |(original, _)| original);
         if let (Some(HandleTarget::Token { .. }), Some(HandleTarget::Session { key, .. })) =
             (self.target(original), self.target(copy))
@@ -326,17 +331,17 @@ impl HandleTable {
     }
 
     /// For an in-memory copy, returns the handle of the original token key, and the copy as created.
-    pub fn original_of_copy(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
+    pub(crate) fn original_of_copy(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
         self.copies.get(&copy).cloned()
     }
 
     /// Whether a key in memory is a copy of a key in the file.
-    pub fn is_copy(&self, key: &Key) -> bool {
+    pub(crate) fn is_copy(&self, key: &Key) -> bool {
         self.copies.values().any(|(_, as_created)| as_created.id() == key.id())
     }
 
     /// Session objects and built-in objects, each with its session and its handle.
-    pub fn session_objects(&self) -> impl Iterator<Item = (u64, Handle, &Arc<Key>)> {
+    pub(crate) fn session_objects(&self) -> impl Iterator<Item = (u64, Handle, &Arc<Key>)> {
         self.in_memory.iter().filter_map(|(session, handle)| match self.entries.get(handle) {
             Some(HandleTarget::Session { key, .. }) => Some((*session, *handle, key)),
             _ => None,
@@ -344,25 +349,25 @@ impl HandleTable {
     }
 
     /// Returns whether a session has any objects or settings in this table.
-    pub fn has_session(&self, session: u64) -> bool {
+    pub(crate) fn has_session(&self, session: u64) -> bool {
         self.in_memory.range(Self::session_key_range(session)).next().is_some()
             || self.is_local_commit(session)
             || self.is_single_version(session)
     }
 
-    pub fn set_local_commit(&mut self, session: u64) {
+    pub(crate) fn set_local_commit(&mut self, session: u64) {
         self.local_commit_sessions.insert(session);
     }
 
-    pub fn is_local_commit(&self, session: u64) -> bool {
+    pub(crate) fn is_local_commit(&self, session: u64) -> bool {
         self.local_commit_sessions.contains(&session)
     }
 
-    pub fn set_single_version(&mut self, session: u64) {
+    pub(crate) fn set_single_version(&mut self, session: u64) {
         self.single_version_sessions.insert(session);
     }
 
-    pub fn is_single_version(&self, session: u64) -> bool {
+    pub(crate) fn is_single_version(&self, session: u64) -> bool {
         self.single_version_sessions.contains(&session)
     }
 
@@ -371,7 +376,7 @@ impl HandleTable {
     }
 
     /// Drops the objects and settings of a closed session.
-    pub fn drop_session(&mut self, session: u64) {
+    pub(crate) fn drop_session(&mut self, session: u64) {
         self.local_commit_sessions.remove(&session);
         self.single_version_sessions.remove(&session);
         let entries = &mut self.entries;
@@ -391,7 +396,7 @@ impl HandleTable {
     }
 
     /// Drops the session objects, in any session, for which `should_drop` returns true.
-    pub fn drop_session_objects_if(&mut self, should_drop: impl Fn(&Key) -> bool) {
+    pub(crate) fn drop_session_objects_if(&mut self, should_drop: impl Fn(&Key) -> bool) {
         let entries = &mut self.entries;
         self.in_memory.retain(|(session, handle)| match entries.get(handle) {
             Some(HandleTarget::Session { key, .. })
@@ -406,25 +411,25 @@ impl HandleTable {
     }
 
     /// Evicts one record from the cache.
-    pub fn evict(&mut self, id: Id) {
+    pub(crate) fn evict(&mut self, id: Id) {
         if let Some(handle) = self.by_id.get(&id) {
             self.set_cached(*handle, None);
         }
     }
 
     /// Evicts all cached records, or only the private ones.
-    pub fn evict_all(&mut self, private_only: bool) {
+    pub(crate) fn evict_all(&mut self, private_only: bool) {
         self.evict_if(|opened| !private_only || opened.grantee != Id::NONE);
     }
 
     /// Clears the cache after a restrictions record changed, because cached keys may carry outdated restrictions.
-    pub fn invalidate_restrictions(&mut self) {
+    pub(crate) fn invalidate_restrictions(&mut self) {
         self.restriction_ids = None;
         self.evict_all(false);
     }
 
     /// Removes all records, after the token was reinitialised.
-    pub fn clear_token_objects(&mut self) {
+    pub(crate) fn clear_token_objects(&mut self) {
         self.entries.retain(|_, target| matches!(target, HandleTarget::Session { .. }));
         self.cached_count = 0;
         self.by_id.clear();

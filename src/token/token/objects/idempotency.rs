@@ -36,13 +36,13 @@ pub fn with_idempotency_key<T>(request: &Request<'_>, f: impl FnOnce() -> T) -> 
 }
 
 /// Returns whether this thread's current request has an idempotency key.
-pub fn has_idempotency_key() -> bool {
+pub(crate) fn has_idempotency_key() -> bool {
     REQUEST.get().is_some()
 }
 
 /// Returns whether this request was first sent to another host, which did not respond. That host may have created the
 /// objects and replicate them much later, so creating them here could yield two different keys with one id.
-pub fn was_sent_to_another_host() -> bool {
+pub(crate) fn was_sent_to_another_host() -> bool {
     has_idempotency_key() && WAS_SENT_ELSEWHERE.get()
 }
 
@@ -54,7 +54,7 @@ fn next_object_index() -> Option<(IdempotencyKey, u32)> {
 }
 
 /// Derives the id of the next record that the request creates for `user`.
-pub fn derive_next_record_id(user: Id) -> Option<Id> {
+pub(crate) fn derive_next_record_id(user: Id) -> Option<Id> {
     let (request_key, index) = next_object_index()?;
     let name = [&b"strongroom request"[..], &user.0, &request_key, &index.to_be_bytes()].concat();
     let mut id = [0; 16];
@@ -70,7 +70,10 @@ pub fn derive_next_record_id(user: Id) -> Option<Id> {
 /// other hosts need the exact id to wait for. A standalone host keeps no tombstones, so a reused idempotency key would
 /// give a new key the `CKA_UNIQUE_ID` and handle of a destroyed one. On a standalone host the end of each id is
 /// therefore random, and a retry finds its records by id prefix.
-pub fn finalize_record_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id, Object, T)]) -> Result<()> {
+pub(crate) fn finalize_record_ids<T>(
+    change: &WriteTransaction<'_>,
+    objects: &mut [(Id, Object, T)],
+) -> Result<()> {
     if !has_idempotency_key() || change.member_id().is_some() {
         return Ok(());
     }
@@ -87,7 +90,7 @@ pub fn finalize_record_ids<T>(change: &WriteTransaction<'_>, objects: &mut [(Id,
 }
 
 /// Derives the handle of the next session object that the request creates.
-pub fn derive_next_handle() -> Option<Handle> {
+pub(crate) fn derive_next_handle() -> Option<Handle> {
     next_object_index().map(|(request_key, index)| derive_handle(request_key, index))
 }
 

@@ -18,7 +18,7 @@ use strongroom_model::token::Handle;
 
 /// A requested use of a key.
 #[derive(Clone, Copy)]
-pub struct KeyUse<'a> {
+pub(crate) struct KeyUse<'a> {
     pub mechanism: &'static Mechanism,
     pub params: &'a Params,
     /// The usage attribute, such as `CKA_SIGN`, that must be true on the key. 0 means that only the key's public part
@@ -26,16 +26,16 @@ pub struct KeyUse<'a> {
     pub usage: u64,
     /// Whether the token generates the nonce when wrapping. A caller-supplied nonce must be enabled in the
     /// configuration.
-    pub generates_nonce: bool,
+    pub(crate) generates_nonce: bool,
 }
 
 impl<'a> KeyUse<'a> {
-    pub fn new(mechanism: &'static Mechanism, usage: u64, params: &'a Params) -> KeyUse<'a> {
+    pub(crate) fn new(mechanism: &'static Mechanism, usage: u64, params: &'a Params) -> KeyUse<'a> {
         KeyUse { mechanism, params, usage, generates_nonce: false }
     }
 
     /// Describes this use as a FIPS 140-3 service, so that it can be checked for approval.
-    pub fn to_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
+    pub(crate) fn to_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
         FipsService {
             mechanism: self.mechanism,
             usage: self.usage,
@@ -74,7 +74,7 @@ impl<'a> KeyUse<'a> {
 
 /// A key that has passed every check for one use. Its attributes can be read directly. To perform the operation, the
 /// caller obtains the key from [`UsableKey::record_use`], which ensures that the use is audited.
-pub struct UsableKey<'a> {
+pub(crate) struct UsableKey<'a> {
     key: Arc<Key>,
     token: &'a Token,
     access: Access<'a>,
@@ -84,7 +84,7 @@ pub struct UsableKey<'a> {
 
 impl UsableKey<'_> {
     /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
-    pub fn record_use(&self) -> Result<&Arc<Key>> {
+    pub(crate) fn record_use(&self) -> Result<&Arc<Key>> {
         if self.key.audits_use() {
             self.token.record_audit_entry(self.audit_entry())?;
         }
@@ -93,7 +93,7 @@ impl UsableKey<'_> {
 
     /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_audit_entry`].
     #[cold]
-    pub fn audit_entry(&self) -> PendingAuditEntry {
+    pub(crate) fn audit_entry(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
         self.token
             .build_key_use_entry(self.access, &self.key)
@@ -103,7 +103,7 @@ impl UsableKey<'_> {
 
     /// Returns the key without auditing. The caller must record the use before releasing any result. A length query,
     /// which does not count as a use, also calls this.
-    pub fn key_without_audit(&self) -> &Arc<Key> {
+    pub(crate) fn key_without_audit(&self) -> &Arc<Key> {
         &self.key
     }
 }
@@ -155,7 +155,7 @@ fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
 impl Token {
     /// Checks a use of a key that was already looked up: the mechanism is enabled, and the key's type, flags, dates and
     /// size allow it. In approved-only mode, the use must also be an approved service.
-    pub fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
+    pub(crate) fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
         let (allowed, mechanism) = (self.relaxed_rules(), key_use.mechanism);
         mechanism.check_enabled(allowed, key_use.mechanism_flag())?;
         attacks::check_key_permits_use(key, mechanism, key_use.usage)
@@ -178,7 +178,7 @@ impl Token {
 
     /// Looks up a key and checks that the caller may use it as requested. Fails with `KeyHandleInvalid`, with
     /// `UserNotLoggedIn` if the login has ended, with policy errors, or as [`Token::check_key_use`] does.
-    pub fn key_for_use<'a>(
+    pub(crate) fn key_for_use<'a>(
         &'a self,
         access: Access<'a>,
         handle: Handle,
@@ -190,7 +190,7 @@ impl Token {
     }
 
     /// Like [`Token::key_for_use`], for a key that the session has cached.
-    pub fn authorize_cached_key<'a>(
+    pub(crate) fn authorize_cached_key<'a>(
         &'a self,
         access: Access<'a>,
         key: Arc<Key>,
@@ -207,7 +207,11 @@ impl Token {
 
     /// Looks up a secret key for `C_DigestKey`. Fails with `KeyIndigestible` unless the caller may read the key's
     /// value.
-    pub fn get_key_for_digest<'a>(&'a self, access: Access<'a>, handle: Handle) -> Result<UsableKey<'a>> {
+    pub(crate) fn get_key_for_digest<'a>(
+        &'a self,
+        access: Access<'a>,
+        handle: Handle,
+    ) -> Result<UsableKey<'a>> {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);
         if key.class() != CKO_SECRET_KEY || !matches!(readable()?[..], [Ok(_)]) {
@@ -219,7 +223,7 @@ impl Token {
 
     /// Returns a key that may be exported under `wrapping`. `intermediate_bits` is the strength of the intermediate
     /// key, if the mechanism uses one.
-    pub fn get_key_to_wrap(
+    pub(crate) fn get_key_to_wrap(
         &self,
         access: Access<'_>,
         handle: Handle,

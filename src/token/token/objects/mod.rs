@@ -2,19 +2,19 @@
 //! sharing and rotation.
 
 mod cache;
-pub mod certified_rotation;
+pub(crate) mod certified_rotation;
 mod changes;
 mod find;
-pub mod handles;
+pub(crate) mod handles;
 pub mod idempotency;
-pub mod key_use;
-pub mod listing;
-pub mod profile;
-pub mod restrictions;
-pub mod rotation;
-pub mod sealed;
-pub mod sharing;
-pub mod trusted;
+pub(crate) mod key_use;
+pub(crate) mod listing;
+pub(crate) mod profile;
+pub(crate) mod restrictions;
+pub(crate) mod rotation;
+pub(crate) mod sealed;
+pub(crate) mod sharing;
+pub(crate) mod trusted;
 mod versions;
 
 use crate::audit::{Event, PendingAuditEntry};
@@ -126,7 +126,7 @@ impl Token {
     }
 
     /// A fast path of [`Token::insert_all`] for one session object. Some programs create one per message.
-    pub fn insert_session_object(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
+    pub(crate) fn insert_session_object(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
         attacks::check_new_object(self.relaxed_rules(), &object)?;
         self.assign_new_id(access, &mut object)?;
         let key = Arc::new(Key::new(object));
@@ -290,12 +290,12 @@ impl Token {
     }
 
     /// Invalidates cached key lookups after a login, because the login changes which keys may be used.
-    pub fn on_login_changed(&self) {
+    pub(crate) fn on_login_changed(&self) {
         drop(self.lock_handles_for_change());
     }
 
     /// Ends a login whose password was correct, but that completed too late to be used. The logout is audited.
-    pub fn end_unused_login(&self, login: &Login) {
+    pub(crate) fn end_unused_login(&self, login: &Login) {
         login.end();
         self.record_logout(login);
     }

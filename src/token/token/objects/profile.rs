@@ -17,7 +17,7 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
 
 /// The value of `CKA_VALIDATION_FLAG` in the [`validation`] object. `C_GetSessionValidationFlags` returns it after a
 /// FIPS-approved operation.
-pub const VALIDATION_FLAG: u64 = 1;
+pub(crate) const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
 fn create_built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {
@@ -35,7 +35,7 @@ fn create_built_in_object(class: u64, id: String, label: &str, extra: Template) 
 
 /// Returns whether `object` is the public certificates profile, which is advertised only if
 /// [`Token::meets_public_certificates_profile`].
-pub fn is_public_certificates_profile(object: &Object) -> bool {
+pub(crate) fn is_public_certificates_profile(object: &Object) -> bool {
     object.number(CKA_PROFILE_ID) == Some(CKP_PUBLIC_CERTIFICATES_TOKEN)
 }
 
@@ -102,7 +102,7 @@ fn find_by_class(store: &Store, owners: &[Id], class: u64, id: Option<&Value>) -
 }
 
 /// Returns the built-in objects: one per profile, and the validation object if there is one.
-pub fn create_built_in_objects() -> impl Iterator<Item = Object> {
+pub(crate) fn create_built_in_objects() -> impl Iterator<Item = Object> {
     let profiles = PROFILES.iter().map(|(profile, label)| {
         create_built_in_object(
             CKO_PROFILE,

@@ -57,20 +57,24 @@ fn restrictions_record_id(series: Id) -> Id {
 /// Returns the index term that marks a key as restored from a backup, in each grantee's scope. The version may have
 /// been retired, and so renamed, after the backup, and its restored record does not show this. Every search therefore
 /// examines keys with this mark. The owner's next change to the key removes the mark.
-pub fn restored_marker_term() -> IndexTerm {
+pub(crate) fn restored_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
 /// Returns the index term that marks a key as reconciled: the restrictions record already accounts for every
 /// restriction in the key's attributes, and so is authoritative. Each write replaces a key's index terms, so the mark
 /// disappears when an older Strongroom version changes the key.
-pub fn reconciled_marker_term() -> IndexTerm {
+pub(crate) fn reconciled_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
 
 /// Returns whether a key that is about to be written should get [`reconciled_marker_term`]. A key with no restrictions in its
 /// attributes does not need it.
-pub fn is_reconciled(change: &WriteTransaction<'_>, header: &RecordHeader, object: &Object) -> Result<bool> {
+pub(crate) fn is_reconciled(
+    change: &WriteTransaction<'_>,
+    header: &RecordHeader,
+    object: &Object,
+) -> Result<bool> {
     let Some(series) =
         has_liftable_restriction(object).then(|| first_version_id(object, header.id)).flatten()
     else {
@@ -83,7 +87,7 @@ pub fn is_reconciled(change: &WriteTransaction<'_>, header: &RecordHeader, objec
 }
 
 /// Returns whether `id` is that of a restrictions record.
-pub fn is_restrictions_record(id: Id) -> bool {
+pub(crate) fn is_restrictions_record(id: Id) -> bool {
     id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
 }
 
@@ -135,7 +139,7 @@ impl RestrictionsRecord {
 }
 
 /// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
-pub fn update_for_object(
+pub(crate) fn update_for_object(
     change: &mut WriteTransaction<'_>,
     (object, id): (&Object, Id),
     update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
@@ -144,7 +148,7 @@ pub fn update_for_object(
 }
 
 /// Changes the restrictions of the key whose first version has this id.
-pub fn update(
+pub(crate) fn update(
     change: &mut WriteTransaction<'_>,
     series: Id,
     update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
@@ -163,7 +167,7 @@ pub fn update(
 }
 
 /// Filters out the users whose access to this key version was revoked.
-pub fn without_revoked_users(
+pub(crate) fn without_revoked_users(
     change: &mut WriteTransaction<'_>,
     (object, id): (&Object, Id),
     users: BTreeSet<Id>,
@@ -180,7 +184,7 @@ pub fn without_revoked_users(
 
 /// Merges another copy of a restrictions record into the local one: a copy that lost a conflict, or one from another
 /// host or a backup. Returns whether the local record changed.
-pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
+pub(crate) fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
     let id = other.record.header.id;
     let incoming = RestrictionsRecord::decrypt(change, &other.record)?;
     let Some((header, local)) = RestrictionsRecord::load(change, id)? else {
@@ -198,14 +202,14 @@ pub fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<boo
 
 /// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
 /// first version.
-pub fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
+pub(crate) fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
     Ok(RestrictionsRecord::load(records, restrictions_record_id(series))?
         .and_then(|(_, entry)| entry.restrictions.active_version_id())
         .map(Id))
 }
 
 /// The ids of the first versions of all keys that have restrictions.
-pub fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
+pub(crate) fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
     load_restrictions_rows(records)?
         .iter()
         .map(|row| Ok(RestrictionsRecord::decrypt(records, &row.record)?.series))
@@ -213,7 +217,7 @@ pub fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
 }
 
 /// Returns all restrictions records in the file.
-pub fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
+pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
     let load_restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
     load_restrictions_rows.filter_map(Result::transpose).collect()
@@ -221,7 +225,7 @@ pub fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRo
 
 /// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's
 /// restrictions.
-pub fn decrypt_restrictions_by_key(
+pub(crate) fn decrypt_restrictions_by_key(
     records: &impl ReadRecords,
     rows: &[RecordRow],
 ) -> Result<BTreeMap<Id, Restrictions>> {
@@ -233,7 +237,7 @@ pub fn decrypt_restrictions_by_key(
 }
 
 /// Merges into this token the restrictions records in `others` that apply to any of `keys`.
-pub fn merge_for_keys<'a>(
+pub(crate) fn merge_for_keys<'a>(
     change: &mut WriteTransaction<'_>,
     others: &[RecordRow],
     keys: impl Iterator<Item = &'a RecordRow> + Clone,
@@ -248,10 +252,10 @@ pub fn merge_for_keys<'a>(
 }
 
 /// The restrictions of all keys. This is for officers, who cannot decrypt a key but can match it by its index terms.
-pub struct AllRestrictions(Vec<RestrictionsRecord>);
+pub(crate) struct AllRestrictions(Vec<RestrictionsRecord>);
 
 impl AllRestrictions {
-    pub fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
+    pub(crate) fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
         let mut all = Vec::new();
         for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
             all.extend(RestrictionsRecord::load(change, header.id)?.map(|(_, entry)| entry));
@@ -261,7 +265,7 @@ impl AllRestrictions {
 
     /// Returns a key's restrictions. `is_series` tests whether the key belongs to the series with the given
     /// first-version id.
-    pub fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
+    pub(crate) fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
         self.0.iter().find(|entry| is_series(entry.series)).map(|entry| &entry.restrictions)
     }
 }

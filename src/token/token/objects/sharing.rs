@@ -30,7 +30,7 @@ use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
 
 /// One change to an object's owner, or to the users it is shared with.
-pub enum SharingChange {
+pub(crate) enum SharingChange {
     Share(Id),
     Unshare(Id),
     /// Shares with these users and nobody else.
@@ -45,26 +45,26 @@ pub(in crate::token) struct UserLookup<'a> {
 }
 
 /// The index term under which everything shared with a user is found, in that user's scope.
-pub fn shared_object_term() -> IndexTerm {
+pub(crate) fn shared_object_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
 /// Returns the index term, in the owner's scope, that forces a new data key on the object's next write, because a user
 /// who lost access may have kept the old data key. The term is used when whoever revokes the access, such as an
 /// officer, cannot re-encrypt the object.
-pub fn rekey_required_term() -> IndexTerm {
+pub(crate) fn rekey_required_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, b"lost".to_vec())
 }
 
 /// Returns the index term, in the owner's scope, which records that a grantee's data key was rewrapped for the
 /// grantee's new public key. Each rewrap adds a term, so hosts that see two copies of the same revision can all pick
 /// the newer copy.
-pub fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
+pub(crate) fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &grantee.0, public].concat())
 }
 
 /// Splits a template into the owner and sharing attributes, and the rest.
-pub fn split_sharing_attributes(template: Template) -> (Template, Template) {
+pub(crate) fn split_sharing_attributes(template: Template) -> (Template, Template) {
     let is_sharing_attribute =
         |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
     template.into_iter().partition(|(kind, _)| is_sharing_attribute(*kind))
@@ -211,7 +211,7 @@ impl Token {
 /// Writes a revision of an object's record. A public object is readable by anyone who can open the token file. A
 /// private one is encrypted under a data key that is wrapped for its owner and each user it is shared with. A new
 /// object belongs to the logged-in user.
-pub fn write_object(
+pub(crate) fn write_object(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
     header: RecordHeader,
@@ -222,7 +222,7 @@ pub fn write_object(
 }
 
 /// Like `write`, but with a fresh data key. Ownership and sharing are unchanged.
-pub fn write_with_new_data_key(
+pub(crate) fn write_with_new_data_key(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
     header: RecordHeader,
@@ -316,7 +316,7 @@ fn write_record(
 
 /// Destroys a user's private objects and revokes the user's access to shared ones, which get a new data key on their
 /// owner's next write. Returns the ids of the destroyed objects.
-pub fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -> Result<Vec<Id>> {
+pub(crate) fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -> Result<Vec<Id>> {
     let owned: Vec<Id> = change.objects_owned_by(user)?.into_iter().map(|header| header.id).collect();
     owned.iter().try_for_each(|id| change.remove(RecordKind::Object, *id))?;
     for object in change.objects_granted_to(user)? {
@@ -346,13 +346,17 @@ fn compute_protection_level(object: &Object) -> u32 {
 
 /// Returns whether an object's record is marked as retired. This reads the highest bit of its [`strictness`], and needs
 /// no decryption.
-pub fn is_retired(header: &RecordHeader) -> bool {
+pub(crate) fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & 1 << 6 != 0
 }
 
 /// Writes the next revision of a public object on behalf of an officer. In a cluster, the new revision replaces the
 /// current one even if its protection attributes are less strict.
-pub fn rewrite_public_object(change: &mut WriteTransaction<'_>, id: Id, object: &Object) -> Result<()> {
+pub(crate) fn rewrite_public_object(
+    change: &mut WriteTransaction<'_>,
+    id: Id,
+    object: &Object,
+) -> Result<()> {
     let before = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?.header;
     let mut header = RecordHeader { version: before.version + 1, ..before };
     header.set_strictness(compute_protection_level(object));

@@ -23,7 +23,7 @@ use strongroom_model::object::{Object, Value};
 
 /// Returns the blind-index term that records whether an officer trusts a key. It is stored in the scope of the key's
 /// owner.
-pub fn trust_index_term(trusted: bool) -> IndexTerm {
+pub(crate) fn trust_index_term(trusted: bool) -> IndexTerm {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
@@ -45,7 +45,7 @@ fn apply_trust_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<b
 
 /// Applies the officer's trust decision, if any, to an object that was just read. The callback `has` checks whether the
 /// key has a given index term in its owner's scope.
-pub fn apply_trust_with(
+pub(crate) fn apply_trust_with(
     header: &RecordHeader,
     object: Object,
     has: impl Fn(&IndexTerm) -> Result<bool>,
@@ -54,13 +54,17 @@ pub fn apply_trust_with(
 }
 
 /// Applies the officer's trust decision, if any, to an object that was just read.
-pub fn apply_trust(records: &impl ReadRecords, header: &RecordHeader, object: Object) -> Result<Object> {
+pub(crate) fn apply_trust(
+    records: &impl ReadRecords,
+    header: &RecordHeader,
+    object: Object,
+) -> Result<Object> {
     apply_trust_with(header, object, |term| records.has_term(header.id, header.owner, term))
 }
 
 /// Withdraws trust from an imported or restored object, whatever its record says. Otherwise, restoring an old record
 /// could undo an officer's later decision to stop trusting the key.
-pub fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
+pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
         let record = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?;
         let mut object = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
@@ -77,7 +81,7 @@ pub fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> R
 impl Token {
     /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
-    pub fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
+    pub(crate) fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let not_found = || {
             Error::ArgumentsBad

@@ -13,10 +13,10 @@ mod search;
 mod sources;
 mod wrapping;
 
-pub use derivation::*;
-pub use rule::Rule;
-pub use sources::*;
-pub use wrapping::*;
+pub(crate) use derivation::*;
+pub(crate) use rule::Rule;
+pub(crate) use sources::*;
+pub(crate) use wrapping::*;
 
 use cryptoki_sys::*;
 use rule::is_enforced;
@@ -50,7 +50,7 @@ fn reject_if_enforced(
 }
 
 /// The attributes that the rules read. Implemented for a new `Object`, and for `Key`, whose lookups are faster.
-pub trait KeyAttributes {
+pub(crate) trait KeyAttributes {
     fn class(&self) -> u64;
     fn key_type(&self) -> Option<u64>;
     fn flag(&self, kind: AttributeType) -> bool;
@@ -117,12 +117,12 @@ fn exposes_oracle(object: &impl KeyAttributes) -> bool {
 
 /// Returns whether a key was generated in the token and was never extractable, so that nobody can know its value. A
 /// non-extractable key is unreadable whatever CKA_SENSITIVE says (pkcs11-tool sets it to false).
-pub fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
+pub(crate) fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
     object.flag(CKA_LOCAL) && object.flag(CKA_NEVER_EXTRACTABLE)
 }
 
 /// Checks the rules that apply to every new object, however it is created.
-pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
+pub(crate) fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
         approval::object(object).map_err(ApprovalFailure::into_error)?;
     }
@@ -146,7 +146,11 @@ pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()>
 
 /// Checks that an object may be changed or copied from `before` to `after`. If two usages are unsafe together, a key
 /// must not have first one and then the other either.
-pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: &Object) -> Result<()> {
+pub(crate) fn check_attribute_change(
+    allowed: AllowedSwitches,
+    before: &Object,
+    after: &Object,
+) -> Result<()> {
     let reject_if_enforced =
         |rule, reason| reject_if_enforced(allowed, rule, Error::AttributeReadOnly, reason);
     let gains = |usage: &AttributeType| after.flag(*usage) && !before.flag(*usage);
@@ -194,7 +198,7 @@ pub fn check_attribute_change(allowed: AllowedSwitches, before: &Object, after: 
 
 /// Returns a template attribute of a key, such as CKA_WRAP_TEMPLATE. The key's owner uses these to constrain the keys
 /// that it wraps, unwraps or derives.
-pub fn get_template_attribute(key: &Key, kind: AttributeType) -> Option<&Template> {
+pub(crate) fn get_template_attribute(key: &Key, kind: AttributeType) -> Option<&Template> {
     match key.object().get(kind) {
         Some(Value::Template(template)) => Some(template),
         _ => None,
@@ -202,7 +206,7 @@ pub fn get_template_attribute(key: &Key, kind: AttributeType) -> Option<&Templat
 }
 
 /// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
-pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
+pub(crate) fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
     match get_template_attribute(key, kind) {
         Some(imposed) => merge_templates(template, imposed),
         None => Ok(template),
@@ -211,7 +215,7 @@ pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) ->
 
 /// Checks that a key's type, usage flag and allowed mechanisms permit this use. `usage` is a CKA_ flag, or 0 if none is
 /// needed.
-pub fn check_key_permits_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result<()> {
+pub(crate) fn check_key_permits_use(key: &Key, mechanism: &Mechanism, usage: AttributeType) -> Result<()> {
     if !key.key_type().is_some_and(|key_type| mechanism.keys.contains(&key_type)) {
         return Err(Error::KeyTypeInconsistent);
     }

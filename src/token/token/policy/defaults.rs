@@ -186,7 +186,7 @@ impl NewObject<'_> {
 /// Adds the emulated token's defaults to a template. `class` and `key_type` are those implied by the call, if any.
 /// `validate` checks a complete template as the call would, without side effects. It is called once with all defaults
 /// and, if that fails, once per default.
-pub fn apply_defaults<T>(
+pub(crate) fn apply_defaults<T>(
     (token, allowed): (Defaults, AllowedSwitches),
     origin: Origin,
     (class, key_type): (Option<u64>, Option<u64>),
@@ -205,7 +205,7 @@ pub fn apply_defaults<T>(
 impl Token {
     /// Calls [`apply_defaults`] with this slot's configuration. The template is unchanged if no other token is
     /// emulated.
-    pub fn apply_slot_defaults<T>(
+    pub(crate) fn apply_slot_defaults<T>(
         &self,
         origin: Origin,
         class_and_type: (Option<u64>, Option<u64>),

@@ -14,13 +14,13 @@ fn replace_section(page: &str, (section, text): &(&str, String)) -> String {
 }
 
 /// Checks that the page's named sections contain these texts. `SNAPSHOTS=overwrite` updates them instead.
-pub fn check_sections(name: &str, texts: &[(&str, String)]) {
+pub(crate) fn check_sections(name: &str, texts: &[(&str, String)]) {
     check_file(name, |page| texts.iter().fold(page.to_owned(), |page, text| replace_section(&page, text)));
 }
 
 /// Checks that a file equals what `expected` returns for its current contents. `SNAPSHOTS=overwrite` updates it
 /// instead.
-pub fn check_file(name: &str, expected: impl FnOnce(&str) -> String) {
+pub(crate) fn check_file(name: &str, expected: impl FnOnce(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
     let actual = std::fs::read_to_string(&path).unwrap_or_default();
     let expected = expected(&actual);

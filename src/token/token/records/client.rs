@@ -157,7 +157,7 @@ pub(in crate::token) fn logout_count(records: &impl ReadRecords, user: Id) -> Re
 }
 
 /// Returns the user id and the count if `header` belongs to a logout counter.
-pub fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
+pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
     (header.kind == RecordKind::Object && header.owner == LOGOUT_COUNTER_OWNER)
         .then(|| (flip_user_and_counter_id(header.id), header.version))
 }

@@ -22,7 +22,7 @@ use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
 /// A user's public key, which identifies their key set.
-pub type UserPublicKey = [u8; 32];
+pub(crate) type UserPublicKey = [u8; 32];
 
 /// The maximum number of earlier keys that a user record stores. For older keys, only the public key is kept. Their
 /// secret parts would be needed only if a host stayed offline while the user's keys were replaced this many times.
@@ -41,19 +41,19 @@ struct KeyHistoryLink {
 
 /// The keys of a record version that lost a conflict, in their original encrypted form.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnlinkedKeys {
+pub(crate) struct UnlinkedKeys {
     pub public: UserPublicKey,
-    pub kdf_params: KdfParams,
+    pub(crate) kdf_params: KdfParams,
     /// The user's keys, encrypted under the KEK of the password that the user had at that time.
     pub keys: Vec<u8>,
     /// The same keys, escrowed for password resets as in [`User::escrowed_keys`](super::user::User::escrowed_keys).
-    pub escrowed_keys: Vec<u8>,
+    pub(crate) escrowed_keys: Vec<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EarlierKeys {
+pub(crate) struct EarlierKeys {
     links: Vec<KeyHistoryLink>,
-    pub unlinked: Vec<UnlinkedKeys>,
+    pub(crate) unlinked: Vec<UnlinkedKeys>,
 }
 
 impl EarlierKeys {
@@ -77,17 +77,17 @@ impl EarlierKeys {
     }
 
     /// Returns whether a chain of links leads from one key to the other.
-    pub fn has_link_path(&self, from: &UserPublicKey, to: &UserPublicKey) -> bool {
+    pub(crate) fn has_link_path(&self, from: &UserPublicKey, to: &UserPublicKey) -> bool {
         self.reachable_from(from).contains(to)
     }
 
     /// Returns whether `keys` can decrypt data encrypted for `of`, directly or through links.
-    pub fn can_decrypt(&self, keys: &UserPublicKey, of: &UserPublicKey) -> bool {
+    pub(crate) fn can_decrypt(&self, keys: &UserPublicKey, of: &UserPublicKey) -> bool {
         self.reachable_via(keys, |link| !link.sealed.is_empty()).contains(of)
     }
 
     /// Decrypts the earlier keys reachable from `keys`, newest first.
-    pub fn decrypt_history(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
+    pub(crate) fn decrypt_history(&self, user: Id, keys: &UserKeys) -> Vec<UserKeys> {
         let mut all = vec![keys.clone()];
         let mut at = 0;
         while let Some(under) = all.get(at).cloned() {
@@ -103,7 +103,12 @@ impl EarlierKeys {
 
     /// Moves keys from `unlinked` into the history once they have been decrypted, by encrypting them for the user's
     /// current keys.
-    pub fn link_recovered_keys(&mut self, user: Id, current: &UserPublicKey, found: &UserKeys) -> Result<()> {
+    pub(crate) fn link_recovered_keys(
+        &mut self,
+        user: Id,
+        current: &UserPublicKey,
+        found: &UserKeys,
+    ) -> Result<()> {
         if self.unlinked.iter().all(|one| one.public != found.public) {
             return Ok(());
         }
@@ -117,7 +122,7 @@ impl EarlierKeys {
     }
 
     /// Records that `new` replaces `former`, by encrypting `former` and `earlier` for `new`.
-    pub fn record_key_renewal(
+    pub(crate) fn record_key_renewal(
         &mut self,
         user: Id,
         (former, earlier): (&UserKeys, &[UserKeys]),
@@ -141,7 +146,7 @@ impl EarlierKeys {
     }
 
     /// Records that `new` replaces `former` after a reset without escrow. The new keys cannot decrypt any earlier ones.
-    pub fn discard_all(&mut self, former: &UserPublicKey, new: &UserPublicKey) {
+    pub(crate) fn discard_all(&mut self, former: &UserPublicKey, new: &UserPublicKey) {
         let mut all = self.reachable_from(former);
         all.extend(self.links.iter().map(|link| link.of));
         all.extend(self.unlinked.drain(..).map(|one| one.public));
@@ -151,7 +156,12 @@ impl EarlierKeys {
 
     /// Merges in the history of another version of the record. `current` is this version's public key, and `discarded`
     /// holds the other version's keys if they differ.
-    pub fn merge(&mut self, current: &UserPublicKey, other: &EarlierKeys, discarded: Option<UnlinkedKeys>) {
+    pub(crate) fn merge(
+        &mut self,
+        current: &UserPublicKey,
+        other: &EarlierKeys,
+        discarded: Option<UnlinkedKeys>,
+    ) {
         for link in &other.links {
             let is_same = |one: &KeyHistoryLink| (one.of, one.under) == (link.of, link.under);
             if !self.reachable_from(current).contains(&link.of) && !self.links.iter().any(is_same) {
@@ -196,7 +206,7 @@ fn decode_list<T>(value: Option<&Value>, read: impl Fn(&Value) -> Option<T>) -> 
 /// The key history is encoded as two fields of the user record, which are omitted when empty. A link is stored as the
 /// earlier public key (32 bytes), the later public key (32 bytes) and the ciphertext.
 impl EarlierKeys {
-    pub fn encode(&self) -> [Option<Value>; 2] {
+    pub(crate) fn encode(&self) -> [Option<Value>; 2] {
         let link =
             |link: &KeyHistoryLink| to_bytes_value(&[&link.of[..], &link.under, &link.sealed].concat());
         let unlinked = |one: &UnlinkedKeys| {
@@ -212,7 +222,7 @@ impl EarlierKeys {
         [encode_list(self.links.iter().map(link)), encode_list(self.unlinked.iter().map(unlinked))]
     }
 
-    pub fn decode([links, unlinked]: [Option<&Value>; 2]) -> Option<EarlierKeys> {
+    pub(crate) fn decode([links, unlinked]: [Option<&Value>; 2]) -> Option<EarlierKeys> {
         let link = |value: &Value| {
             let (of, rest) = value.bytes()?.split_first_chunk::<32>()?;
             let (under, sealed) = rest.split_first_chunk::<32>()?;
@@ -239,7 +249,7 @@ impl EarlierKeys {
 
 impl UnlinkedKeys {
     /// Decrypts the keys with their original password.
-    pub fn decrypt_with_password(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
+    pub(crate) fn decrypt_with_password(&self, password: &[u8], pepper: &Secret) -> Option<UserKeys> {
         let kek = self.kdf_params.derive_kek(password, pepper).ok()?;
         UserKeys::unwrap(&kek, &self.keys).ok()?.check_public_key(&self.public).ok()
     }

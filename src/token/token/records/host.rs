@@ -55,7 +55,7 @@ impl HostIdentity {
 }
 
 /// Generates and stores a new identity for this file.
-pub fn generate_identity(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
+pub(crate) fn generate_identity(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
     store_identity(change, &PrivateKey::generate()?)
 }
 
@@ -109,7 +109,7 @@ fn require_seed(change: &WriteTransaction<'_>) -> Result<Secret> {
 
 /// Loads the host identity from the token file, and fails with `DeviceError` if it was altered. A file restored by
 /// Strongroom 0.1.0 has no identity until an officer logs in, and gives `None`.
-pub fn load_host_identity(store: &Store) -> Result<Option<HostIdentity>> {
+pub(crate) fn load_host_identity(store: &Store) -> Result<Option<HostIdentity>> {
     load_identity_seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
 }
 

@@ -50,7 +50,7 @@ pub struct Login {
 
 /// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
 /// processes.
-pub fn seconds_since_boot() -> u64 {
+pub(crate) fn seconds_since_boot() -> u64 {
     clock_gettime(ClockId::Boottime).tv_sec as u64
 }
 
@@ -153,7 +153,7 @@ impl Login {
 }
 
 /// The earlier keys of a user who is logged in. They are decrypted when a data key first needs them.
-pub struct EarlierKeyCache(Mutex<(EarlierKeys, Option<Arc<[UserKeys]>>)>);
+pub(crate) struct EarlierKeyCache(Mutex<(EarlierKeys, Option<Arc<[UserKeys]>>)>);
 
 impl Default for EarlierKeyCache {
     fn default() -> EarlierKeyCache {
@@ -162,12 +162,12 @@ impl Default for EarlierKeyCache {
 }
 
 impl EarlierKeyCache {
-    pub fn new(earlier_keys: EarlierKeys) -> EarlierKeyCache {
+    pub(crate) fn new(earlier_keys: EarlierKeys) -> EarlierKeyCache {
         EarlierKeyCache(Mutex::new(Rank::Leaf, (earlier_keys, None)))
     }
 
     /// Updates the key history after a change to the user record, which may list more earlier keys.
-    pub fn update(&self, earlier_keys: EarlierKeys) {
+    pub(crate) fn update(&self, earlier_keys: EarlierKeys) {
         let mut now = self.0.lock();
         if now.0 != earlier_keys {
             *now = (earlier_keys, None);
@@ -177,14 +177,14 @@ impl EarlierKeyCache {
 
 /// Returns whether a login is still valid: the user still has the same keys, and has been neither locked by an officer
 /// nor logged out since the login. `logouts` is the user's current logout counter.
-pub fn is_login_valid(user: &User, logouts: u64, login: &Login) -> bool {
+pub(crate) fn is_login_valid(user: &User, logouts: u64, login: &Login) -> bool {
     let was_locked = user.is_locked_by_officer() || user.last_lock.unwrap_or_default() > login.last_lock;
     user.public == login.keys.public && logouts <= login.logouts && !was_locked
 }
 
 /// Checks within a transaction that a login is still valid. Fails with `UserNotLoggedIn` if it is not, or if the token
 /// was reinitialised.
-pub fn check_login_valid(change: &mut WriteTransaction<'_>, login: &Login) -> Result<()> {
+pub(crate) fn check_login_valid(change: &mut WriteTransaction<'_>, login: &Login) -> Result<()> {
     let accounts_version = change.account_generation().unwrap_or(0);
     if login.token == change.token_id()
         && accounts_version != 0
@@ -202,7 +202,7 @@ pub fn check_login_valid(change: &mut WriteTransaction<'_>, login: &Login) -> Re
 }
 
 /// Unwraps an object's data key with the user's current or earlier keys.
-pub fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret> {
+pub(crate) fn open_data_key(login: &Login, object: Id, wrapped: &[u8]) -> Result<Secret> {
     let open = |keys: &UserKeys| keys.open_data_key(object, login.user, wrapped).ok();
     open(&login.keys).or_else(|| login.earlier_keys().iter().find_map(open)).ok_or_else(|| {
         Error::DeviceError.because(format_args!(

@@ -2,11 +2,11 @@
 //! makes no access decisions.
 
 pub mod client;
-pub mod earlier_keys;
+pub(crate) mod earlier_keys;
 pub mod host;
 pub mod login;
 pub mod object;
 pub mod resets;
 pub mod token;
 pub mod user;
-pub mod user_keys;
+pub(crate) mod user_keys;

@@ -11,17 +11,17 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_S
 
 /// A stored token object in decrypted form.
 #[derive(Clone)]
-pub struct DecryptedObject {
+pub(crate) struct DecryptedObject {
     pub header: RecordHeader,
     /// The user whose keys decrypted the object, or [`Id::NONE`] for a public object. A private object is served only
     /// to this user.
-    pub grantee: Id,
+    pub(crate) grantee: Id,
     pub key: Arc<Key>,
 }
 
 /// Returns the owner of a private object, or the creator of a public object. For a public object, `open` is called to
 /// decrypt the record's body.
-pub fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
+pub(crate) fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);
     }

@@ -9,7 +9,7 @@ use strongroom_model::object::{Object, Value};
 const REQUEST_LIFETIME_SECS: u64 = 24 * 60 * 60;
 
 /// The token record's field for the public key of the reset key, with reset policy `keeps`.
-pub const RESET_PUBLIC_KEY_FIELD: u64 = 22;
+pub(crate) const RESET_PUBLIC_KEY_FIELD: u64 = 22;
 /// The token record's field for the number of earlier reset keys. Absent if there were none.
 const RESET_KEY_NUMBER_FIELD: u64 = 27;
 
@@ -49,7 +49,7 @@ impl ShareholderStatus {
 /// Identifies a reset key. If two hosts rotated the reset key independently, all hosts keep the one with the higher
 /// number; the public key breaks ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ResetKeyId {
+pub(crate) struct ResetKeyId {
     /// The reset key's sequence number, starting at 0.
     number: u64,
     /// The public key, or zeros for the first reset key.
@@ -58,12 +58,12 @@ pub struct ResetKeyId {
 
 impl ResetKeyId {
     /// Returns the id of the next reset key, which has this public key.
-    pub fn next(&self, public: [u8; 32]) -> ResetKeyId {
+    pub(crate) fn next(&self, public: [u8; 32]) -> ResetKeyId {
         ResetKeyId { number: self.number + 1, public }
     }
 
     /// Reads the current reset key's id from the token record.
-    pub fn of(fields: &Object) -> ResetKeyId {
+    pub(crate) fn of(fields: &Object) -> ResetKeyId {
         match fields.number(RESET_KEY_NUMBER_FIELD) {
             Some(number) => ResetKeyId {
                 number,
@@ -74,23 +74,23 @@ impl ResetKeyId {
     }
 
     /// Writes this id into the fields of the token record.
-    pub fn write_to(&self, fields: &mut Object) {
+    pub(crate) fn write_to(&self, fields: &mut Object) {
         fields.set(RESET_KEY_NUMBER_FIELD, Value::Ulong(self.number));
         fields.set(RESET_PUBLIC_KEY_FIELD, Value::Bytes(self.public.to_vec()));
     }
 
     /// Encodes this id as a field of a user record, which is omitted for the first reset key.
-    pub fn encode(&self) -> Option<Value> {
+    pub(crate) fn encode(&self) -> Option<Value> {
         let bytes = [&self.number.to_le_bytes()[..], &self.public].concat();
         (*self != ResetKeyId::default()).then_some(Value::Bytes(bytes))
     }
 
     /// Returns the index term of users whose keys are escrowed under this reset key.
-    pub fn index_term(&self) -> IndexTerm {
+    pub(crate) fn index_term(&self) -> IndexTerm {
         (RESET_KEY_NUMBER_FIELD, [&self.number.to_le_bytes()[..], &self.public].concat())
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<ResetKeyId> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<ResetKeyId> {
         if bytes.is_empty() {
             return Some(ResetKeyId::default());
         }
@@ -100,9 +100,9 @@ impl ResetKeyId {
 }
 
 /// An officer's copies of earlier reset keys, each still in the encrypted form in which the officer received it.
-pub type FormerResetKeys = Vec<(ResetKeyId, Vec<u8>)>;
+pub(crate) type FormerResetKeys = Vec<(ResetKeyId, Vec<u8>)>;
 
-pub fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
+pub(crate) fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
     let one = |(index, (key_id, sealed)): (usize, &(ResetKeyId, Vec<u8>))| {
         let bytes = [&key_id.number.to_le_bytes()[..], &key_id.public, sealed].concat();
         (index as u64, Value::Bytes(bytes))
@@ -110,7 +110,7 @@ pub fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
     (!former.is_empty()).then(|| Value::Template(former.iter().enumerate().map(one).collect()))
 }
 
-pub fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerResetKeys> {
+pub(crate) fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerResetKeys> {
     let Some(Value::Template(all)) = value else { return value.is_none().then(Vec::new) };
     let one = |(_, value): &(u64, Value)| {
         let (key_id, sealed) = value.bytes()?.split_at_checked(40)?;
@@ -120,7 +120,7 @@ pub fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerResetKeys
 }
 
 /// Encrypted Shamir shares of a reset key, each paired with the id of the officer who holds or contributed the share.
-pub type EncryptedShares = Vec<(Id, Vec<u8>)>;
+pub(crate) type EncryptedShares = Vec<(Id, Vec<u8>)>;
 
 /// A pending request for a reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ pub struct ResetRequest {
     pub nonce: [u8; 16],
     /// The creation time, in Unix seconds.
     pub created_at: u64,
-    pub approvals: EncryptedShares,
+    pub(crate) approvals: EncryptedShares,
 }
 
 const REQUEST_OFFICER_FIELD: u64 = 1;
@@ -144,7 +144,7 @@ impl ResetRequest {
     }
 
     /// Returns the expiry time, in Unix seconds.
-    pub fn expires_at(&self) -> u64 {
+    pub(crate) fn expires_at(&self) -> u64 {
         self.created_at.saturating_add(REQUEST_LIFETIME_SECS)
     }
 
@@ -175,20 +175,20 @@ impl ResetRequest {
     }
 
     /// Returns the associated data that binds an approval to this request.
-    pub fn approval_aad(&self, user: Id, officer: Id) -> Vec<u8> {
+    pub(crate) fn approval_aad(&self, user: Id, officer: Id) -> Vec<u8> {
         [&b"approval"[..], &user.0, &officer.0, &self.nonce].concat()
     }
 }
 
 /// Encodes shares as a field value: each share's officer id and ciphertext.
-pub fn encode_shares(shares: &EncryptedShares) -> Value {
+pub(crate) fn encode_shares(shares: &EncryptedShares) -> Value {
     let one = |(index, (officer, sealed)): (usize, &(Id, Vec<u8>))| {
         (index as u64, Value::Bytes([&officer.0[..], sealed].concat()))
     };
     Value::Template(shares.iter().enumerate().map(one).collect())
 }
 
-pub fn decode_shares(value: Option<&Value>) -> Option<EncryptedShares> {
+pub(crate) fn decode_shares(value: Option<&Value>) -> Option<EncryptedShares> {
     let Some(Value::Template(list)) = value else { return value.is_none().then(Vec::new) };
     let one = |(_, value): &(u64, Value)| {
         let (officer, sealed) = value.bytes()?.split_first_chunk::<16>()?;

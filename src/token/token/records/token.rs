@@ -18,7 +18,7 @@ const RESET_POLICY_KEEPS_KEYS: u64 = 1;
 const RESET_POLICY_QUORUM: u64 = 2;
 const RESET_POLICY_DESTROYS_KEYS: u64 = 3;
 
-pub fn build_token_fields(label: &str, policy: ResetPolicy) -> Object {
+pub(crate) fn build_token_fields(label: &str, policy: ResetPolicy) -> Object {
     let (number, threshold) = match policy {
         ResetPolicy::Keeps => (RESET_POLICY_KEEPS_KEYS, None),
         ResetPolicy::Quorum { threshold } => (RESET_POLICY_QUORUM, Some(threshold)),

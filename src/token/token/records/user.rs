@@ -49,7 +49,7 @@ const RESET_REQUEST_FIELD: u64 = 17;
 /// An officer's [`ShareholderStatus`], as a number. Absent for a shareholder.
 const SHAREHOLDER_STATUS_FIELD: u64 = 18;
 /// A field of the token's own record: the seed of the Ed25519 key that signs the audit log.
-pub const AUDIT_KEY_FIELD: u64 = 20;
+pub(crate) const AUDIT_KEY_FIELD: u64 = 20;
 /// This field is present if the user chose the password, and absent if the password is temporary. (Tags 22 and 27
 /// belong to the token record: see `resets.rs`.)
 const USER_CHOSE_PASSWORD_FIELD: u64 = 23;
@@ -70,7 +70,7 @@ const FAILURE_TAGS_FIELD: u64 = 31;
 const LAST_LOCK_TIME_FIELD: u64 = 32;
 
 /// Identifies one wrong password that was counted as a failed login.
-pub type FailureTag = [u8; 16];
+pub(crate) type FailureTag = [u8; 16];
 
 /// The failure count that marks a user as locked by an officer. Wrong passwords can never reach it.
 const OFFICER_LOCK_FAILURE_COUNT: u32 = u32::MAX;
@@ -86,24 +86,24 @@ pub struct User {
     pub header: RecordHeader,
     pub name: String,
     pub role: Role,
-    pub kdf_params: KdfParams,
-    pub wrapped_keys: Vec<u8>,
+    pub(crate) kdf_params: KdfParams,
+    pub(crate) wrapped_keys: Vec<u8>,
     pub public: [u8; 32],
-    pub escrowed_keys: Vec<u8>,
-    pub reset_key: Vec<u8>,
-    pub reset_key_id: ResetKeyId,
-    pub former_reset_keys: FormerResetKeys,
-    pub earlier_keys: EarlierKeys,
-    pub reset_shares: EncryptedShares,
+    pub(crate) escrowed_keys: Vec<u8>,
+    pub(crate) reset_key: Vec<u8>,
+    pub(crate) reset_key_id: ResetKeyId,
+    pub(crate) former_reset_keys: FormerResetKeys,
+    pub(crate) earlier_keys: EarlierKeys,
+    pub(crate) reset_shares: EncryptedShares,
     pub request: Option<ResetRequest>,
-    pub shareholder_status: ShareholderStatus,
+    pub(crate) shareholder_status: ShareholderStatus,
     /// The number of wrong passwords since the last correct one.
     pub failures: u32,
-    pub failure_tags: Vec<FailureTag>,
+    pub(crate) failure_tags: Vec<FailureTag>,
     /// When an officer last locked the user, as far as this version of the record knows. It is `None` if an older build
     /// wrote the record.
-    pub last_lock: Option<u64>,
-    pub credential_version: u64,
+    pub(crate) last_lock: Option<u64>,
+    pub(crate) credential_version: u64,
     /// Whether the password is temporary, because someone else set it or may know the keys that it protects.
     pub has_temporary_password: bool,
 }
@@ -117,12 +117,12 @@ fn officer_index_term() -> IndexTerm {
 }
 
 /// Returns the index term of users with a pending reset request.
-pub fn reset_request_index_term() -> IndexTerm {
+pub(crate) fn reset_request_index_term() -> IndexTerm {
     (RESET_REQUEST_FIELD, Vec::new())
 }
 
 /// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
-pub fn unlinked_keys_term() -> IndexTerm {
+pub(crate) fn unlinked_keys_term() -> IndexTerm {
     (UNLINKED_KEYS_FIELD, Vec::new())
 }
 
@@ -261,7 +261,12 @@ impl User {
     }
 
     /// Sets the password: encrypts the user keys under the new KEK, and unlocks the user.
-    pub fn set_password(&mut self, kdf_params: KdfParams, kek: &Secret, keys: &UserKeys) -> Result<()> {
+    pub(crate) fn set_password(
+        &mut self,
+        kdf_params: KdfParams,
+        kek: &Secret,
+        keys: &UserKeys,
+    ) -> Result<()> {
         self.kdf_params = kdf_params;
         self.wrapped_keys = keys.wrap(kek)?;
         self.public = keys.public;
@@ -272,31 +277,31 @@ impl User {
 
     /// Clears the failed logins, and raises the record's strictness (its priority in replication conflicts) to the next
     /// even number; odd means locked. The unlock then wins over failed logins that another host counted concurrently.
-    pub fn unlock(&mut self) {
+    pub(crate) fn unlock(&mut self) {
         self.clear_failures();
         self.header.set_strictness((self.header.strictness() | 1) + 1);
     }
 
-    pub fn clear_failures(&mut self) {
+    pub(crate) fn clear_failures(&mut self) {
         self.failures = 0;
         self.failure_tags.clear();
     }
 
     /// Raises the record's strictness (its priority in replication conflicts) after the user chose a password and got
     /// new keys. That password then wins over any that an officer set concurrently on another host.
-    pub fn mark_keys_renewed(&mut self) {
+    pub(crate) fn mark_keys_renewed(&mut self) {
         self.header.set_strictness(self.header.strictness() + KEY_RENEWAL_PRIORITY_INCREMENT);
     }
 
     /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
-    pub fn lock_by_officer(&mut self) {
+    pub(crate) fn lock_by_officer(&mut self) {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         self.lock_by_officer_at(now.max(self.last_lock.unwrap_or_default() + 1));
     }
 
     /// Copies an officer's lock from a conflicting version of the record, unless this version has already seen and
     /// lifted that lock. Otherwise anyone with the password could undo a lock by changing the password on another host.
-    pub fn inherit_lock(&mut self, other: &User) {
+    pub(crate) fn inherit_lock(&mut self, other: &User) {
         match (self.last_lock, other.last_lock) {
             (Some(known), Some(lock)) if lock > known && other.is_locked_by_officer() => {
                 self.lock_by_officer_at(lock)
@@ -312,7 +317,7 @@ impl User {
         self.lock();
     }
 
-    pub fn is_locked_by_officer(&self) -> bool {
+    pub(crate) fn is_locked_by_officer(&self) -> bool {
         self.failures == OFFICER_LOCK_FAILURE_COUNT
     }
 

@@ -23,25 +23,25 @@ const ESCROW_HPKE_INFO: &[u8] = b"strongroom user keys for reset";
 const EARLIER_KEYS_HPKE_INFO: &[u8] = b"strongroom earlier user keys";
 /// The length in bytes of a data key that is wrapped under the user's own wrapping key. A longer value is an HPKE
 /// ciphertext.
-pub const SELF_WRAPPED_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + GCM_TAG_LENGTH;
+pub(crate) const SELF_WRAPPED_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + GCM_TAG_LENGTH;
 /// The length in bytes of user keys that are wrapped under a reset key. A longer value is an HPKE ciphertext.
 const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + GCM_TAG_LENGTH;
 
 /// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
 /// user's public key, when transferring or sharing the object.
-pub fn is_self_wrapped(wrapped: &[u8]) -> bool {
+pub(crate) fn is_self_wrapped(wrapped: &[u8]) -> bool {
     wrapped.len() == SELF_WRAPPED_DATA_KEY_LENGTH
 }
 
 /// Returns whether escrowed keys were wrapped with the secret reset key, rather than encrypted to its public key. Only
 /// the first form proves that the keys are authentic, because anyone can encrypt to a public key.
-pub fn is_under_reset_key(wrapped: &[u8]) -> bool {
+pub(crate) fn is_under_reset_key(wrapped: &[u8]) -> bool {
     wrapped.len() == WRAPPED_USER_KEYS_LENGTH
 }
 
 /// Encrypts a key with AES-GCM, using `purpose` as the associated data. The result consists of nonce, ciphertext and
 /// tag.
-pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
     let mut wrapped = vec![0; NONCE_LENGTH + plain.len() + GCM_TAG_LENGTH];
     let (nonce, sealed) = wrapped.split_at_mut(NONCE_LENGTH);
     random::fill(nonce)?;
@@ -50,7 +50,7 @@ pub fn wrap(key: &Secret, purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Decrypts the output of [`wrap`]. Fails with `EncryptedDataInvalid` if authentication fails.
-pub fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
+pub(crate) fn unwrap(key: &Secret, purpose: &[u8], wrapped: &[u8]) -> Result<Secret> {
     let (nonce, sealed) = wrapped.split_at_checked(NONCE_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
     let length = sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
     let mut plain = Secret::zeroed(length);
@@ -64,7 +64,7 @@ fn data_key_aad(object: Id, grantee: Id) -> Vec<u8> {
 }
 
 /// Encrypts the data key of an object for another user, who has this public key.
-pub fn encrypt_data_key_for(
+pub(crate) fn encrypt_data_key_for(
     public: &[u8; 32],
     object: Id,
     grantee: Id,
@@ -75,7 +75,7 @@ pub fn encrypt_data_key_for(
 
 /// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
 /// is the associated data.
-pub fn encrypt_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
+pub(crate) fn encrypt_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
     hpke::seal(officer, RESET_SHARE_HPKE_INFO, purpose, share)
 }
 
@@ -86,7 +86,7 @@ fn derive_reset_key_pair(reset: &Secret) -> (Secret, [u8; 32]) {
 
 /// Returns the public key of a reset key. Users do not have the reset key, so they escrow their keys to this public
 /// key.
-pub fn reset_public_key(reset: &Secret) -> [u8; 32] {
+pub(crate) fn reset_public_key(reset: &Secret) -> [u8; 32] {
     derive_reset_key_pair(reset).1
 }
 
@@ -99,14 +99,14 @@ pub struct KdfParams {
 }
 
 impl KdfParams {
-    pub fn with_random_salt(cost: KdfCost) -> Result<KdfParams> {
+    pub(crate) fn with_random_salt(cost: KdfCost) -> Result<KdfParams> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
         Ok(KdfParams { salt, memory_kib: cost.memory_kib, passes: cost.passes })
     }
 
     /// Derives the user's KEK from the password. Slow by design. `pepper` is a secret of the token.
-    pub fn derive_kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
+    pub(crate) fn derive_kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
         let derived = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
         Ok(derive::hkdf_sha256(pepper, &derived, b"strongroom user key encryption", 32))
     }
@@ -114,7 +114,7 @@ impl KdfParams {
 
 /// The secrets of a user.
 #[derive(Clone)]
-pub struct UserKeys {
+pub(crate) struct UserKeys {
     /// The user's symmetric wrapping key (U), which encrypts the data keys of the user's own objects.
     pub wrapping_key: Secret,
     /// The X25519 private key, which decrypts what others encrypt for this user.
@@ -123,29 +123,29 @@ pub struct UserKeys {
 }
 
 impl UserKeys {
-    pub fn random() -> Result<UserKeys> {
+    pub(crate) fn random() -> Result<UserKeys> {
         let (private, public) = hpke::key_pair()?;
         Ok(UserKeys { wrapping_key: Secret::random(32)?, private, public })
     }
 
     /// Encrypts the wrapping key and the private key together under the password-derived KEK.
-    pub fn wrap(&self, kek: &Secret) -> Result<Vec<u8>> {
+    pub(crate) fn wrap(&self, kek: &Secret) -> Result<Vec<u8>> {
         wrap(kek, b"user keys", &self.secret_bytes())
     }
 
     /// Decrypts the output of `wrap`. The public key is recomputed from the private key, because anyone who can write
     /// the file could have replaced the stored one.
-    pub fn unwrap(kek: &Secret, wrapped: &[u8]) -> Result<UserKeys> {
+    pub(crate) fn unwrap(kek: &Secret, wrapped: &[u8]) -> Result<UserKeys> {
         Self::from_secret_bytes(&unwrap(kek, b"user keys", wrapped)?)
     }
 
     /// Returns whether `unwrap` would succeed, skipping its slowest step: computing the public key.
-    pub fn can_unwrap(kek: &Secret, wrapped: &[u8]) -> bool {
+    pub(crate) fn can_unwrap(kek: &Secret, wrapped: &[u8]) -> bool {
         unwrap(kek, b"user keys", wrapped).is_ok()
     }
 
     /// Decrypts the keys like `unwrap`, but takes a public key that was computed earlier instead of recomputing it.
-    pub fn unwrap_with_public_key(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
+    pub(crate) fn unwrap_with_public_key(kek: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         Self::from_secret_bytes_with(&unwrap(kek, b"user keys", wrapped)?, |_| Ok(public))
     }
 
@@ -169,17 +169,17 @@ impl UserKeys {
     }
 
     /// Returns these keys if their public key matches, and fails with `EncryptedDataInvalid` otherwise.
-    pub fn check_public_key(self, public: &[u8; 32]) -> Result<UserKeys> {
+    pub(crate) fn check_public_key(self, public: &[u8; 32]) -> Result<UserKeys> {
         if self.public == *public { Ok(self) } else { Err(Error::EncryptedDataInvalid) }
     }
 
     /// Wraps an object's data key under this user's own wrapping key.
-    pub fn wrap_data_key(&self, object: Id, grantee: Id, data_key: &Secret) -> Result<Vec<u8>> {
+    pub(crate) fn wrap_data_key(&self, object: Id, grantee: Id, data_key: &Secret) -> Result<Vec<u8>> {
         wrap(&self.wrapping_key, &data_key_aad(object, grantee), data_key)
     }
 
     /// Unwraps an object's data key, whether this user wrapped it or another user encrypted it for them.
-    pub fn open_data_key(&self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<Secret> {
+    pub(crate) fn open_data_key(&self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<Secret> {
         let purpose = data_key_aad(object, grantee);
         if is_self_wrapped(wrapped) {
             unwrap(&self.wrapping_key, &purpose, wrapped)
@@ -189,17 +189,17 @@ impl UserKeys {
     }
 
     /// Escrows the wrapping key and the private key by encrypting them under the secret reset key.
-    pub fn wrap_for_reset(&self, reset: &Secret) -> Result<Vec<u8>> {
+    pub(crate) fn wrap_for_reset(&self, reset: &Secret) -> Result<Vec<u8>> {
         wrap(reset, b"user keys for reset", &self.secret_bytes())
     }
 
     /// Escrows the wrapping key and the private key by encrypting them to the public key of the reset key.
-    pub fn encrypt_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
+    pub(crate) fn encrypt_for_reset(&self, reset: &[u8; 32]) -> Result<Vec<u8>> {
         hpke::seal(reset, ESCROW_HPKE_INFO, &self.public, &self.secret_bytes())
     }
 
     /// Decrypts the output of `wrap_for_reset` or `encrypt_for_reset`.
-    pub fn unwrap_for_reset(reset: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
+    pub(crate) fn unwrap_for_reset(reset: &Secret, wrapped: &[u8], public: [u8; 32]) -> Result<UserKeys> {
         let secret_bytes = if is_under_reset_key(wrapped) {
             unwrap(reset, b"user keys for reset", wrapped)
         } else {
@@ -209,26 +209,26 @@ impl UserKeys {
     }
 
     /// Encrypts these keys to a later public key of the same user, so that the user can still decrypt older data.
-    pub fn encrypt_for_successor(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
+    pub(crate) fn encrypt_for_successor(&self, user: Id, later: &[u8; 32]) -> Result<Vec<u8>> {
         hpke::seal(later, EARLIER_KEYS_HPKE_INFO, &[&user.0[..], &self.public].concat(), &self.secret_bytes())
     }
 
-    pub fn decrypt_earlier_keys(&self, user: Id, public: [u8; 32], sealed: &[u8]) -> Result<UserKeys> {
+    pub(crate) fn decrypt_earlier_keys(&self, user: Id, public: [u8; 32], sealed: &[u8]) -> Result<UserKeys> {
         let secret_bytes =
             hpke::open(&self.private, EARLIER_KEYS_HPKE_INFO, &[&user.0[..], &public].concat(), sealed)?;
         Self::from_secret_bytes(&secret_bytes)?.check_public_key(&public)
     }
 
     /// Encrypts the reset key for an officer.
-    pub fn encrypt_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
+    pub(crate) fn encrypt_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
         hpke::seal(officer, RESET_KEY_HPKE_INFO, b"", reset)
     }
 
-    pub fn decrypt_reset_share(&self, purpose: &[u8], sealed: &[u8]) -> Result<Secret> {
+    pub(crate) fn decrypt_reset_share(&self, purpose: &[u8], sealed: &[u8]) -> Result<Secret> {
         hpke::open(&self.private, RESET_SHARE_HPKE_INFO, purpose, sealed)
     }
 
-    pub fn decrypt_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
+    pub(crate) fn decrypt_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
         hpke::open(&self.private, RESET_KEY_HPKE_INFO, b"", sealed)
     }
 }

@@ -51,7 +51,7 @@ pub(in crate::token) fn build_prohibited_error(name: &str, reason: &str) -> Erro
 
 /// Generates a new reset key for a user, and encrypts a share of it for each shareholder. Fails with `ActionProhibited`
 /// if there are too few shareholders.
-pub fn distribute_shares(
+pub(crate) fn distribute_shares(
     change: &mut WriteTransaction<'_>,
     user: &mut User,
     keys: &UserKeys,
@@ -92,7 +92,7 @@ fn decrypt_own_share(officer: &Login, user: &User) -> Option<Secret> {
 
 /// Recovers a user's keys from the approved shares and the requesting officer's own. Fails with `ActionProhibited` for
 /// any other officer, or if there are too few shares.
-pub fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
+pub(crate) fn recover_user_keys(officer: &Login, user: &User, threshold: u32) -> Result<UserKeys> {
     let prohibited = |reason: &str| build_prohibited_error(&format!("reset of {}", user.name), reason);
     let request = user.request.as_ref().ok_or_else(|| prohibited("nobody has requested this reset"))?;
     if request.officer != officer.user {

@@ -1,6 +1,6 @@
 //! Key escrow, which preserves a user's keys when an officer resets the password: under the token's reset key (policy
 //! `keeps`), or through shares held by several officers (policy `quorum`).
 
-pub mod approvals;
-pub mod reset_key;
-pub mod shareholders;
+pub(crate) mod approvals;
+pub(crate) mod reset_key;
+pub(crate) mod shareholders;

@@ -25,14 +25,14 @@ use strongroom_model::token::Role;
 /// How many earlier reset keys an officer keeps.
 const MAX_FORMER_RESET_KEYS: usize = 16;
 
-pub struct ResetKey {
+pub(crate) struct ResetKey {
     pub secret: Secret,
     pub key_id: ResetKeyId,
 }
 
 impl ResetKey {
     /// Generates a token's first reset key.
-    pub fn generate_first() -> Result<ResetKey> {
+    pub(crate) fn generate_first() -> Result<ResetKey> {
         Ok(ResetKey { secret: Secret::random(32)?, key_id: ResetKeyId::default() })
     }
 
@@ -44,7 +44,7 @@ impl ResetKey {
 
     /// Stores the reset key in an officer's record, encrypted to their public key. An officer's own keys are never
     /// escrowed: a holder of the reset key could copy them, and use them to decrypt the next reset key.
-    pub fn grant_to_officer(&self, officer: &mut User, public: &[u8; 32]) -> Result<()> {
+    pub(crate) fn grant_to_officer(&self, officer: &mut User, public: &[u8; 32]) -> Result<()> {
         let former =
             std::mem::replace(&mut officer.reset_key, UserKeys::encrypt_reset_key(public, &self.secret)?);
         let key_id = std::mem::replace(&mut officer.reset_key_id, self.key_id);
@@ -55,7 +55,7 @@ impl ResetKey {
     /// Escrows a user's keys under this reset key. Keys that were previously encrypted to a reset public key are again
     /// encrypted to the public key. Wrapping them with the secret key would mark them as authentic, and nothing proves
     /// that they are the user's.
-    pub fn escrow_user_keys(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
+    pub(crate) fn escrow_user_keys(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
         let is_authenticated =
             user.escrowed_keys.is_empty() || user_keys::is_under_reset_key(&user.escrowed_keys);
         user.escrowed_keys = match is_authenticated {
@@ -68,7 +68,7 @@ impl ResetKey {
 
     /// Recovers a user's escrowed keys. Fails with `ActionProhibited` if they are under another reset key, and with
     /// `DeviceError` if decryption fails.
-    pub fn recover_keys(&self, user: &User) -> Result<UserKeys> {
+    pub(crate) fn recover_keys(&self, user: &User) -> Result<UserKeys> {
         UserKeys::unwrap_for_reset(&self.secret, &user.escrowed_keys, user.public).map_err(|_| {
             if user.reset_key_id == self.key_id {
                 return Error::DeviceError.because(format_args!("{}'s keys cannot be decrypted for the reset", user.name));
@@ -98,7 +98,7 @@ impl Login {
         self.decrypt_stored_reset_key(record, &record.reset_key)
     }
 
-    pub fn former_reset_keys(&self, record: &User) -> Vec<ResetKey> {
+    pub(crate) fn former_reset_keys(&self, record: &User) -> Vec<ResetKey> {
         let open = |(key_id, sealed): &(ResetKeyId, Vec<u8>)| {
             self.decrypt_stored_reset_key(record, sealed).map(|secret| ResetKey { secret, key_id: *key_id })
         };
@@ -140,7 +140,7 @@ impl User {
     }
 
     /// Stores an earlier reset key in an officer's record, in addition to the current one.
-    pub fn keep_former_reset_key(&mut self, key_id: ResetKeyId, sealed: Vec<u8>) {
+    pub(crate) fn keep_former_reset_key(&mut self, key_id: ResetKeyId, sealed: Vec<u8>) {
         let known =
             key_id == self.reset_key_id || self.former_reset_keys.iter().any(|(one, _)| *one == key_id);
         if !known && !sealed.is_empty() {
@@ -153,14 +153,14 @@ impl User {
 
 /// Decrypts the reset key from the officer's record. Fails with `UserNotLoggedIn` if the officer's keys cannot decrypt
 /// it.
-pub fn load_reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
+pub(crate) fn load_reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
     let user = change.user(officer.user)?.ok_or(Error::UserNotLoggedIn)?;
     let secret = officer.current_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
     Ok(ResetKey { secret, key_id: user.reset_key_id })
 }
 
 /// Escrows a user's keys using only the reset key's public key, from the token record.
-pub fn escrow_to_public_key(
+pub(crate) fn escrow_to_public_key(
     change: &mut WriteTransaction<'_>,
     user: &mut User,
     keys: &UserKeys,
@@ -175,7 +175,7 @@ pub fn escrow_to_public_key(
 }
 
 /// Stores the public key of the first reset key in the token record.
-pub fn store_reset_public_key(change: &mut WriteTransaction<'_>, reset: &Secret) -> Result<()> {
+pub(crate) fn store_reset_public_key(change: &mut WriteTransaction<'_>, reset: &Secret) -> Result<()> {
     change.set_token_field(
         RESET_PUBLIC_KEY_FIELD,
         Some(Value::Bytes(user_keys::reset_public_key(reset).to_vec())),
@@ -185,7 +185,7 @@ pub fn store_reset_public_key(change: &mut WriteTransaction<'_>, reset: &Secret)
 /// Prepares the deletion of an officer, so that no secret they may have copied protects later data. With policy
 /// `keeps`, this rotates the reset key and escrows every user's keys under the new one, which takes seconds for ten
 /// thousand users.
-pub fn prepare_officer_deletion(
+pub(crate) fn prepare_officer_deletion(
     change: &mut WriteTransaction<'_>,
     acting: &Login,
     deleted_officer: &User,
@@ -248,7 +248,7 @@ fn move_to_new_reset_key(
 ///
 /// An officer receives the current reset key. A user's keys are escrowed under it; if they cannot be decrypted, their
 /// escrow is removed, because a former officer may have kept the old reset key.
-pub fn rekey_imported_user(
+pub(crate) fn rekey_imported_user(
     change: &mut WriteTransaction<'_>,
     acting: &Login,
     policy: ResetPolicy,

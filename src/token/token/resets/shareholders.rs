@@ -28,7 +28,11 @@ impl WriteTransaction<'_> {
 
 /// Cancels an officer's requests and approvals, before the officer is deleted or has their password reset. Fails with
 /// `ActionProhibited` if too few shareholders would remain.
-pub fn withdraw_officer(change: &mut WriteTransaction<'_>, officer: &User, threshold: u32) -> Result<()> {
+pub(crate) fn withdraw_officer(
+    change: &mut WriteTransaction<'_>,
+    officer: &User,
+    threshold: u32,
+) -> Result<()> {
     let shareholders = change.shareholders()?;
     if officer.shareholder_status == ShareholderStatus::Shareholder
         && shareholders.len() == threshold as usize
@@ -59,7 +63,7 @@ pub fn withdraw_officer(change: &mut WriteTransaction<'_>, officer: &User, thres
 }
 
 /// Returns an officer's status after they replace a temporary password.
-pub fn status_after_password_change(
+pub(crate) fn status_after_password_change(
     change: &mut WriteTransaction<'_>,
     threshold: u32,
 ) -> Result<ShareholderStatus> {
@@ -69,7 +73,7 @@ pub fn status_after_password_change(
 
 /// Builds the request to make an officer a shareholder. Fails with `ActionProhibited` if they already are one, or still
 /// have a temporary password.
-pub fn request_shareholder_status(
+pub(crate) fn request_shareholder_status(
     change: &mut WriteTransaction<'_>,
     requester: &Login,
     officer: &User,
@@ -96,7 +100,7 @@ pub fn request_shareholder_status(
 
 /// Records a shareholder's approval of a new shareholder. Once the threshold is reached, `officer` becomes a
 /// shareholder.
-pub fn approve_new_shareholder(
+pub(crate) fn approve_new_shareholder(
     change: &mut WriteTransaction<'_>,
     approving: &Arc<Login>,
     officer: &mut User,

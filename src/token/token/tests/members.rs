@@ -11,7 +11,7 @@ fn quorum_config(fixture: &TokenFixture) -> SlotConfig {
     SlotConfig { cluster: Some(cluster), ..fixture.config.clone() }
 }
 
-pub fn found_test_cluster(fixture: &TokenFixture) -> Token {
+pub(crate) fn found_test_cluster(fixture: &TokenFixture) -> Token {
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     token.create_cluster(read_write_access(&officer), "one").unwrap();
@@ -20,7 +20,7 @@ pub fn found_test_cluster(fixture: &TokenFixture) -> Token {
 }
 
 /// Returns all records in the outbox, and marks them as replicated.
-pub fn drain_outbox(token: &Token) -> Vec<RecordRow> {
+pub(crate) fn drain_outbox(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let sent = store.list_unreplicated_records(1000, |_| true).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());

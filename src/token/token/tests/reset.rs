@@ -8,10 +8,10 @@ use crate::token::records::user_keys::UserKeys;
 use strongroom_crypto::{Secret, shamir};
 use strongroom_model::config::ResetPolicy;
 
-pub const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
+pub(crate) const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
 
 /// An offline attacker, with every key that can be derived from the known passwords.
-pub struct OfflineAttacker<'a> {
+pub(crate) struct OfflineAttacker<'a> {
     store: &'a Store,
     users: Vec<User>,
     keys: Vec<UserKeys>,
@@ -21,7 +21,7 @@ pub struct OfflineAttacker<'a> {
 }
 
 impl<'a> OfflineAttacker<'a> {
-    pub fn new(store: &'a Store, compromised_logins: &[&Arc<Login>]) -> OfflineAttacker<'a> {
+    pub(crate) fn new(store: &'a Store, compromised_logins: &[&Arc<Login>]) -> OfflineAttacker<'a> {
         let keys = compromised_logins.iter().map(|login| login.keys.clone()).collect();
         let mut attacker = OfflineAttacker {
             store,
@@ -35,7 +35,7 @@ impl<'a> OfflineAttacker<'a> {
     }
 
     /// Reloads the user records, and recovers every user's keys that the known secrets decrypt.
-    pub fn reload(&mut self) {
+    pub(crate) fn reload(&mut self) {
         let store = self.store;
         let load = |header: crate::store::RecordHeader| {
             let record = store.load(RecordKind::User, header.id).unwrap().unwrap();
@@ -46,7 +46,7 @@ impl<'a> OfflineAttacker<'a> {
     }
 
     /// Saves every secret that can be derived from the file's current state.
-    pub fn save_secrets(&mut self) {
+    pub(crate) fn save_secrets(&mut self) {
         self.saved_secrets.extend(self.users.iter().flat_map(|user| self.secrets(user)).collect::<Vec<_>>());
         for header in self.store.list(RecordKind::Object).unwrap() {
             self.saved_data_keys.extend(self.data_keys(header.id));
@@ -114,7 +114,7 @@ impl<'a> OfflineAttacker<'a> {
     }
 
     /// Returns the number of private objects that the attacker can decrypt, and the total.
-    pub fn decryptable_objects(&self) -> (usize, usize) {
+    pub(crate) fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
             list_object_headers(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
         let can_decrypt = |header: &&crate::store::RecordHeader| {
@@ -129,13 +129,13 @@ impl<'a> OfflineAttacker<'a> {
     }
 }
 
-pub fn login(token: &Token, role: Role, name: &str) -> Arc<Login> {
+pub(crate) fn login(token: &Token, role: Role, name: &str) -> Arc<Login> {
     let password = if name == "so" { OFFICER_PIN.to_vec() } else { format!("pw-{name}").into_bytes() };
     token.log_in(role, Some(name), &password).unwrap()
 }
 
 /// Creates a fixture in which alice has two private objects and shares one of them with `user`. Bob has no objects.
-pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixture {
+pub(crate) fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixture {
     let fixture = TokenFixture::with_policy(policy, officers);
     let token = fixture.open_token();
     let alice = login(&token, Role::User, "alice");
@@ -146,17 +146,20 @@ pub fn fixture_with_objects(policy: ResetPolicy, officers: &[&str]) -> TokenFixt
 }
 
 /// Returns how many private objects an attacker with these accounts' passwords can decrypt, and the total.
-pub fn decryptable_with_passwords_of(fixture: &TokenFixture, accounts: &[(Role, &str)]) -> (usize, usize) {
+pub(crate) fn decryptable_with_passwords_of(
+    fixture: &TokenFixture,
+    accounts: &[(Role, &str)],
+) -> (usize, usize) {
     let token = fixture.open_token();
     let compromised_logins: Vec<_> = accounts.iter().map(|(role, name)| login(&token, *role, name)).collect();
     let store = token.store().unwrap();
     OfflineAttacker::new(&store, &compromised_logins.iter().collect::<Vec<_>>()).decryptable_objects()
 }
 
-pub const SO: (Role, &str) = (Role::Officer, "so");
-pub const OTHER: (Role, &str) = (Role::Officer, "other");
-pub const THIRD: (Role, &str) = (Role::Officer, "third");
-pub const BOB: (Role, &str) = (Role::User, "bob");
+pub(crate) const SO: (Role, &str) = (Role::Officer, "so");
+pub(crate) const OTHER: (Role, &str) = (Role::Officer, "other");
+pub(crate) const THIRD: (Role, &str) = (Role::Officer, "third");
+pub(crate) const BOB: (Role, &str) = (Role::User, "bob");
 
 /// Threat model, "A stolen token file": the file and the seal key
 /// Threat model, "A stolen token file": also a user's password

@@ -13,7 +13,7 @@ use strongroom_model::config::ResetPolicy;
 
 const ACTION_PROHIBITED_ERROR: Option<Error> = Some(Error::ActionProhibited);
 
-pub fn log_in_named_officer(token: &Token, name: &str) -> Arc<Login> {
+pub(crate) fn log_in_named_officer(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::Officer, name)
 }
 
@@ -25,14 +25,14 @@ fn create_officer(token: &Token, by: &Arc<Login>, name: &str) -> Arc<Login> {
     replace_temporary_officer_password(token, name)
 }
 
-pub fn replace_temporary_officer_password(token: &Token, name: &str) -> Arc<Login> {
+pub(crate) fn replace_temporary_officer_password(token: &Token, name: &str) -> Arc<Login> {
     let password = format!("pw-{name}");
     let first_login = log_in_named_officer(token, name);
     token.set_pin(read_write_access(&first_login), password.as_bytes(), password.as_bytes()).unwrap();
     log_in_named_officer(token, name)
 }
 
-pub fn shareholder_status(token: &Token, name: &str) -> Option<ShareholderStatus> {
+pub(crate) fn shareholder_status(token: &Token, name: &str) -> Option<ShareholderStatus> {
     token.user(name).unwrap().unwrap().part
 }
 

@@ -12,9 +12,9 @@ use strongroom_crypto::Secret;
 use strongroom_token::store::real_path;
 
 /// A call that did not return CKR_OK.
-pub struct ModuleError {
+pub(crate) struct ModuleError {
     call: &'static str,
-    pub code: CK_RV,
+    pub(crate) code: CK_RV,
 }
 
 impl From<ModuleError> for Failure {
@@ -30,7 +30,7 @@ impl From<ModuleError> for Failure {
 type ModuleResult<T> = Result<T, ModuleError>;
 
 /// A loaded PKCS#11 library. It is finalized and unloaded when dropped.
-pub struct Module {
+pub(crate) struct Module {
     functions: CK_FUNCTION_LIST,
     _library: Pkcs11,
 }
@@ -58,7 +58,7 @@ fn decode_padded_string(padded: &[u8]) -> String {
 }
 
 impl Module {
-    pub fn load(path: &Path) -> Result<Module, Failure> {
+    pub(crate) fn load(path: &Path) -> Result<Module, Failure> {
         let display_path = path.display();
         let next = "specify the source token's PKCS#11 library, such as /usr/lib/softhsm/libsofthsm2.so.";
         // Resolve the path first. Given a bare file name, the dynamic linker would search only the system directories.
@@ -86,14 +86,14 @@ impl Module {
         Ok(module)
     }
 
-    pub fn manufacturer(&self) -> ModuleResult<String> {
+    pub(crate) fn manufacturer(&self) -> ModuleResult<String> {
         let mut info = CK_INFO::default();
         call!(self, C_GetInfo(&mut info))?;
         Ok(decode_padded_string(&info.manufacturerID))
     }
 
     /// Returns the slot ID and label of each initialised token.
-    pub fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
+    pub(crate) fn tokens(&self) -> ModuleResult<Vec<(CK_SLOT_ID, String)>> {
         let mut count = 0;
         call!(self, C_GetSlotList(CK_TRUE, null_mut(), &mut count))?;
         let mut slots = vec![0; count as usize];
@@ -109,7 +109,7 @@ impl Module {
     }
 
     /// Opens a read-only session and logs in the user.
-    pub fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<Session<'_>> {
+    pub(crate) fn log_in(&self, slot: CK_SLOT_ID, pin: &Secret) -> ModuleResult<Session<'_>> {
         let mut handle = 0;
         call!(self, C_OpenSession(slot, CKF_SERIAL_SESSION, null_mut(), None, &mut handle))?;
         call!(self, C_Login(handle, CKU_USER, pin.as_ptr().cast_mut(), pin.len() as CK_ULONG))?;
@@ -123,7 +123,7 @@ impl Drop for Module {
     }
 }
 
-pub struct Session<'a> {
+pub(crate) struct Session<'a> {
     module: &'a Module,
     slot: CK_SLOT_ID,
     handle: CK_SESSION_HANDLE,
@@ -131,7 +131,7 @@ pub struct Session<'a> {
 
 impl Session<'_> {
     /// The token's objects of a class.
-    pub fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
+    pub(crate) fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
         let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
         let length = template.len() as CK_ULONG;
         call!(self.module, C_FindObjectsInit(self.handle, template.as_mut_ptr(), length))?;
@@ -147,7 +147,7 @@ impl Session<'_> {
 
     /// Reads an attribute of an object. Returns `None` if the object has no such attribute, or the attribute is
     /// sensitive.
-    pub fn attribute(
+    pub(crate) fn attribute(
         &self,
         object: CK_OBJECT_HANDLE,
         kind: CK_ATTRIBUTE_TYPE,
@@ -186,7 +186,7 @@ impl Session<'_> {
 
     /// Wraps `key` under the AES key `wrapping_key`. The AES key is created as a session object and destroyed
     /// afterwards.
-    pub fn wrap(&self, key: CK_OBJECT_HANDLE, wrapping_key: &Secret) -> ModuleResult<Vec<u8>> {
+    pub(crate) fn wrap(&self, key: CK_OBJECT_HANDLE, wrapping_key: &Secret) -> ModuleResult<Vec<u8>> {
         let mut mechanism = self.select_key_wrap_mechanism()?;
         let mut template = [
             attribute(CKA_CLASS, &CKO_SECRET_KEY),

@@ -30,7 +30,7 @@ struct PendingRotation {
 
 /// A rotation that an import finished.
 #[derive(serde::Serialize)]
-pub struct FinishedRotation {
+pub(crate) struct FinishedRotation {
     key: String,
     old: String,
     /// The last day on which the old version signs, as YYYY-MM-DD in UTC.
@@ -38,10 +38,10 @@ pub struct FinishedRotation {
 }
 
 /// The plan for one certificate. It is made before anything is stored, and carried out afterwards.
-pub struct Renewal {
+pub(crate) struct Renewal {
     status: CertificateStatus,
     /// The beginning and the end of the certificate's validity, as RFC 3339.
-    pub dates: [String; 2],
+    pub(crate) dates: [String; 2],
     /// The handle of the imported certificate, if it is already in the token.
     stored_copy: Option<Handle>,
     /// The stored certificates that the imported certificate replaces.
@@ -50,9 +50,9 @@ pub struct Renewal {
     kept: Vec<Handle>,
     /// The label of a stored certificate with the same key and subject. Any suffix that marks it as expired or not yet
     /// valid is removed.
-    pub inherited_label: Option<String>,
+    pub(crate) inherited_label: Option<String>,
     /// The label of the certificate's key, if the certificate has a default subject, which contains that label.
-    pub key_label: Option<String>,
+    pub(crate) key_label: Option<String>,
     /// Whether the imported certificate is not a CA certificate, but its key has a CA certificate with the same
     /// subject. The CA certificate is then kept.
     keeps_ca_certificate: bool,
@@ -66,7 +66,7 @@ pub struct Renewal {
 impl Renewal {
     /// Decides which stored certificates the new certificate replaces. `file` holds all certificates from the same
     /// source. If `keep_existing` is set, nothing is replaced.
-    pub fn plan(
+    pub(crate) fn plan(
         session: &Session,
         new: &Certificate,
         file: &[&[u8]],
@@ -159,7 +159,7 @@ impl Renewal {
     }
 
     /// Chooses the label: the requested one, unless programs would then find this certificate instead of a valid one.
-    pub fn choose_label(&mut self, session: &Session, requested: String) -> String {
+    pub(crate) fn choose_label(&mut self, session: &Session, requested: String) -> String {
         let is_valid_with_same_label = |other: &Handle| {
             label_of(session, *other) == requested
                 && certificate_status(&AttributeReader { session, key: *other }.bytes(CKA_VALUE))
@@ -181,14 +181,14 @@ impl Renewal {
     }
 
     /// Whether the certificate is already stored, and importing it again activates it.
-    pub fn activates_stored(&self, session: &Session) -> bool {
+    pub(crate) fn activates_stored(&self, session: &Session) -> bool {
         let finishes_rotation =
             self.stored_copy.is_some() && self.status == CertificateStatus::Valid && self.rotation.is_some();
         finishes_rotation || self.has_become_valid(session)
     }
 
     /// Applies the plan after the certificate is stored, and appends notices for the user to `notes`.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         session: &Session,
         notes: &mut Vec<String>,

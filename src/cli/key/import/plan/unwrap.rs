@@ -12,18 +12,18 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
 /// The import plan for a wrapped key, derived from a temporary session copy of it.
-pub struct UnwrapPlan {
-    pub label: String,
-    pub id: Option<Vec<u8>>,
-    pub description: String,
-    pub present: bool,
+pub(crate) struct UnwrapPlan {
+    pub(crate) label: String,
+    pub(crate) id: Option<Vec<u8>>,
+    pub(crate) description: String,
+    pub(crate) present: bool,
     /// Search templates that would detect a concurrent import of the same key.
-    pub absent: Vec<Template>,
+    pub(crate) absent: Vec<Template>,
     /// The template for its public key, if the token does not have that yet.
-    pub public: Option<Template>,
+    pub(crate) public: Option<Template>,
 }
 
-pub fn plan_unwrap(
+pub(crate) fn plan_unwrap(
     session: &Session,
     placing: &ImportOptions,
     session_key: Handle,

@@ -1,6 +1,7 @@
 //! Tests that audit entries can be pruned only after they were exported.
 
 use super::*;
+use crate::token::audit::prune::AuditPruneResult;
 use strongroom_model::token::Role;
 
 /// Threat model, "The audit log": an officer's password

@@ -70,16 +70,16 @@ impl Token {
 }
 
 impl PrivateKeyRecord {
-    pub fn id(&self) -> Id {
+    pub(crate) fn id(&self) -> Id {
         self.row.record.header.id
     }
 
-    pub fn owner(&self) -> Id {
+    pub(crate) fn owner(&self) -> Id {
         self.opened.as_ref().map_or(self.row.record.header.owner, owner_of)
     }
 
     /// The id of the key's first version.
-    pub fn series(&self, store: &Store) -> Result<Id> {
+    pub(crate) fn series(&self, store: &Store) -> Result<Id> {
         let series = match &self.opened {
             Some(opened) => Id::parse(&version::series(opened.key.object())),
             None => series_of(store, &self.row)?,
@@ -87,14 +87,14 @@ impl PrivateKeyRecord {
         Ok(series.unwrap_or(self.id()))
     }
 
-    pub fn is_retired(&self) -> bool {
+    pub(crate) fn is_retired(&self) -> bool {
         let by_header = is_retired(&self.row.record.header);
         self.opened.as_ref().map_or(by_header, |opened| version::is_retired(opened.key.object()))
     }
 
     /// Returns whether a certificate or public key belongs to this key. The blind index has no public value for
     /// post-quantum keys, so unless such a key is decrypted, CKA_ID is compared instead.
-    pub fn has_public_key_of(&self, store: &Store, object: &Object) -> bool {
+    pub(crate) fn has_public_key_of(&self, store: &Store, object: &Object) -> bool {
         match (extract_public_key_attribute(object), &self.opened) {
             (Some(value), _) => self.is_indexed_under(store, value),
             (None, Some(opened)) => version::has_same_public_key(opened.key.object(), object),
@@ -103,7 +103,7 @@ impl PrivateKeyRecord {
     }
 
     /// Whether this key was stored with the same CKA_LABEL or CKA_ID as an object. An empty name matches nothing.
-    pub fn has_name_of(&self, store: &Store, object: &Object, name: AttributeType) -> bool {
+    pub(crate) fn has_name_of(&self, store: &Store, object: &Object, name: AttributeType) -> bool {
         self.is_indexed_under(store, (name, Value::Bytes(object.bytes(name).to_vec())))
     }
 

@@ -13,7 +13,7 @@ use strongroom_model::object::{Template, Value};
 /// Adds the required protection to a derived key's template. If the base key is a sensitive or non-extractable secret
 /// key, the new key is made sensitive. If the base key is non-extractable or has CKA_WRAP_WITH_TRUSTED, the new key can
 /// be wrapped only under trusted keys. These rules do not apply to key agreement, which yields a new secret.
-pub fn restrict_derived_key_template(
+pub(crate) fn restrict_derived_key_template(
     allowed: AllowedSwitches,
     base: &Key,
     template: Template,
@@ -36,7 +36,7 @@ pub fn restrict_derived_key_template(
 /// Restricts the template of an intermediate key: the output of HKDF-Extract, or the digest that HMAC substitutes for a
 /// long key. Such a key may only be used for derivation. With any other usage, an attacker could use it to compute the
 /// keys that are derived directly from the base key.
-pub fn restrict_intermediate_key_template(
+pub(crate) fn restrict_intermediate_key_template(
     allowed: AllowedSwitches,
     base: &Key,
     template: Template,
@@ -66,7 +66,7 @@ const MIN_DERIVED_KEY_LENGTH: usize = 14;
 /// A short derived key is a prefix of a longer one, so very short keys would reveal a long key byte by byte. Two keys
 /// whose lengths differ by one byte are unsafe too. The attacker appends a guessed byte to the shorter key, derives
 /// from both keys, and knows that the guess is right when the results match.
-pub fn check_derived_length(
+pub(crate) fn check_derived_length(
     allowed: AllowedSwitches,
     source: &Key,
     length: Option<usize>,
@@ -86,7 +86,7 @@ pub fn check_derived_length(
 
 /// Checks that a key may be used as the cipher or HMAC key of a derivation. This is rejected if the key's other usages
 /// would let the caller compute the derived value.
-pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
+pub(crate) fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
     // TLS uses different labels for derivation and for MACs, so these MACs reveal nothing.
     let is_domain_separated =
         |row: &Mechanism| row.params == ParamShape::TlsMac && tls12::is_tls_derivation(mechanism);
@@ -108,7 +108,7 @@ pub fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism)
 }
 
 /// Checks that a data object, whose value is readable, may be derived from this key.
-pub fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> Result<()> {
+pub(crate) fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> Result<()> {
     if !source.object().is_sensitive_or_unextractable() {
         return Ok(());
     }
@@ -117,7 +117,7 @@ pub fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> Result<(
 }
 
 /// Checks that part of this key may be copied into a new key, for a mechanism that is enabled by default.
-pub fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
+pub(crate) fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
     if !key.object().is_sensitive_or_unextractable() {
         return Ok(());
     }

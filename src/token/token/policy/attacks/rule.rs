@@ -1,7 +1,7 @@
 //! Decides whether a key rule applies. The attack search can disable one rule at a time.
 
 use strongroom_model::config::AllowedSwitches;
-pub use strongroom_model::key_rule::Rule;
+pub(crate) use strongroom_model::key_rule::Rule;
 
 /// Returns whether a token with these switches enforces `rule`.
 pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
@@ -17,12 +17,12 @@ pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
 #[cfg(test)]
 thread_local! {
     /// The rule that the attack search has disabled.
-    pub static DISABLED_RULE: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
+    pub(crate) static DISABLED_RULE: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
     /// A bit mask of the rules that `is_enforced` was called for.
-    pub static CONSULTED_RULES: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+    pub(crate) static CONSULTED_RULES: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
 }
 
 #[cfg(test)]
-pub const fn rule_bit(rule: Rule) -> u32 {
+pub(crate) const fn rule_bit(rule: Rule) -> u32 {
     1 << rule as u32
 }

@@ -12,7 +12,7 @@ use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, merg
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 
 /// The input keys of one derivation.
-pub struct DerivationSources<K> {
+pub(crate) struct DerivationSources<K> {
     pub base: K,
     pub inputs: Vec<K>,
     mechanism: &'static Mechanism,
@@ -43,7 +43,7 @@ fn is_ike_truncation(mechanism: &Mechanism, params: &Params, length: Option<u64>
 }
 
 /// Returns whether reading the new key, of `length` bytes, would reveal its sources.
-pub fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
+pub(crate) fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
     contains_source_bytes(mechanism, params, length)
         || params.prf_key_input().is_some_and(|over| over.is_cipher_mac)
 }
@@ -53,7 +53,7 @@ const MIN_HMAC_BLOCK_SIZE: usize = 64;
 
 impl<K: Deref<Target = Key>> DerivationSources<K> {
     /// Collects the sources, and checks the rules that do not depend on the new key's template.
-    pub fn new(
+    pub(crate) fn new(
         allowed: AllowedSwitches,
         mechanism: &'static Mechanism,
         params: &Params,
@@ -89,7 +89,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         Ok(sources)
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &K> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
         std::iter::once(&self.base).chain(&self.inputs)
     }
 
@@ -107,7 +107,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         }
     }
 
-    pub fn origin(&self) -> Origin {
+    pub(crate) fn origin(&self) -> Origin {
         let is = |kind| {
             let (base, mut inputs) =
                 (self.base.object().flag(kind), self.inputs.iter().map(|key| key.object().flag(kind)));
@@ -125,7 +125,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Adds everything that the sources impose to a new key's template. CKA_DERIVE_TEMPLATE is merged first, because
     /// the rules examine the complete template.
-    pub fn apply_inherited_protection(
+    pub(crate) fn apply_inherited_protection(
         &self,
         allowed: AllowedSwitches,
         template: Template,
@@ -148,7 +148,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Checks that the new key may have this length. `key_count` is the number of keys that the call derives.
-    pub fn check_length(
+    pub(crate) fn check_length(
         &self,
         allowed: AllowedSwitches,
         new: &Object,
@@ -172,12 +172,12 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Returns whether all sources are readable without a login.
-    pub fn are_public(&self) -> bool {
+    pub(crate) fn are_public(&self) -> bool {
         self.all().all(|key| !key.is_private() && !key.object().is_sensitive_or_unextractable())
     }
 
     /// Returns whether any source has a non-empty CKA_DERIVE_TEMPLATE, which a data object cannot satisfy.
-    pub fn has_derive_template(&self) -> bool {
+    pub(crate) fn has_derive_template(&self) -> bool {
         self.all().any(|key| {
             get_template_attribute(key, CKA_DERIVE_TEMPLATE).is_some_and(|imposed| !imposed.is_empty())
         })
@@ -185,7 +185,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
     /// names that key.
-    pub fn to_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
+    pub(crate) fn to_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
         let to_fips_service = |key| FipsService {
             mechanism: self.mechanism,
             usage: CKA_DERIVE,
@@ -199,7 +199,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key
     /// type determines it. `key_count` is the number of keys that the call derives.
-    pub fn prepare_derived_key(
+    pub(crate) fn prepare_derived_key(
         &self,
         allowed: AllowedSwitches,
         caller_role: CallerRole,
@@ -224,7 +224,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Checks and completes the template of a derived data object. CKA_PRIVATE defaults to the base key's value.
-    pub fn prepare_derived_data_object(
+    pub(crate) fn prepare_derived_data_object(
         &self,
         caller_role: CallerRole,
         mut template: Template,
@@ -278,7 +278,7 @@ fn validate_requested_length(requested: Option<u64>) -> Result<Option<usize>> {
 
 /// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE
 /// already sets them.
-pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
+pub(crate) fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
     let imposed = get_template_attribute(base, CKA_DERIVE_TEMPLATE);
     for kind in kinds {
         let mut requested = template.iter().chain(imposed.into_iter().flatten());
@@ -292,7 +292,7 @@ pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Templ
 }
 
 /// Defaults the key type to generic secret.
-pub fn default_to_generic_secret(mut template: Template) -> Template {
+pub(crate) fn default_to_generic_secret(mut template: Template) -> Template {
     if !template.iter().any(|(kind, _)| *kind == CKA_KEY_TYPE) {
         template.push((CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)));
     }

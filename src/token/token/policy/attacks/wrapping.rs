@@ -26,7 +26,7 @@ fn check_key_management_only(allowed: AllowedSwitches, key: &Key) -> Result<()> 
 }
 
 /// Checks that a key can be exported at all.
-pub fn check_extractable(key: &Key) -> Result<()> {
+pub(crate) fn check_extractable(key: &Key) -> Result<()> {
     if !matches!(key.class(), CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
         return Err(Error::KeyNotWrappable);
     }
@@ -46,7 +46,7 @@ fn max_strength_bits(key: &Key) -> u64 {
 
 /// Checks that `key` may be wrapped under `wrapping`. `intermediate_bits` is the strength of the intermediate key, if
 /// there is one. Few rules apply to a non-sensitive key, since anyone who may wrap it may also read it.
-pub fn check_wrap_allowed(
+pub(crate) fn check_wrap_allowed(
     allowed: AllowedSwitches,
     wrapping: &Key,
     intermediate_bits: Option<u64>,
@@ -98,7 +98,7 @@ pub fn check_wrap_allowed(
 const MIN_WRAP_TAG_BITS: usize = 96;
 
 /// Checks that these mechanism parameters are safe for wrapping and unwrapping.
-pub fn check_wrap_params(allowed: AllowedSwitches, params: &Params) -> Result<()> {
+pub(crate) fn check_wrap_params(allowed: AllowedSwitches, params: &Params) -> Result<()> {
     if params.tag_bits().is_none_or(|bits| bits >= MIN_WRAP_TAG_BITS) {
         return Ok(());
     }
@@ -162,7 +162,7 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
 }
 
 /// Checks and completes the template of a key to unwrap.
-pub fn prepare_unwrapped_key(
+pub(crate) fn prepare_unwrapped_key(
     allowed: AllowedSwitches,
     unwrapping: &Key,
     template: Template,

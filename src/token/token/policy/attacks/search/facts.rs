@@ -18,7 +18,7 @@ use strongroom_model::object::template::{self, CallerRole, Origin};
 
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueOrigin {
+pub(crate) enum ValueOrigin {
     /// Generated in the token. The field is the index of the `KeyAttributeSet` (the attribute set) that the key was generated
     /// with.
     Generated(usize),
@@ -31,11 +31,11 @@ pub enum ValueOrigin {
 
 /// Records how a key was wrapped, as the `KeyAttributeSet` indices of the wrapping key and of the wrapped key. It is `None` if
 /// an external partner did the wrapping.
-pub type WrapShapes = Option<(usize, usize)>;
+pub(crate) type WrapShapes = Option<(usize, usize)>;
 
 /// How the attacker obtained a handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HandleOrigin {
+pub(crate) enum HandleOrigin {
     Generate,
     Create,
     /// By modifying or copying an existing handle.
@@ -49,7 +49,7 @@ pub enum HandleOrigin {
 
 /// How the attacker learns a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disclosure {
+pub(crate) enum Disclosure {
     Own,
     /// By brute force, because the key is short enough.
     BruteForce,
@@ -69,13 +69,13 @@ pub enum Disclosure {
     WrapLeak(MechanismLeak, usize, WrapShapes),
 }
 
-pub struct ModelledKeyValue {
+pub(crate) struct ModelledKeyValue {
     pub kind: KeyKind,
     pub source: ValueOrigin,
-    pub disclosure: Option<Disclosure>,
+    pub(crate) disclosure: Option<Disclosure>,
     pub handles: ShapeSet,
     /// How the handles were obtained, in order.
-    pub origins: Vec<(ShapeSet, HandleOrigin)>,
+    pub(crate) origins: Vec<(ShapeSet, HandleOrigin)>,
     /// The handles that the last round added.
     new_handles: ShapeSet,
     derived_values: Vec<(Derivation, usize)>,
@@ -83,7 +83,7 @@ pub struct ModelledKeyValue {
     unwrapping: ShapeSet,
     /// The `KeyAttributeSet` index of a handle to this key that can decrypt the keys wrapped under it, if the attacker has
     /// such a handle.
-    pub decrypting_shape: Option<usize>,
+    pub(crate) decrypting_shape: Option<usize>,
 }
 
 /// What the attacker can do with a set of handles to one key. This depends only on the handles' attributes, so it is
@@ -105,12 +105,12 @@ struct HandleCapabilities {
 
 /// The usages of the trusted key that is available to every user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TrustedKeyUsage {
+pub(crate) enum TrustedKeyUsage {
     Wraps,
     WrapsAndUnwraps,
 }
 
-pub struct AttackSearch {
+pub(crate) struct AttackSearch {
     pub shapes: AttributeSetTable,
     pub secrets: Vec<ModelledKeyValue>,
     /// The keys that external partners sent, as pairs of value indices (wrapping key, wrapped key).
@@ -125,7 +125,11 @@ pub struct AttackSearch {
 }
 
 impl AttackSearch {
-    pub fn new(shapes: AttributeSetTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
+    pub(crate) fn new(
+        shapes: AttributeSetTable,
+        brute_force_bits: u64,
+        trusted: TrustedKeyUsage,
+    ) -> AttackSearch {
         let mut search = AttackSearch {
             leaks: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
             shapes,
@@ -283,7 +287,7 @@ impl AttackSearch {
     }
 
     /// Adds everything reachable with one more call. Returns false if nothing is new.
-    pub fn run_round(&mut self) -> bool {
+    pub(crate) fn run_round(&mut self) -> bool {
         let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.new_handles)).collect();
         let known: Vec<_> = self.secrets.iter().map(|one| one.disclosure.is_some()).collect();
         let wrapped = self.wrappable_values(&known);
@@ -397,7 +401,7 @@ impl AttackSearch {
     }
 
     /// Returns the values that must stay secret but that the attacker knows.
-    pub fn compromised_values(&self) -> Vec<usize> {
+    pub(crate) fn compromised_values(&self) -> Vec<usize> {
         (0..self.secrets.len())
             .filter(|value| self.secrets[*value].disclosure.is_some() && self.must_stay_secret(*value))
             .collect()
@@ -426,7 +430,7 @@ impl AttackSearch {
     }
 
     /// Counts how often each kind of step succeeded. A count of 0 means that the search does not exercise that step.
-    pub fn step_counts(&self) -> [(&'static str, usize); 5] {
+    pub(crate) fn step_counts(&self) -> [(&'static str, usize); 5] {
         let origins = || self.secrets.iter().flat_map(|one| &one.origins).map(|(_, origins)| origins);
         let count = |which: fn(&HandleOrigin) -> bool| origins().filter(|origins| which(origins)).count();
         [

@@ -45,27 +45,27 @@ const CONSTRAINT_ATTRIBUTES: [(u64, &str); 3] = [
     (CKA_ALLOWED_MECHANISMS, " for HKDF alone"),
 ];
 
-pub struct KeyAttributeSet {
+pub(crate) struct KeyAttributeSet {
     pub kind: KeyKind,
     pub key: Arc<Key>,
     /// Whether some mechanism can wrap with this key. `unwraps` is the same for unwrapping.
     pub wraps: bool,
-    pub unwraps: bool,
+    pub(crate) unwraps: bool,
 }
 
 impl KeyAttributeSet {
-    pub fn has_flag(&self, flag: u64) -> bool {
+    pub(crate) fn has_flag(&self, flag: u64) -> bool {
         self.key.object().flag(flag)
     }
 
     /// Returns whether the key may be used for `usage` with `mechanism`.
-    pub fn allows_usage(&self, mechanism: u64, usage: u64) -> bool {
+    pub(crate) fn allows_usage(&self, mechanism: u64, usage: u64) -> bool {
         attacks::check_key_permits_use(&self.key, find_mechanism(mechanism), usage).is_ok()
     }
 
     /// Returns whether this handle can decrypt what was wrapped under its key: directly, or through GMAC, raw
     /// signatures or key agreement.
-    pub fn can_decrypt_wrapped(&self) -> bool {
+    pub(crate) fn can_decrypt_wrapped(&self) -> bool {
         match self.kind {
             Aes256 | Aes128 => {
                 [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY].iter().any(|one| self.has_flag(*one))
@@ -77,7 +77,7 @@ impl KeyAttributeSet {
     }
 
     /// Describes the shape for an attack trace, as in `Aes256 [SENSITIVE WRAP]`.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let flags: Vec<_> =
             SHAPE_FLAGS.iter().filter(|(flag, _)| self.has_flag(*flag)).map(|(_, name)| *name).collect();
         let mut all = format!("{:?} [{}]", self.kind, flags.join(" "));
@@ -90,13 +90,13 @@ impl KeyAttributeSet {
     }
 }
 
-pub fn find_mechanism(mechanism: u64) -> &'static Mechanism {
+pub(crate) fn find_mechanism(mechanism: u64) -> &'static Mechanism {
     mechanism::find(mechanism).unwrap()
 }
 
 /// The ways in which one value can be derived from another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Derivation {
+pub(crate) enum Derivation {
     /// The derived key is the HMAC of caller-chosen data, as in HKDF-Expand.
     Expand,
     /// HKDF-Extract, or another function that computes the same from a key alone.
@@ -122,7 +122,7 @@ impl Derivation {
     ];
 
     /// Returns the derivations available to keys of this kind.
-    pub fn of(kind: KeyKind) -> &'static [Derivation] {
+    pub(crate) fn of(kind: KeyKind) -> &'static [Derivation] {
         match kind {
             Aes256 | Aes128 | Generic => {
                 &[Derivation::Expand, Derivation::Extract, Derivation::Cipher, Derivation::Copy]
@@ -134,7 +134,7 @@ impl Derivation {
     }
 }
 
-pub struct DerivationCall {
+pub(crate) struct DerivationCall {
     mechanism: u64,
     params: Params,
     /// The call's text in an attack trace, with `{}` for the key. If the key is passed as a parameter, the base key is
@@ -228,7 +228,7 @@ enum ShapeQuery {
 type ShapeIdentity = (KeyKind, u32, [usize; 3]);
 
 /// Every `KeyAttributeSet` (a key's attributes without its value) seen so far, with memoised results of the rules.
-pub struct AttributeSetTable {
+pub(crate) struct AttributeSetTable {
     pub allowed: AllowedSwitches,
     /// The token's mechanisms.
     pub rows: Vec<&'static Mechanism>,
@@ -247,7 +247,7 @@ pub struct AttributeSetTable {
 const ALL_KEY_KINDS: [KeyKind; 9] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, RsaPublic, Ec, EcPublic];
 
 impl AttributeSetTable {
-    pub fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
+    pub(crate) fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
         let whole = |kind: KeyKind, template: Template| {
             let (class, key_type) = kind.class_and_type();
             [vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))], template]
@@ -278,7 +278,7 @@ impl AttributeSetTable {
         }
     }
 
-    pub fn intern(&mut self, kind: KeyKind, object: Object) -> usize {
+    pub(crate) fn intern(&mut self, kind: KeyKind, object: Object) -> usize {
         let flags = (0..)
             .zip(SHAPE_FLAGS)
             .fold(0, |bits, (intern, (flag, _))| bits | u32::from(object.flag(flag)) << intern);
@@ -311,7 +311,12 @@ impl AttributeSetTable {
 
     /// Returns the index of the `KeyAttributeSet` that C_GenerateKey, C_GenerateKeyPair or C_CreateObject creates from a
     /// template, if the rules accept the template.
-    pub fn create_shape(&mut self, kind: KeyKind, origin: Origin, mut template: Template) -> Option<usize> {
+    pub(crate) fn create_shape(
+        &mut self,
+        kind: KeyKind,
+        origin: Origin,
+        mut template: Template,
+    ) -> Option<usize> {
         let (class, key_type) = kind.class_and_type();
         match (origin, kind) {
             (Origin::Created, _) => template.extend(self.material[&kind].clone()),
@@ -324,7 +329,7 @@ impl AttributeSetTable {
         self.complete_and_intern(kind, draft)
     }
 
-    pub fn creatable_shapes(&mut self, kind: KeyKind, origin: Origin) -> ShapeSet {
+    pub(crate) fn creatable_shapes(&mut self, kind: KeyKind, origin: Origin) -> ShapeSet {
         let templates = Rc::clone(&self.templates[&kind]);
         templates.iter().filter_map(|template| self.create_shape(kind, origin, template.clone())).collect()
     }
@@ -353,24 +358,24 @@ impl AttributeSetTable {
 
     /// Returns the attribute sets that a key can have after one C_SetAttributeValue or C_CopyObject call, or after it
     /// is retired by a rotation.
-    pub fn shapes_after_change(&mut self, shape_index: usize) -> Rc<ShapeSet> {
+    pub(crate) fn shapes_after_change(&mut self, shape_index: usize) -> Rc<ShapeSet> {
         self.run_cached_query(ShapeQuery::Change(shape_index))
     }
 
     /// Returns whether a single C_SetAttributeValue or C_CopyObject call is known to turn the `KeyAttributeSet` at index
     /// `from` into the one at `to`.
-    pub fn is_reachable_by_change(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn is_reachable_by_change(&self, from: usize, to: usize) -> bool {
         self.memo.get(ShapeQuery::Change(from)).is_some_and(|copies| copies.contains(to))
     }
 
     /// Returns the attribute sets that a key of this kind can get when it is unwrapped under a key with the `KeyAttributeSet`
     /// index `by`.
-    pub fn shapes_after_unwrap(&mut self, by: usize, kind: KeyKind) -> Rc<ShapeSet> {
+    pub(crate) fn shapes_after_unwrap(&mut self, by: usize, kind: KeyKind) -> Rc<ShapeSet> {
         self.run_cached_query(ShapeQuery::Unwrap(by, kind.compatible_kinds()[0]))
     }
 
     /// Returns the attribute sets that a key can get when it is derived from a key with the `KeyAttributeSet` index `base`.
-    pub fn shapes_after_derive(&mut self, base: usize, derivation: Derivation) -> ShapeSet {
+    pub(crate) fn shapes_after_derive(&mut self, base: usize, derivation: Derivation) -> ShapeSet {
         let mut all = ShapeSet::default();
         for call in 0..self.calls[&derivation].len() {
             all.union_with(&self.run_cached_query(ShapeQuery::Derive(base, derivation, call)));
@@ -379,7 +384,7 @@ impl AttributeSetTable {
     }
 
     /// Returns the call that is known to derive a key with the `KeyAttributeSet` index `to` from one with the index `from`.
-    pub fn find_derivation_call(
+    pub(crate) fn find_derivation_call(
         &self,
         from: usize,
         derivation: Derivation,
@@ -425,7 +430,7 @@ impl AttributeSetTable {
 
     /// Returns whether one key can wrap another. `by` and `shape_index` are the `KeyAttributeSet` indices of the wrapping key
     /// and the wrapped key.
-    pub fn can_wrap(&self, by: usize, shape_index: usize) -> bool {
+    pub(crate) fn can_wrap(&self, by: usize, shape_index: usize) -> bool {
         let (by, key) = (&self.all[by], &self.all[shape_index]);
         by.wraps
             && attacks::check_extractable(&key.key).is_ok()
@@ -489,7 +494,7 @@ impl AttributeSetTable {
 
     /// Returns a leak by which an attacker can learn, piece by piece, a value derived from the key `base`. The attacker
     /// may derive a data object, a key short enough to guess, or two derivation keys whose lengths differ by one byte.
-    pub fn find_piecewise_leak(&mut self, base: usize) -> Option<MechanismLeak> {
+    pub(crate) fn find_piecewise_leak(&mut self, base: usize) -> Option<MechanismLeak> {
         if let Some(known) = self.piecewise_leaks.get(base) {
             return known;
         }

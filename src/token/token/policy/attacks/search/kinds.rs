@@ -9,7 +9,7 @@ use strongroom_model::mechanism::KeyMaterial;
 use strongroom_model::object::{Template, Value};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum KeyKind {
+pub(crate) enum KeyKind {
     Aes256,
     Aes128,
     Generic,
@@ -27,7 +27,7 @@ use KeyKind::*;
 
 /// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchGranularity {
+pub(crate) enum SearchGranularity {
     /// Tries related usage flags only together, as whole groups.
     Coarse,
     /// Tries each usage flag alone, each pair of flags, one flag from each group, and whole groups. Also covers retired
@@ -37,9 +37,9 @@ pub enum SearchGranularity {
 
 impl KeyKind {
     /// The kinds whose values are secret.
-    pub const SECRET: [KeyKind; 7] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, Ec];
+    pub(crate) const SECRET: [KeyKind; 7] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, Ec];
 
-    pub fn class_and_type(self) -> (u64, u64) {
+    pub(crate) fn class_and_type(self) -> (u64, u64) {
         match self {
             Aes256 | Aes128 => (CKO_SECRET_KEY, CKK_AES),
             Generic | LongGeneric => (CKO_SECRET_KEY, CKK_GENERIC_SECRET),
@@ -52,7 +52,7 @@ impl KeyKind {
     }
 
     /// Returns the kinds of key that the bytes of a key of this kind can be unwrapped or derived as.
-    pub fn compatible_kinds(self) -> &'static [KeyKind] {
+    pub(crate) fn compatible_kinds(self) -> &'static [KeyKind] {
         match self {
             Aes256 | Generic | Xts => &[Aes256, Generic, Xts],
             Aes128 => &[Aes128],
@@ -63,7 +63,7 @@ impl KeyKind {
         }
     }
 
-    pub fn public_kind(self) -> Option<KeyKind> {
+    pub(crate) fn public_kind(self) -> Option<KeyKind> {
         match self {
             Rsa => Some(RsaPublic),
             Ec => Some(EcPublic),
@@ -157,7 +157,7 @@ fn constraint_templates(kind: KeyKind, uses: &[u64], grid: SearchGranularity) ->
 }
 
 /// All templates that a caller can use for a key of this kind.
-pub fn enumerate_templates(kind: KeyKind, grid: SearchGranularity) -> Vec<Template> {
+pub(crate) fn enumerate_templates(kind: KeyKind, grid: SearchGranularity) -> Vec<Template> {
     let mut all = Vec::new();
     for protection in protection_templates(kind, grid) {
         for choice in kind.usage_combinations(grid) {
@@ -175,7 +175,7 @@ pub fn enumerate_templates(kind: KeyKind, grid: SearchGranularity) -> Vec<Templa
 }
 
 /// Returns dummy key material (the value or key components) for a key of this kind.
-pub fn dummy_key_material(kind: KeyKind) -> KeyMaterial {
+pub(crate) fn dummy_key_material(kind: KeyKind) -> KeyMaterial {
     let secret = |length: usize| {
         vec![(CKA_VALUE, Value::Secret(vec![7; length].into())), (CKA_VALUE_LEN, Value::Ulong(length as u64))]
     };

@@ -16,23 +16,23 @@ use strongroom_model::object::{Object, Value};
 
 /// A mechanism that leaks key material, and how an attacker exploits it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MechanismLeak {
+pub(crate) struct MechanismLeak {
     pub mechanism: &'static str,
-    pub exploit: &'static str,
+    pub(crate) exploit: &'static str,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MechanismLeaks {
+pub(crate) struct MechanismLeaks {
     /// A mechanism that unwraps a tampered wrapped key.
-    pub malleable_wrap: Option<MechanismLeak>,
+    pub(crate) malleable_wrap: Option<MechanismLeak>,
     /// A mechanism that unwraps a tampered RSA-wrapped key.
-    pub malleable_rsa_wrap: Option<MechanismLeak>,
+    pub(crate) malleable_rsa_wrap: Option<MechanismLeak>,
     /// A mechanism that wraps two keys under the same nonce.
-    pub nonce_reuse: Option<MechanismLeak>,
+    pub(crate) nonce_reuse: Option<MechanismLeak>,
     /// A mechanism that derives a key containing bits of its base key.
-    pub copies: Option<MechanismLeak>,
+    pub(crate) copies: Option<MechanismLeak>,
     /// A mechanism that returns part of its derived output as IVs.
-    pub exposes_ivs: Option<MechanismLeak>,
+    pub(crate) exposes_ivs: Option<MechanismLeak>,
 }
 
 const PLAINTEXT: [u8; 32] = [7; 32];
@@ -116,7 +116,7 @@ fn find_leak(
 
 impl MechanismLeaks {
     /// Probes the mechanisms in `rows` that this configuration enables.
-    pub fn probe(allowed: AllowedSwitches, rows: &[&'static Mechanism]) -> MechanismLeaks {
+    pub(crate) fn probe(allowed: AllowedSwitches, rows: &[&'static Mechanism]) -> MechanismLeaks {
         let on = |flag, key_type: u64| -> Vec<&'static Mechanism> {
             let takes = |row: &&Mechanism| row.flags() & flag != 0 && row.keys.contains(&key_type);
             rows.iter()

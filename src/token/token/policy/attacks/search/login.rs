@@ -12,7 +12,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::template::{CallerRole, Origin};
 
 /// Returns an attack that reaches a private key through a public wrapping key, if there is one.
-pub fn find_login_bypass(allowed: AllowedSwitches) -> Option<String> {
+pub(crate) fn find_login_bypass(allowed: AllowedSwitches) -> Option<String> {
     let mut shapes = AttributeSetTable::new(allowed, SearchGranularity::Coarse);
     let uses = [CKA_WRAP, CKA_UNWRAP].map(|usage| (usage, Value::Bool(true)));
     let public = (CKA_PRIVATE, Value::Bool(false));

@@ -8,14 +8,14 @@ use super::super::rule::{CONSULTED_RULES, DISABLED_RULE, Rule};
 use std::collections::HashMap;
 use std::hash::Hash;
 
-pub struct RuleMemo<Q, A>(HashMap<(Q, Option<Rule>), (A, u32)>);
+pub(crate) struct RuleMemo<Q, A>(HashMap<(Q, Option<Rule>), (A, u32)>);
 
 impl<Q: Copy + Eq + Hash, A: Clone> RuleMemo<Q, A> {
-    pub fn new() -> RuleMemo<Q, A> {
+    pub(crate) fn new() -> RuleMemo<Q, A> {
         RuleMemo(HashMap::new())
     }
 
-    pub fn get(&self, query: Q) -> Option<A> {
+    pub(crate) fn get(&self, query: Q) -> Option<A> {
         let disabled = DISABLED_RULE.get();
         let of_all = self.0.get(&(query, None));
         let same = of_all.filter(|(_, consulted)| {
@@ -25,13 +25,13 @@ impl<Q: Copy + Eq + Hash, A: Clone> RuleMemo<Q, A> {
     }
 
     /// Stores a result, along with the rules consulted since [`begin_query`].
-    pub fn insert(&mut self, query: Q, result: A) -> A {
+    pub(crate) fn insert(&mut self, query: Q, result: A) -> A {
         self.0.insert((query, DISABLED_RULE.get()), (result.clone(), CONSULTED_RULES.get()));
         result
     }
 }
 
 /// Starts tracking the rules consulted for the next result.
-pub fn begin_query() {
+pub(crate) fn begin_query() {
     CONSULTED_RULES.set(0);
 }

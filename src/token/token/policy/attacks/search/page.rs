@@ -18,7 +18,7 @@ const NO_ATTACK_TEXT: &str =
 
 /// Renders the page. `trusted_unwrap_attack` is the attack that becomes possible if an officer trusts a key that can
 /// also unwrap.
-pub fn render_rules_page(attacks: &[(Rule, Option<String>)], trusted_unwrap_attack: &str) -> String {
+pub(crate) fn render_rules_page(attacks: &[(Rule, Option<String>)], trusted_unwrap_attack: &str) -> String {
     let mut text = INTRODUCTION.to_owned();
     for (rule, attack_trace) in attacks {
         let attack_trace = attack_trace.as_deref().unwrap_or(NO_ATTACK_TEXT).trim_end();

@@ -4,11 +4,11 @@
 //! Part of a test (`#[cfg(test)]`).
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ShapeSet(Vec<u64>);
+pub(crate) struct ShapeSet(Vec<u64>);
 
 impl ShapeSet {
     /// Inserts an index. Returns false if it was already present.
-    pub fn insert(&mut self, index: usize) -> bool {
+    pub(crate) fn insert(&mut self, index: usize) -> bool {
         let (word, bit) = (index / 64, 1 << (index % 64));
         if self.0.len() <= word {
             self.0.resize(word + 1, 0);
@@ -18,7 +18,7 @@ impl ShapeSet {
         new
     }
 
-    pub fn union_with(&mut self, other: &ShapeSet) {
+    pub(crate) fn union_with(&mut self, other: &ShapeSet) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
@@ -26,34 +26,34 @@ impl ShapeSet {
     }
 
     /// Returns the smallest index that is in both sets.
-    pub fn first_common(&self, other: &ShapeSet) -> Option<usize> {
+    pub(crate) fn first_common(&self, other: &ShapeSet) -> Option<usize> {
         let word = self.0.iter().zip(&other.0).position(|(one, other)| one & other != 0)?;
         Some(64 * word + (self.0[word] & other.0[word]).trailing_zeros() as usize)
     }
 
     /// Returns the indices that are not in `other`.
-    pub fn difference(&self, other: &ShapeSet) -> ShapeSet {
+    pub(crate) fn difference(&self, other: &ShapeSet) -> ShapeSet {
         let others = other.0.iter().copied().chain(std::iter::repeat(0));
         ShapeSet(self.0.iter().zip(others).map(|(one, other)| one & !other).collect())
     }
 
-    pub fn is_subset(&self, other: &ShapeSet) -> bool {
+    pub(crate) fn is_subset(&self, other: &ShapeSet) -> bool {
         let others = other.0.iter().copied().chain(std::iter::repeat(0));
         self.0.iter().zip(others).all(|(one, other)| one & !other == 0)
     }
 
-    pub fn contains(&self, index: usize) -> bool {
+    pub(crate) fn contains(&self, index: usize) -> bool {
         self.0.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 == 1)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = usize> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = usize> + '_ {
         let words = self.0.iter().enumerate().filter(|(_, word)| **word != 0);
         words.flat_map(|(index, word)| {
             (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| 64 * index + bit)
         })
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }
 }

@@ -6,7 +6,7 @@ use super::facts::{AttackSearch, Disclosure, HandleOrigin, ValueOrigin, WrapShap
 use cryptoki_sys::CKO_SECRET_KEY;
 use std::collections::HashSet;
 
-pub struct AttackTrace<'a> {
+pub(crate) struct AttackTrace<'a> {
     search: &'a AttackSearch,
     lines: Vec<String>,
     /// The handles obtained so far in the trace, as pairs of value index and `KeyAttributeSet` index.
@@ -15,7 +15,7 @@ pub struct AttackTrace<'a> {
 }
 
 /// Returns the shortest attack that the search found on any of these values.
-pub fn render_shortest_attack(search: &AttackSearch, compromised: &[usize]) -> Option<String> {
+pub(crate) fn render_shortest_attack(search: &AttackSearch, compromised: &[usize]) -> Option<String> {
     let render = |value: &usize| {
         let mut attack_trace =
             AttackTrace { search, lines: vec![], obtained: HashSet::new(), wrapped: HashSet::new() };
