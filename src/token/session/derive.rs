@@ -166,7 +166,7 @@ impl Library {
         }
         *offending = None;
         let output_key_type = builders.first().and_then(|(builder, _)| builder.attributes().key_type());
-        session.check_fips_approval(&sources.to_fips_service(&params, output_key_type))?;
+        session.check_fips_approval(&sources.as_fips_service(&params, output_key_type))?;
         for key in sources.all() {
             key.record_use()?;
         }

@@ -194,7 +194,7 @@ impl Library {
         let last = key
             .filter(|_| session.tracks_fips_approval())
             .and_then(|key| state.operations.cached_key_for_handle(key));
-        state.check_fips_approval(&describe_key_use(&origin, params).to_fips_service(last.as_deref()))?;
+        state.check_fips_approval(&describe_key_use(&origin, params).as_fips_service(last.as_deref()))?;
         if purpose == Purpose::Digest {
             if state.operations.restart_idle_operation(&origin, params) {
                 return Ok(());
@@ -241,7 +241,7 @@ impl Library {
                             state.operations.cache_key(&origin, Arc::clone(&key));
                         }
                         state.check_fips_approval(
-                            &describe_key_use(&origin, params).to_fips_service(Some(&key)),
+                            &describe_key_use(&origin, params).as_fips_service(Some(&key)),
                         )?;
                         count(&key)?;
                         break key;

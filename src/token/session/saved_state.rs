@@ -112,7 +112,7 @@ impl Library {
             let params = parameter::decode(saved.parameter).ok_or(Error::SavedStateInvalid)?;
             let wanted = describe_key_use(&origin, &params);
             let mut operation = if saved.key == NO_KEY_HANDLE {
-                session.check_fips_approval(&wanted.to_fips_service(None))?;
+                session.check_fips_approval(&wanted.as_fips_service(None))?;
                 Operation::new_digest(origin, params)?
             } else {
                 let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {

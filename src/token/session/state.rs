@@ -180,7 +180,7 @@ impl Session {
     ) -> Result<UsableKey<'a>> {
         if self.tracks_fips_approval() {
             let key = found.as_deref().ok();
-            self.state()?.approved = key.is_some_and(|key| wanted.to_fips_service(Some(key)).check().is_ok());
+            self.state()?.approved = key.is_some_and(|key| wanted.as_fips_service(Some(key)).check().is_ok());
         }
         found
     }

@@ -35,7 +35,7 @@ impl<'a> KeyUse<'a> {
     }
 
     /// Describes this use as a FIPS 140-3 service, so that it can be checked for approval.
-    pub(crate) fn to_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
+    pub(crate) fn as_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
         FipsService {
             mechanism: self.mechanism,
             usage: self.usage,
@@ -168,7 +168,7 @@ impl Token {
             }
         }
         if allowed.is_approved_only() {
-            key_use.to_fips_service(Some(key)).check().map_err(ApprovalFailure::into_error)?;
+            key_use.as_fips_service(Some(key)).check().map_err(ApprovalFailure::into_error)?;
         }
         if matches!(key_use.usage, CKA_WRAP | CKA_UNWRAP) {
             attacks::check_wrap_params(allowed, key_use.params)?;

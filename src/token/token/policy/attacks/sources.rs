@@ -185,16 +185,16 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
     /// names that key.
-    pub(crate) fn to_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
-        let to_fips_service = |key| FipsService {
+    pub(crate) fn as_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
+        let as_fips_service = |key| FipsService {
             mechanism: self.mechanism,
             usage: CKA_DERIVE,
             params,
             key: Some(key),
             derived_key_type: makes,
         };
-        let unapproved_input = self.inputs.iter().find(|key| to_fips_service(key).check().is_err());
-        to_fips_service(unapproved_input.unwrap_or(&self.base))
+        let unapproved_input = self.inputs.iter().find(|key| as_fips_service(key).check().is_err());
+        as_fips_service(unapproved_input.unwrap_or(&self.base))
     }
 
     /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key

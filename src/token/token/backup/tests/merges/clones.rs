@@ -1,0 +1,205 @@
+//! Tests of new clusters and clones that are created from a member's backup.
+
+use super::*;
+
+#[test]
+fn clone_backup_restores_over_token_with_same_epoch_number() {
+    let fixture = BackupFixture::new();
+    let (token, other) = (fixture.token_fixture.open_token(), fixture.token_fixture.open_token());
+    create_cluster(&token);
+    let (_directory, config) = create_empty_host();
+    let clone = Token::new(config);
+    clone.create_as_clone_of(&token, "far").unwrap();
+    // The token and its clone each start an epoch 2, with different secrets.
+    rotate_epoch(&token);
+    rotate_epoch(&clone);
+    let there = log_in_user(&clone, "alice");
+    for private in [true, false] {
+        let label = if private { "hers" } else { "open" };
+        insert_object(&clone, read_write_access(&there), make_aes_key(label, private)).unwrap();
+    }
+    let file = fixture.back_up(&clone);
+    log_in_user(&other, "alice");
+    fixture
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            RestoreOptions { force: true, ..restore_options_for(ClusterRestoreMode::New) },
+        )
+        .unwrap();
+    // The restored data can be decrypted by the process that restored it, by a process that already had the file open,
+    // and by a new process.
+    for token in [&token, &other, &fixture.token_fixture.open_token()] {
+        let alice = log_in_user(token, "alice");
+        assert_eq!(
+            [read_key_value(token, &alice, "hers"), read_key_value(token, &alice, "open")],
+            [TEST_KEY_VALUE, TEST_KEY_VALUE]
+        );
+        assert_intact(token);
+    }
+}
+
+#[test]
+fn restoring_member_backup_requires_merge_or_new_cluster() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    create_cluster(&token);
+    let alice = log_in_user(&token, "alice");
+    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    let file = fixture.back_up(&token);
+    assert_eq!(fixture.read(&file).unwrap().counts.members, 1);
+    let (_directory, config) = create_empty_host();
+    let there = Token::new(config);
+    for mode in [ClusterRestoreMode::Unspecified, ClusterRestoreMode::Merge] {
+        for scope in [RestoreScope::Whole, RestoreScope::User("alice")] {
+            let refused = fixture.restore_with_options(&there, &file, scope, restore_options_for(mode));
+            assert_eq!(refused.err(), Some(Error::ActionProhibited), "{mode:?} {scope:?}");
+        }
+    }
+    assert!(!there.path().exists());
+    fixture
+        .restore_with_options(
+            &there,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::New),
+        )
+        .unwrap();
+    let alone = |token: &Token| {
+        assert_eq!((token.members().unwrap().len(), token.member_id().unwrap()), (0, None));
+        assert_eq!(token.store().unwrap().position().unwrap(), Default::default());
+        assert_eq!(read_key_value(token, &log_in_user(token, "alice"), "hers"), TEST_KEY_VALUE);
+        assert_intact(token);
+    };
+    alone(&there);
+    assert_ne!(there.host_identity().unwrap().unwrap().id, token.host_identity().unwrap().unwrap().id);
+    create_cluster(&there);
+    assert_eq!(there.members().unwrap().len(), 1);
+    // Restoring over a member removes the host from its cluster, and gives it a new identity.
+    let was = token.host_identity().unwrap().unwrap().id;
+    let partly = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::User("alice"),
+        restore_options_for(ClusterRestoreMode::New),
+    );
+    assert_eq!(partly.err(), Some(Error::ArgumentsBad));
+    fixture
+        .restore_with_options(
+            &token,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::New),
+        )
+        .unwrap();
+    alone(&token);
+    assert_eq!(token.store().unwrap().count_unreplicated().unwrap(), 0);
+    let store = token.store().unwrap();
+    assert_eq!(token.write_replicated_changes((&*store, was), |_| Ok(())), Err(Error::TokenNotRecognized));
+    assert_ne!(token.host_identity().unwrap().unwrap().id, was);
+    // A token that is in no cluster cannot merge.
+    let merge = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::Whole,
+        restore_options_for(ClusterRestoreMode::Merge),
+    );
+    assert_eq!(merge.err(), Some(Error::ActionProhibited));
+    // A token that is in no cluster also rejects a cluster member's backup, unless the cluster mode is specified.
+    let unspecified = fixture.restore_with_options(
+        &token,
+        &file,
+        RestoreScope::Whole,
+        RestoreOptions { force: true, ..RestoreOptions::default() },
+    );
+    assert_eq!(unspecified.err(), Some(Error::ActionProhibited));
+    let left = load_record_row(&token, token.id().unwrap());
+    assert_eq!(left.record.header.kind, RecordKind::Token);
+}
+
+#[test]
+fn clone_has_all_records_and_separate_membership() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    create_cluster(&token);
+    let alice = log_in_user(&token, "alice");
+    let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+    insert_object(&token, read_write_access(&alice), make_aes_key("doomed", true)).unwrap();
+    let doomed = find_object_id(&token, &alice, "doomed");
+    let file = fixture.back_up(&token);
+    let handle = token.find(read_write_access(&alice), &label_template("doomed")).unwrap()[0];
+    token.destroy(read_write_access(&alice), handle).unwrap();
+    let (_one, config) = create_empty_host();
+    let direct = Token::new(config);
+    direct.create_as_clone_of(&token, "far").unwrap();
+    let (_two, config) = create_empty_host();
+    let of_backup = Token::new(config);
+    of_backup.clone_from_backup((&file, &fixture.secrets), "farther", None, &mut ignore_progress()).unwrap();
+    for (clone, name) in [(&direct, "far"), (&of_backup, "farther")] {
+        let members = clone.members().unwrap();
+        assert_eq!(members.iter().map(|member| &*member.name).collect::<Vec<_>>(), [name]);
+        assert_eq!(clone.member_id().unwrap(), Some(members[0].id));
+        assert!(token.members().unwrap().iter().all(|other| other.id != members[0].id));
+        assert_eq!(read_key_value(clone, &log_in_user(clone, "alice"), "hers"), TEST_KEY_VALUE);
+        assert!(clone.store().unwrap().is_clone_of(&token.store().unwrap()));
+        assert_intact(clone);
+        let again = clone.create_as_clone_of(&token, "far");
+        assert_eq!(again, Err(Error::ActionProhibited));
+        // All records are in the clone's outbox, ready to replicate to its future members.
+        let store = clone.store().unwrap();
+        assert_eq!(store.count_unreplicated().unwrap(), store.digest_summary().unwrap().1);
+    }
+    assert_eq!(load_record_row(&direct, doomed).record.header.kind, RecordKind::Gone);
+    let merge = fixture
+        .restore_with_options(
+            &direct,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
+        .unwrap();
+    assert_eq!((merge.objects, merge.merged.destroyed), (0, 1));
+    // Later writes in the original cluster are not merged into the clone.
+    token.modify(read_write_access(&alice), hers, label_template("renamed")).unwrap();
+    let file = fixture.back_up(&token);
+    let merge = fixture
+        .restore_with_options(
+            &direct,
+            &file,
+            RestoreScope::Whole,
+            restore_options_for(ClusterRestoreMode::Merge),
+        )
+        .unwrap();
+    assert_eq!((merge.objects, merge.merged.unknown > 0), (0, true), "{merge:?}");
+    assert_eq!(count_by_label(&direct, &log_in_user(&direct, "alice"), "renamed"), 0);
+}
+
+#[test]
+fn backup_origin_is_own_only_for_current_cluster_members() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let before = fixture.back_up(&token);
+    create_cluster(&token);
+    let directory = tempfile::tempdir().unwrap();
+    let second = add_member(&token, &directory);
+    replicate_outbox(&second, &token);
+    let second_backup = fixture.back_up(&second);
+    let origins = |token: &Token| {
+        let listed = token.list_backups(fixture.directory.path(), &mut ignore_progress()).unwrap();
+        [&before, &second_backup]
+            .map(|file| listed.iter().find(|one| one.path == **file).unwrap().origin.unwrap())
+    };
+    assert_eq!((origins(&token), origins(&second)), ([BackupOrigin::Own; 2], [BackupOrigin::Own; 2]));
+    let (_directory, config) = create_empty_host();
+    let clone = Token::new(config);
+    clone.create_as_clone_of(&token, "far").unwrap();
+    assert!(origins(&clone).iter().all(|origin| *origin != BackupOrigin::Own));
+    // An officer removes the second host, which continues standalone.
+    let id = second.member_id().unwrap().unwrap();
+    token.remove_member(read_write_access(&log_in_officer(&token)), id).unwrap();
+    replicate_outbox(&token, &second);
+    assert_eq!(origins(&token), [BackupOrigin::Own, BackupOrigin::Clone]);
+    assert_eq!(origins(&second)[1], BackupOrigin::Own);
+    assert_ne!(origins(&second)[0], BackupOrigin::Own);
+}
