@@ -55,7 +55,7 @@ pub(crate) enum Command {
         #[arg(long)]
         last: Option<usize>,
     },
-    /// Show new entries as they are recorded, until interrupted. With --json, the format is that of `list_entries`. Needs an
+    /// Show new entries as they are recorded, until interrupted. With --json, the format is that of `list`. Needs an
     /// officer.
     Follow {
         #[command(flatten)]

@@ -1,5 +1,5 @@
 //! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
-//! `members/`: `remove_member` and `rotate_epoch` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+//! `members/`: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
 
 mod epochs;
 mod records;

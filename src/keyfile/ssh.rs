@@ -164,7 +164,7 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
     Ok(KeyFileContent::Private(key))
 }
 
-/// Parses the public keys in a `.pub` file, an `authorized_keys_file_is_imported` file or an RFC 4716 file. Returns `None` if there are
+/// Parses the public keys in a `.pub` file, an `authorized_keys` file or an RFC 4716 file. Returns `None` if there are
 /// none.
 pub(crate) fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
@@ -187,7 +187,7 @@ pub(crate) fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<Ke
     Some(keys.filter(|keys| !keys.is_empty())?.into_iter().map(read).collect())
 }
 
-/// Strips the leading options from a line of `authorized_keys_file_is_imported` (sshd(8)). Relies on the base64 of every key starting
+/// Strips the leading options from a line of `authorized_keys` (sshd(8)). Relies on the base64 of every key starting
 /// with `AAAA`.
 fn strip_authorized_keys_options(line: &str) -> Option<&str> {
     let is_key = |key: &str| ["ssh-", "ecdsa-", "sk-"].iter().any(|start| key.starts_with(start));

@@ -67,13 +67,17 @@ fn read_pin_file(file: &Path) -> Option<String> {
 fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot, String> {
     let config: ConfigFile = toml::from_str(text).map_err(|error| error.message().to_owned())?;
     let remote_fields = |slot: SlotEntry| Some((slot.service?, slot.service_identity?, slot.service_slot));
-    let (service, identity, theirs) =
-        config.slot.into_iter().find_map(remote_fields).ok_or("no slot is on other hosts")?;
+    let (service, identity, theirs) = config
+        .slot
+        .into_iter()
+        .find_map(remote_fields)
+        .ok_or("no slot is configured with a remote service")?;
     let address = |host: &toml::Value| Address::tls(host.as_str()?.strip_prefix("tls:")?);
     let hosts = service.as_array().map_or(std::slice::from_ref(&service), |list| list);
     let service: Option<Vec<Address>> = hosts.iter().map(address).collect();
-    let service =
-        service.filter(|hosts| !hosts.is_empty()).ok_or("service is no list of \"tls:HOST:PORT\"")?;
+    let service = service
+        .filter(|hosts| !hosts.is_empty())
+        .ok_or("`service` must be a list of \"tls:HOST:PORT\" addresses")?;
     let identity = Some(file.parent().unwrap_or(Path::new("")).join(identity));
     Ok(RemoteSlot { id: 0, service, account: None, identity, service_slot: theirs })
 }

@@ -1,4 +1,4 @@
-//! `strongroom serve enroll`, `clients` and `revoke_client`: the machines that may use the token over the network.
+//! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
 
 use crate::context::Context;
 use crate::enroll::{check_host_list, parse_host_address};
