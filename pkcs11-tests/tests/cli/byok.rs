@@ -13,15 +13,16 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Creates a transport key, and exports its public key to `transport.pem`.
+/// Creates a transport key (an RSA key pair for importing wrapped keys), and exports its public key to `transport.pem`.
 fn create_transport_key(vault: &CliFixture, label: &str) {
     vault.checked_output(&["key", "transport", "create", "--label", label]);
-    // The command refuses to overwrite a file.
+    // Remove any earlier export, because `key transport export` refuses to overwrite a file.
     let _ = std::fs::remove_file(vault.path("transport.pem"));
     vault.checked_output(&["key", "transport", "export", label, "--path", "transport.pem"]);
 }
 
-/// Wraps a file for `transport.pem` using only openssl, as a customer would.
+/// Wraps the key in `file` under the public key in `transport.pem`, using only openssl. `bytes` is the length of the
+/// ephemeral AES key.
 fn wrap_with_openssl(vault: &CliFixture, file: &str, hash: &str, bytes: usize) -> Vec<u8> {
     vault.openssl(&format!("rand -out between {bytes}"));
     let ephemeral_key = hex(&vault.read("between"));
@@ -132,7 +133,7 @@ fn openssl_unwraps_keys_wrapped_by_token() {
     let rsa = ["key", "wrap", "rsa-oaep", "--wrapping", "receiver", "--payload", "sealed"];
     assert!(vault.expect_failure(1, &rsa).contains("CKR_KEY_UNEXTRACTABLE"));
     assert_eq!(vault.audit_events("wrap").len(), 1);
-    // A key with CKA_WRAP_WITH_TRUSTED can be wrapped by the trusted key, and only an officer can revoke that trust.
+    // The trusted key `receiver` can wrap a key that has CKA_WRAP_WITH_TRUSTED. Only an officer can clear CKA_TRUSTED.
     vault.checked_output(&["key", "set-attribute", "out", "--name", "wrap-with-trusted", "--value", "true"]);
     vault.checked_output(&wrap);
     vault.expect_failure(1, &[&trust[..], &["false", "--user", "user"]].concat());
@@ -245,7 +246,7 @@ fn invalid_wrapped_keys_are_not_imported() {
     let after = vault.keys();
     assert!(import("first", "aes").contains("expired after 2020-01-02"));
     assert_eq!(vault.keys(), after);
-    // A transport key can only unwrap.
+    // A transport key (the RSA key for importing wrapped keys) can unwrap, but cannot sign or decrypt.
     for words in [["sign", "sha256-rsa-pkcs"], ["decrypt", "rsa-pkcs-oaep"]] {
         let words = ["crypto", words[0], "-m", words[1], "--key-label", "second", "--data-path", "aes"];
         assert!(vault.expect_failure(1, &words).contains("CKR_KEY_FUNCTION_NOT_PERMITTED"));

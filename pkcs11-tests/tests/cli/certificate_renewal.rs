@@ -55,7 +55,8 @@ fn renewed_certificate_replaces_the_old_one() {
     let second = list_certificates(&vault);
     assert_eq!((first.len(), second.len()), (1, 1));
     assert!(second[0].0 == "www" && second[0].1 > first[0].1, "{second:?}");
-    // A reissued certificate replaces the old one even if it expires earlier. With `--beside`, both are kept.
+    // A reissued certificate replaces the old one even if it expires earlier. The option `--beside` keeps the old one
+    // too.
     vault.checked_output(&["certificate", "import", "early.crt"]);
     let reissued = list_certificates(&vault);
     assert!(reissued.len() == 1 && reissued[0].0 == "www" && reissued[0].1 < first[0].1, "{reissued:?}");
@@ -104,7 +105,7 @@ fn imported_certificate_gets_the_id_of_its_key() {
     for (key, id) in [("shop", shop), ("till", "07".into())] {
         issue_certificate(&vault, key, 10, "one.crt");
         vault.openssl("x509 -in one.crt -outform der -out one.der");
-        // The id that NSS computes: the SHA-1 of the modulus.
+        // Compute the `CKA_ID` as NSS does: the SHA-1 hash of the RSA modulus.
         let modulus = decode_utf8(vault.openssl("x509 -in one.crt -noout -modulus"));
         let modulus = modulus.trim().strip_prefix("Modulus=").expect("a modulus");
         let bytes = (0..modulus.len()).step_by(2).map(|at| u8::from_str_radix(&modulus[at..at + 2], 16));
@@ -120,7 +121,8 @@ fn imported_certificate_gets_the_id_of_its_key() {
     }
 }
 
-/// Every user can see the public key of a pending version, and could obtain a certificate for it.
+/// During a key rotation, any user can read the new public key and obtain a certificate for it. Importing that
+/// certificate must not activate the owner's new key.
 #[test]
 fn another_users_certificate_does_not_finish_a_rotation() {
     let vault = create_token_with_ca();
@@ -133,9 +135,12 @@ fn another_users_certificate_does_not_finish_a_rotation() {
     assert_eq!(vault.json(&["key", "rotate", "web", "--finish"])["waits"], false);
 }
 
-/// Shell functions for the tests. `issue KEY FILE [SHIFT] [CA]` issues a certificate for 90 days, with the clock
-/// shifted. `later SHIFT ARGS` runs `strongroom` with the clock shifted. `clone` clones the token, and `far` runs
-/// `strongroom` on the clone.
+/// Shell functions for the test scripts:
+///
+/// * `issue KEY FILE [SHIFT] [CA]` issues a 90-day certificate, with the clock offset by SHIFT.
+/// * `later SHIFT ARGS` runs `strongroom` with the clock offset by SHIFT.
+/// * `clone` creates a second token by restoring a backup of the first.
+/// * `far ARGS` runs `strongroom` on that second token.
 const SHELL_FUNCTIONS: &str = r#"
     export STRONGROOM_BACKUP_PASSPHRASE=a-long-passphrase STRONGROOM_DESTINATION_PIN=battery-staple
     issue() {
@@ -159,8 +164,8 @@ fn list_certificate_labels(vault: &CliFixture) -> Vec<String> {
     list_certificates(vault).into_iter().map(|(label, _)| label).collect()
 }
 
-/// Asserts that the certificate `web` equals the one in `file`, and matches the key `web`. `tool` is `strongroom` or
-/// `far`.
+/// Asserts that the certificate labelled `web` equals the one in `file`, and matches the key labelled `web`. `tool` is
+/// the shell command to run: `strongroom` for the source token, or `far` for its restored copy.
 fn assert_current_certificate(vault: &CliFixture, tool: &str, file: &str) {
     run_script(vault, &format!("{tool} certificate export web | cmp - {file}"));
     run_script(vault, &format!("{tool} key export web | cmp - <(openssl x509 -in {file} -pubkey -noout)"));
@@ -299,7 +304,7 @@ fn certificates_are_replicated_to_a_clone_with_their_key() {
     };
     run_script(&vault, &(rotate("3.crt") + "; replicate web; far certificate export web.v1 | cmp - 2.crt"));
     assert_current_certificate(&vault, "far", "3.crt");
-    // The clone still holds a certificate that has been deleted from the source token.
+    // Replicate to a destination token that still holds a certificate which the source token has deleted.
     run_script(&vault, &(rotate("4.crt") + "; strongroom certificate delete web.v2; replicate web"));
     assert_current_certificate(&vault, "far", "4.crt");
     run_script(&vault, "far certificate export web.v2 | cmp - 3.crt");
@@ -382,7 +387,7 @@ fn secret_key_rotation_is_the_same_locally_and_at_a_service() {
         assert!(output.contains("data.v1 has CKA_ID 01."), "{output}");
         tool("--decrypt -m AES-ECB --id 01 -i sealed -o opened");
         assert_eq!(vault.read("opened"), vault.read("plain"));
-        // With --finish the CKA_ID goes to the new version.
+        // `key rotate --finish` moves the CKA_ID from the old key version to the new one.
         let id = vault.json(&words("key rotate data"))["old_key_id"].as_str().expect("an id").to_owned();
         let output = vault.checked_output(&words("key rotate data --finish"));
         assert!(
@@ -433,7 +438,7 @@ fn text_encoded_secret_key_is_rejected_without_the_encoding_option() {
         assert_eq!(vault.read("sealed"), expected, "{text}");
         vault.checked_output(&["key", "delete", "key", "--yes"]);
     }
-    // Binary keys that only begin and end like text.
+    // Binary keys are accepted even if their first and last bytes look like text.
     for key in [&b"\"\x01\x02abcdefghijklmnopqrstuvwxyz01\""[..], b"abcd\0\0\0\0\0\0\0\0\0\0\0\0", &[0; 32]] {
         vault.write("binary", key);
         vault.checked_output(&["key", "import", "secret", "binary", "--key-type", "aes"]);

@@ -143,7 +143,7 @@ fn restricted_keys_can_sign_certificates() {
         assert!(shown.contains(&format!("Signature Algorithm: {signed}")), "{attribute}: {shown}");
         vault.write("own.crt", vault.checked_output(&["certificate", "self-sign", &label]) + "\n");
         vault.openssl("verify -CAfile own.crt -check_ss_sig -x509_strict own.crt");
-        // Without `--mechanism`, the public key verifies what the private key signs.
+        // Without `--mechanism`, `crypto sign` and `crypto verify` must choose the same default mechanism.
         let signature = vault.checked_output(&["crypto", "sign", &label, "--data", "a text"]);
         vault.checked_output(&["crypto", "verify", &label, "--data", "a text", "--signature", &signature]);
     }

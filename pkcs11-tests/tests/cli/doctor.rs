@@ -1,4 +1,4 @@
-//! Tests the early warnings of `strongroom doctor`.
+//! Tests that `strongroom doctor` warns of expiring certificates, imminent account lockouts and overdue backups.
 
 use pkcs11_tests::cli::{CliFixture, RunCommand};
 use pkcs11_tests::clock::shifted_clock_env;
@@ -37,7 +37,8 @@ fn expiring_certificate_is_reported() {
     }
 }
 
-/// pkcs11-provider refuses to log in when only one attempt is left, so a server that restarts would stay down.
+/// OpenSSL's pkcs11-provider refuses to log in when only one PIN attempt is left. A server could then not restart, so
+/// `doctor` must warn.
 #[test]
 fn final_login_attempt_is_reported() {
     let vault = CliFixture::new();

@@ -52,13 +52,13 @@ fn default_user_is_chosen_without_user_option() {
     run_ok("strongroom key create signing");
     assert!(run_ok("strongroom key list").contains("alice"));
     run_ok("STRONGROOM_PIN=12345678 strongroom key info signing");
-    // The default user takes precedence. Someone who forgets `--user` gets a hint.
+    // Once an account named `user` exists, it is the default. A wrong password then gives a hint about `--user`.
     run_ok("strongroom user create user");
     let wrong = combined_output(&run_shell(home.path(), "STRONGROOM_PASSWORD=alices strongroom key list"));
     assert!(wrong.contains("The password of user is wrong") && wrong.contains("--user NAME"), "{wrong}");
 }
 
-/// Each row is a command line and a text that its output must contain.
+/// Runs a table of command lines, and checks that the output of each contains the expected hint.
 #[test]
 fn messages_suggest_the_next_step() {
     let home = tempfile::tempdir().expect("a temporary directory");
@@ -114,7 +114,8 @@ fn config_expands_home_paths_and_detects_encodings() {
     assert!(combined_output(&state(b"# M\xfcnchen\n")).contains("line 1 is not valid UTF-8"));
     let empty = state(b"\n");
     assert!(empty.status.success() && empty.stderr.is_empty(), "{}", combined_output(&empty));
-    // If an earlier version created a directory literally named `~`, the token stays there.
+    // Older releases did not expand `~`, and created a directory with that name. A token in such a directory is still
+    // used.
     std::fs::create_dir_all(home.join("~/old")).expect("create the directory");
     std::fs::write(home.join("~/old/token.db"), "").expect("file");
     assert!(
@@ -220,7 +221,7 @@ fn as_root_a_group_shares_a_token() {
     }
     run_ok(0, &["seal", "rotate"]);
     run_ok(second, &["key", "list"]);
-    // Give the user outside the group a token in their home directory.
+    // Give the Unix user who is outside the group a separate token file in the home directory.
     std::fs::create_dir_all(at(".local/share/strongroom")).expect("create the directory");
     std::fs::write(at(".local/share/strongroom/token-0.db"), "").expect("file");
     for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
@@ -243,7 +244,7 @@ fn as_root_a_group_shares_a_token() {
     };
     is_shared(&at("hsm"));
     is_shared(&at("hsm/backups"));
-    // A restored token belongs to the group again.
+    // After a restore from backup, the token's files must again be shared with the Unix group.
     std::fs::remove_file(at("hsm/token.db")).expect("file");
     let backup = std::fs::read_dir(at("hsm/backups"))
         .expect("read the directory")
@@ -254,7 +255,8 @@ fn as_root_a_group_shares_a_token() {
     run_ok(first, &["backup", "restore", backup.to_str().expect("path"), "--passphrase-file", "words"]);
     run_ok(second, &["key", "list"]);
     is_shared(&at("hsm"));
-    // The group may read the seal file only if root owns that file. PostgreSQL has the same rule for its key files.
+    // The seal file (the secret that protects the token file) may be group-readable only if root owns it. PostgreSQL
+    // has the same rule for its key files.
     chown(at("hsm/token.seal"), Some(first), None).expect("chown");
     assert!(combined_output(&run(first, group, &["key", "list"])).contains("may be read by others"));
 }
@@ -309,7 +311,7 @@ fn as_root_the_owner_keeps_everything() {
         }
     }
     assert_eq!(made, 7 + 4, "unexpected number of new token files, backups and directories");
-    // Root restores a token that was lost.
+    // Delete the token's files, then restore them from a backup as root.
     ["token.db", "token.db-reserve"].iter().for_each(|name| std::fs::remove_file(at(name)).expect("file"));
     run_ok(0, "./strongroom backup restore $(ls backups/* | head -1) --passphrase-file words");
     run_ok(OWNER, "./strongroom key list");

@@ -21,7 +21,8 @@ fn expected_rows(code: i32, expected_rows: &[&str]) -> (i32, Vec<String>) {
     (code, expected_rows.iter().map(ToString::to_string).collect())
 }
 
-/// Returns the `doctor` line for a check, and asserts that it is a warning.
+/// Runs `strongroom doctor`, asserts that it reports a warning for the named check, and returns that line of its
+/// output.
 fn find_doctor_warning(vault: &CliFixture, options: &str, check: &str) -> String {
     let output = vault.run_shell(&format!("strongroom {options} doctor || true"));
     let line = output.lines().find(|line| line.starts_with(&format!("slot 0: {check}  "))).expect(&output);
@@ -55,7 +56,7 @@ fn certificates_and_keys_are_listed_before_they_expire() {
     assert_eq!(run_expiring_command(&vault, anonymous), expected_rows(3, &["certificate web expiring"]));
     vault.expect_failure(2, &["expiring", "--within", "soon"]);
 
-    // A certificate that has a replacement does not cause a failing exit code, so a scheduled check still passes.
+    // An expiring certificate that has already been renewed does not make `strongroom expiring` fail.
     vault.run_shell(
         "strongroom certificate self-sign web --out new.pem; strongroom certificate import new.pem --beside",
     );
@@ -99,7 +100,7 @@ fn expiring_enrolment_is_listed_on_host_and_client() {
     let lasting = "strongroom --config lasting/lasting.toml expiring --within 9000y";
     assert_eq!(run_expiring_command(&vault, lasting), expected_rows(3, &[certificate]));
 
-    // Every slot is checked, and one that cannot be checked is an error.
+    // `strongroom expiring` checks every configured slot, and fails if it cannot reach one of them.
     vault.run_shell(&format!("{invite} second --for 1d | strongroom {short} --slot 5 enroll -"));
     let both = format!("strongroom {short} expiring --within 50h");
     let enrolments = ["enrolment second expiring", "enrolment short expiring"];

@@ -73,8 +73,8 @@ fn a_certificate_with_the_default_subject_has_the_label_of_its_key() {
     };
     assert_eq!(issue("--host a.example"), ["Root", "web"]);
     vault.checked_output(&["certificate", "delete", "web"]);
-    // Each certificate replaces the previous one. The first has the subject that earlier versions used for every
-    // request.
+    // Each imported certificate replaces the previous one. The first has the subject `CN=web`, which older releases
+    // used for every request.
     for options in ["", "--host a.example", "--host b.example"] {
         assert_eq!(issue(options), ["Root", "web"], "{options}");
     }
