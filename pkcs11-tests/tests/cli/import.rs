@@ -112,7 +112,7 @@ fn pkcs12_imports_keys_with_their_certificates() {
         let mechanism = if name == "modern" { "ecdsa-sha256" } else { "sha256-rsa-pkcs" };
         let mechanism = if name == "sha512" { "eddsa" } else { mechanism };
         vault.assert_signature_verifies(&format!("{name}-key"), mechanism, &format!("{name}.pub"));
-        // The certificate has its key's CKA_ID, which is the key identifier that certificates use.
+        // The imported certificate must have the same CKA_ID as its private key.
         let certificates = vault.json(&["certificate", "list"]);
         let certificates = certificates["certificates"].as_array().expect("rows");
         let own = certificates.iter().find(|row| row["label"] == format!("{name}-key")).expect("the leaf");
@@ -328,7 +328,7 @@ fn malformed_key_files_are_rejected() {
     vault.write("more", [&der[..], &[0]].concat());
     assert_rejected("more", "damaged");
     let huge = std::fs::File::create(vault.path("huge")).expect("file");
-    // The file is too large to be read to its end.
+    // Make a sparse 8 TiB file. The import must reject it without reading all of it.
     huge.set_len(1 << 43).expect("a sparse file");
     assert_rejected("huge", "larger than 4 MiB");
     for words in [["pkcs12", "huge"], ["secret", "huge"]] {
@@ -473,7 +473,7 @@ fn full_disk_or_kill_leaves_no_partial_key_pair() {
         let vault = CliFixture::new();
         let (names, steps) = (generate_key_files(&vault, 12), build_fault_injector(&vault));
         let mut cut = 0;
-        // Inject the fault at I/O calls that occur during the login, the first imports and the last imports.
+        // Each number selects the I/O call that fails. They cover the login, the first imports and the last imports.
         for at in [3, 15, 25, 35, 45] {
             let mut command = vault.command(&["--json", "key", "import", "pem", "many", "--skip-existing"]);
             let token = vault.path("token.db").canonicalize().expect("token");

@@ -27,7 +27,7 @@ fn openssh_keys_are_imported() {
         let public = vault.checked_output(&["key", "generate-file", name]);
         vault.write("public.pem", public + "\n");
         vault.assert_signature_verifies(name, mechanism, "public.pem");
-        // Importing OpenSSH's public key shows that it is the same key.
+        // Importing the matching `.pub` file must report a duplicate, which proves that the token has the same key.
         let error = vault.expect_failure(1, &["key", "import", &format!("{name}.pub"), "--label", "other"]);
         assert!(error.contains(&format!("It is there already, as {name}.")), "{error}");
     }
@@ -148,7 +148,7 @@ fn unsupported_format_suggests_a_conversion_command() {
     for name in names {
         let output = vault.expect_failure(1, &["key", "import", name]);
         let command = extract_suggested_command(&output);
-        // These options supply the passwords that the command would prompt for.
+        // Append password options, so that the suggested conversion command does not prompt.
         let words = match command.split_once(' ') {
             Some(("keytool", _)) => " -srcstorepass secretsecret -deststorepass secretsecret",
             _ if command.contains("pkcs12") => " -passin pass:secret",
@@ -168,7 +168,8 @@ fn unsupported_format_suggests_a_conversion_command() {
     assert!(vault.expect_failure(1, &["key", "import", "strongroom.toml"]).contains("neither PEM nor DER"));
 }
 
-/// Importing the hex characters as raw bytes would give a different, weaker key.
+/// A hex or base64 key file needs `--encoding`. Otherwise its characters would be imported as raw bytes, giving a
+/// different, weaker key.
 #[test]
 fn textual_secret_key_requires_an_explicit_encoding() {
     let vault = CliFixture::new();
@@ -209,7 +210,7 @@ fn keys_from_one_file_get_distinct_labels() {
 
 const GENERATE_P256_COMMAND: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256";
 
-/// Asserts that the token has the key in this file already, under this label.
+/// Asserts that importing `file` fails because the token already has that key under `label`.
 fn assert_already_imported_as(vault: &CliFixture, file: &str, label: &str) {
     let output = vault.expect_failure(1, &["key", "import", file]);
     assert!(output.contains(&format!("It is there already, as {label}.")), "{file}: {output}");
@@ -242,7 +243,7 @@ fn legacy_encrypted_pem_is_read() {
         vault.write("saved", pem.replace(from, to));
         assert_already_imported_as(&vault, "saved", "rsa");
     }
-    // The password file is decoded like all others; this one is UTF-16, as PowerShell writes it.
+    // The key's password file may be UTF-16, as PowerShell writes it.
     let import = ["key", "import", "aes256", "--skip-existing", "--key-password-file", "password"];
     vault.write("password", encode_utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes));
     vault.checked_output(&import);
@@ -277,7 +278,8 @@ fn pkcs7_in_ber_is_read() {
     let vault = CliFixture::new();
     vault.openssl(&format!("{GENERATE_P256_COMMAND} -out key.pem"));
     vault.openssl("req -x509 -new -key key.pem -subj /CN=own -out own.crt");
-    // A key in the signed content is not imported.
+    // Put a private key in the signed content of a CMS message. Only the signer's certificate must be imported, not
+    // that key.
     vault.write("message", [vault.read("key.pem"), vec![7; 9000]].concat());
     let sign = "-sign -stream -nodetach -binary -in message -signer own.crt -inkey key.pem";
     vault.openssl(&format!("cms {sign} -outform DER -out cms.der"));

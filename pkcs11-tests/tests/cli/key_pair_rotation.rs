@@ -22,7 +22,7 @@ struct RotationFixture {
     config: PathBuf,
 }
 
-/// The private key and certificate's public key that a server holds after looking up a label.
+/// What a TLS server loads by label: the handle of its private key, and the public key from its certificate.
 #[derive(Debug, PartialEq)]
 struct ServerCredentials {
     key: CK_OBJECT_HANDLE,
@@ -126,8 +126,8 @@ fn server_finds_matching_key_and_certificate_throughout_a_rotation() {
         "a pending rotation should not change the server's credentials"
     );
     assert_eq!(fixture.sign(running.key), Ok(()));
-    // A second call returns the same pending version. A user with whom the key is shared meanwhile also gets access to
-    // that version.
+    // A second `key rotate` returns the same pending (not yet active) key version. Sharing the key with bob now must
+    // also share the pending version.
     assert_eq!(fixture.run_json(&["key", "rotate", "web"]), rotated);
     fixture.run_json(&["key", "share", "web", "bob"]);
     fixture.run_json(&["certificate", "import", &fixture.issue_certificate("web.next")]);
@@ -158,7 +158,7 @@ fn old_key_stays_active_until_the_rotation_is_finished() {
         "{}",
         combined_output(&early)
     );
-    // Another key already has the label for the new version.
+    // Occupy the label `file.next`, so that the rotation must choose another label for the new key version.
     fixture.generate_key_pair("file.next");
     assert_eq!(fixture.run_json(&["key", "rotate", "file"])["key"], "file.next-2");
     assert_eq!((fixture.find_one("file", CKO_PRIVATE_KEY), fixture.sign(key)), (key, Ok(())));
@@ -184,7 +184,8 @@ fn retire_now_disables_the_active_and_pending_versions() {
     assert_eq!((&rotated["version"], &rotated["key"]), (&3.into(), &"stolen".into()));
     let newest = fixture.find_one("stolen", CKO_PRIVATE_KEY);
     assert_eq!(fixture.sign(newest), Ok(()));
-    // Anyone who could use the stolen key could also use the pending version.
+    // `--retire-now` disables the pending (not yet active) version too, because whoever compromised the key could also
+    // use that version.
     assert_eq!([fixture.sign(stolen), fixture.sign(pending)], [Err(NOT_PERMITTED); 2]);
 }
 

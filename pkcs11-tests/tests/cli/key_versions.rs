@@ -117,9 +117,11 @@ fn find_by_label(
     module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)]).expect("find")
 }
 
-/// Child process, logged in as bob. `by-label LABEL` repeatedly looks the key up and signs with it, until a secret key
-/// `LABEL-end` exists. It prints how often it got the documented CKR_KEY_FUNCTION_NOT_PERMITTED, or else the first
-/// other error. `signed` prints the number of signatures.
+/// Runs as a child process that is logged in as the user bob, and serves commands from the parent test.
+///
+/// * `by-label LABEL` repeatedly finds the key and signs with it, until a secret key `LABEL-end` exists. It prints how
+///   many attempts returned CKR_KEY_FUNCTION_NOT_PERMITTED, or the first other error.
+/// * `signed` prints the number of signatures.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -275,11 +277,11 @@ fn keys_of_every_type_get_new_versions() {
             Ok(vec![1]),
             "{label}: the new version should have CKA_LOCAL set"
         );
-        // Programs find the new version by the same CKA_ID, where the key had one.
+        // The new key version inherits the CKA_ID. In this test, only the key pairs have one.
         let id = at.module.attribute(at.session, new[0], CKA_ID).expect("id");
         assert_eq!(id == [7], class == CKO_PRIVATE_KEY, "{label}");
     }
-    // Data that was encrypted before can still be decrypted, but the old version encrypts nothing new.
+    // After an AES key is rotated, the old version must still decrypt existing data.
     let old = secret("t-aes", CKM_AES_KEY_GEN, &[number(CKA_VALUE_LEN, 32)]);
     let sealed = run_operation(owner_session, "encrypt", CKM_AES_ECB, old, &DATA).expect("encrypt");
     // Applications that decrypt by label keep working until the owner finishes the rotation.
@@ -298,7 +300,8 @@ fn keys_of_every_type_get_new_versions() {
     assert_ne!(run_operation(owner_session, "decrypt", CKM_AES_ECB, new, &sealed), Ok(DATA.to_vec()));
 }
 
-/// Runs `strongroom` with `c/steps.c` preloaded. Returns whether it succeeded, and its I/O steps.
+/// Runs `strongroom` with the I/O fault injection library (`c/steps.c`) preloaded. Returns whether the command
+/// succeeded, and the names of its I/O calls.
 fn run_with_fault_injection(
     config: &Path,
     preloaded: &Path,
@@ -317,7 +320,7 @@ fn run_with_fault_injection(
     (output.status.success(), text.lines().map(str::to_owned).collect())
 }
 
-/// If a rotation is killed at any step, it has happened completely or not at all.
+/// A key rotation is atomic: if the process is killed at any I/O call, the rotation is either complete or absent.
 #[test]
 fn killed_rotation_leaves_exactly_one_active_key() {
     let (at, label) = (shared_fixture(), "killed");

@@ -24,7 +24,7 @@ impl LargeFileFixture {
     fn new() -> LargeFileFixture {
         let vault = CliFixture::new();
         let service = Service::start(&vault.path("strongroom.toml"));
-        // Write in parts, because this process's memory use also counts towards its children's.
+        // Write the file 1 MiB at a time, because child processes inherit this process's peak memory figure.
         let mut file = File::create(vault.path("long")).expect("a file");
         (0..FILE_SIZE_MIB).for_each(|number| file.write_all(&vec![number as u8; 1 << 20]).expect("a part"));
         LargeFileFixture { vault, _service: service }
@@ -111,7 +111,7 @@ fn pipes_round_trip_and_release_no_unauthenticated_plaintext() {
     let mut decode = Command::new("base64");
     decode.args(["-di", "text"]).current_dir(fixture.vault.directory()).stdout(decoded);
     assert!(decode.status().expect("base64").success());
-    // After a rotation, the data is decrypted with the version that encrypted it.
+    // Rotate the key. Decryption must still find the old key version that encrypted the data.
     fixture.vault.checked_output(&["key", "rotate", "aes"]);
     fixture.vault.checked_output(&["key", "rotate", "aes", "--finish"]);
     assert!(piped("crypto decrypt aes", "sealed", "opened").status.success());

@@ -48,7 +48,8 @@ fn public_files_follow_the_umask_and_secret_files_do_not() {
         ("certificate request signing", true),
         ("crypto sign signing --data x", true),
         ("crypto encrypt data --data x", true),
-        // Reads the output file of the previous command.
+        // The input file `4` is the output of the `crypto encrypt` row above: each output file is named after its row
+        // index.
         ("crypto decrypt data 4", false),
         ("audit export", false),
         ("backup recovery-key generate", false),
@@ -226,7 +227,8 @@ fn duplicate_label_can_be_skipped_or_resolved() {
             .contains("P-256")
     );
     assert!(run_in_terminal(home, r"no\n", "strongroom key create signing").contains("No key was created"));
-    // For compatibility, a script without `--skip-existing` gets a second key.
+    // For backward compatibility, a non-interactive `key create` without `--skip-existing` creates a second key with
+    // the same label.
     expect_success(home, "strongroom key create signing");
     let id = id.as_str().expect("id");
     for command in ["key info signing", "key export signing", "crypto sign signing --data x"] {
@@ -270,7 +272,7 @@ fn audit_since_accepts_day_names_and_log_timestamps() {
     assert!(first.trim_start().starts_with("1 "), "{all}");
     assert!(since(&time(second)).starts_with(second));
     assert!(since(&time(first)[..16].replace('T', " ")).starts_with(first));
-    // This command's own login is logged today, even just after midnight.
+    // The result is never empty, even just after midnight: the `audit list` command logs its own login.
     assert!(!since("today").is_empty());
     expect_failure(home, 2, "strongroom audit list --since someday");
 }
@@ -339,9 +341,9 @@ fn all_password_files_are_decoded_alike() {
     assert!(users["users"].as_array().expect("users").iter().all(|user| user["failures"] == 0), "{users}");
 }
 
-/// Builds up to 02bb76b used the raw bytes of a seal's passphrase file, without decoding them. To create such a token
-/// with the current build, the test prefixes a byte-order mark: a file is decoded only once, so the same raw bytes
-/// remain.
+/// Builds up to commit 02bb76b protected a token with the raw bytes of its passphrase file, without decoding the text.
+/// Such tokens must still open. To create one, the test prefixes an extra byte-order mark, which decoding strips,
+/// leaving the raw bytes.
 #[test]
 fn a_token_sealed_with_an_undecoded_passphrase_file_opens() {
     for undecoded in ["\u{feff}a passphrase".as_bytes().to_vec(), encode_utf16le("a passphrase")] {
