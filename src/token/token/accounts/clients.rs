@@ -11,23 +11,25 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
 
 impl Token {
-    /// Restricts this application to logging in as the given users. An empty list allows any user.
+    /// Restricts this application (the program or service client that uses this `Token`) to logging in as the given
+    /// users. An empty list allows any user.
     pub(crate) fn set_allowed_users(&self, users: &[String]) {
         *self.allowed_users.write() = users.to_vec();
     }
 
-    /// Returns whether this application is a service client without rights to the token file. Such a client may not
-    /// initialise the token, even if none exists yet, because it would become the officer.
+    /// Returns whether the caller is a client of the service that has no access rights to the token file. Such a client
+    /// may not initialise the token, even if none exists yet, because it would become the security officer.
     pub(crate) fn is_unprivileged_client(&self) -> bool {
         self.unprivileged_client.load(Ordering::Relaxed)
     }
 
-    /// Marks the client as privileged: it runs as the service's account or as root, so it could create the file itself.
+    /// Marks the service's client as privileged: it runs as the service's Unix account or as root, so it could create
+    /// the token file itself.
     pub(crate) fn mark_client_privileged(&self) {
         self.unprivileged_client.store(false, Ordering::Relaxed);
     }
 
-    /// Whether this application may log in as the user.
+    /// Returns whether the calling client's allowlist permits logging in as the user `name`.
     pub(crate) fn is_user_allowed(&self, name: &str) -> bool {
         let allowed = self.allowed_users.read();
         allowed.is_empty() || allowed.iter().any(|one| one == name)
@@ -47,7 +49,7 @@ impl Token {
             .filter(|_| !self.allowed_users.read().iter().any(|one| one == name))
     }
 
-    /// Fails with `ActionProhibited` if this application may not log in as the user.
+    /// Fails with `ActionProhibited` if the calling client's allowlist does not permit logging in as the user `name`.
     pub(in crate::token) fn check_user_allowed(&self, name: &str) -> Result<()> {
         if self.is_user_allowed(name) {
             return Ok(());
@@ -57,8 +59,8 @@ impl Token {
         Err(Error::ActionProhibited.because(format_args!("{process} may not log in as {name}: see {list}")))
     }
 
-    /// Returns the user that a PIN without a name refers to: the slot's default user or officer. If that user is not on
-    /// the allowlist, returns the first listed user with this role.
+    /// Returns the user that a PIN without a user name refers to: the slot's default user or default officer. If that
+    /// user is not on the client's login allowlist, returns the first allowed user with this role.
     pub(in crate::token) fn default_user(&self, store: &Store, role: Role) -> Result<Option<User>> {
         let default = match role {
             Role::User => &self.config.default_user,

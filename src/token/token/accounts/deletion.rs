@@ -46,14 +46,15 @@ impl Token {
             if user.role == Role::Officer {
                 prepare_officer_deletion(change, officer, &user, policy)?;
             }
-            // The logout counter is kept after the user is deleted, so that old logins stay invalid if the user is
-            // later restored.
+            // The user's logout counter (incrementing it invalidates all of their logins) is kept after the deletion,
+            // so that old logins stay invalid if the user is later restored from a backup.
             client::increment_logout_counter(change, id)?;
             change.remove(RecordKind::User, id)?;
             change.audit(access.login, audit_entry)?;
             Ok(count)
         })?;
-        // The deletion is committed even if this refresh fails; the next poll of the file picks it up.
+        // The deletion is committed even if this cache refresh fails; the next poll of the token file refreshes the
+        // cache.
         let _ = self.refresh_cache(&store);
         Ok(destroyed)
     }

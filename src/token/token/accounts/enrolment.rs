@@ -16,7 +16,7 @@ use strongroom_client::transport::enrolment::EnrolmentCode;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 
-/// How long an invitation is valid.
+/// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum length of a client name, which is the limit for a certificate's common name.

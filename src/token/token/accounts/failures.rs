@@ -25,7 +25,8 @@ pub(super) fn derive_wrong_password_tag(kek: &Secret) -> FailureTag {
     Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
 }
 
-/// An origin of login attempts whose failures are counted separately.
+/// An origin of login attempts, such as an enrolled client or a Unix account, whose failed logins are counted
+/// separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(in crate::token) struct FailureSource([u8; FAILURE_SOURCE_LENGTH]);
 
@@ -39,7 +40,8 @@ impl FailureSource {
         )
     }
 
-    /// The enrolled client or Unix account whose request this thread executes. `None` outside a service.
+    /// Returns the failure source for the enrolled client or Unix account whose request this thread is executing.
+    /// Returns `None` if the library runs in-process instead of in the service.
     pub(crate) fn for_current_caller() -> Option<FailureSource> {
         let AuditProcess { client, account, .. } = AuditProcess::client()?;
         let name = match client {
@@ -50,11 +52,11 @@ impl FailureSource {
     }
 }
 
-/// The failed logins for one user that this host counts per source.
+/// One user's failed logins, as counted on this host for each source (client or Unix account).
 ///
-/// They are stored in a `meta` row: the strictness value of the user's record (u32, big-endian), followed by a source
-/// and a tag for each failure. An unlock or a password change on any host changes the strictness value, which
-/// invalidates the row and so resets the counts.
+/// They are stored in a row of the `meta` table. The row starts with the `strictness` value from the header of the
+/// user's record (u32, big-endian), followed by a source and a password tag for each failure. An unlock or a password
+/// change on any host changes `strictness`, which invalidates the row and so resets the counts.
 #[derive(Clone, Default)]
 pub(in crate::token) struct LocalFailures(Vec<(FailureSource, FailureTag)>);
 
@@ -84,7 +86,8 @@ impl LocalFailures {
         change.set_local(&failures_row_name(user), &[])
     }
 
-    /// Returns the failure count of one source, or `max_failures` if all sources combined have reached their limit.
+    /// Returns the number of failed logins from one source. Returns `max_failures` instead if the total across all
+    /// sources has reached its limit.
     pub(crate) fn count(&self, source: FailureSource, max_failures: u32) -> u32 {
         if self.0.len() >= (ALL_SOURCES_FAILURE_LIMIT_FACTOR * max_failures) as usize {
             return max_failures;

@@ -13,9 +13,11 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
 impl Token {
-    /// Generates a new identity for this host. Requires an officer. Clients stay enrolled but get new ticket secrets,
-    /// because a copy of the file has the old ones. Invitations are cancelled, because they are bound to the old key.
-    /// Fails with `ActionProhibited` on a cluster member.
+    /// Generates a new identity key for this host. Requires an officer. Fails with `ActionProhibited` on a cluster
+    /// member.
+    ///
+    /// Clients stay enrolled. The secrets that encrypt their login tickets are replaced, because a copy of the token
+    /// file has the old ones. Open invitations are cancelled, because they are bound to the old host key.
     pub fn renew_host_key(&self, access: Access<'_>) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;

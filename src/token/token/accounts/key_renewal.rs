@@ -26,8 +26,8 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
-/// Returns whether the user's password is temporary, that is, set by someone else. For an officer under policy
-/// `quorum`, this follows from the shareholder status.
+/// Returns whether the user's password is temporary, that is, set by someone else. For an officer under the password
+/// reset policy `quorum`, the answer is stored in `shareholder_status`.
 pub(crate) fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
     match (policy, user.role) {
         (ResetPolicy::Quorum { .. }, Role::Officer) => {
@@ -37,8 +37,9 @@ pub(crate) fn has_temporary_password(policy: ResetPolicy, user: &User) -> bool {
     }
 }
 
-/// Updates a user's keys for a password that the user chose. If the previous password was temporary, or `end_logins` is
-/// set, generates and returns new keys, and escrows them as the reset policy requires.
+/// Updates a user's encryption keys when the user chooses a new password. If the previous password was temporary, or
+/// `end_logins` is set, generates new keys, escrows them as the password reset policy requires, and returns them.
+/// Returns `None` if the keys are unchanged.
 ///
 /// If escrow is not possible, the keys are unchanged and the password still counts as temporary; with `end_logins` this
 /// fails with `ActionProhibited`.
@@ -54,16 +55,16 @@ pub(crate) fn renew_keys_on_password_change(
     let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
     let is_escrowed = match (policy, user.role) {
         (ResetPolicy::Keeps, _) if renews => escrow_keys(change, user, login, &keys)?,
-        // This user has no escrowed keys, because the account was restored from a backup whose reset key no longer
-        // exists. Escrow the keys now.
+        // This user has no escrowed keys: the account was restored from a backup, and that backup's reset key (the
+        // escrow key for password resets) no longer exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
             succeeds_without_logging(|| reset_key::escrow_to_public_key(change, user, &keys))
         }
         (ResetPolicy::Quorum { threshold }, Role::User) => {
             match approvals::distribute_shares(change, user, &keys, threshold) {
                 Ok(()) => true,
-                // The password change must succeed even if too few officers are available to hold shares of the new
-                // keys.
+                // The password change must succeed even if too few officers are available to hold the Shamir shares
+                // that escrow the new keys.
                 Err(Error::ActionProhibited) if !end_logins => false,
                 Err(error) => return Err(error),
             }
@@ -86,16 +87,17 @@ pub(crate) fn renew_keys_on_password_change(
     let holds_shares =
         !is_temporary && user.role == Role::Officer && matches!(policy, ResetPolicy::Quorum { .. });
     if change.member_id().is_some() || holds_shares {
-        // Keep the old keys recoverable, because data may still be encrypted for them. Another host may use the old
-        // keys until it receives this change. Also, an officer's Shamir shares of users' reset keys stay encrypted for
-        // the officer's old keys until those users get a new password.
+        // Keep the user's old keys recoverable, because data may still be encrypted for them. Another host may use the
+        // old keys until it receives this change. Also, an officer holds Shamir shares for resetting other users'
+        // passwords, and each share stays encrypted for the officer's old keys until that user gets a new password.
         let earlier = user.earlier_keys.decrypt_history(login.user, &login.keys);
         user.earlier_keys.record_key_renewal(login.user, (&login.keys, &earlier), &keys.public)?;
     }
     Ok(Some(keys))
 }
 
-/// Escrows the new keys under reset policy `keeps`. Returns false if an officer's reset key cannot be decrypted.
+/// Escrows the user's new keys, so that officers can reset the password without data loss (reset policy `keeps`).
+/// Returns false if the user is an officer whose copy of the reset key (the escrow key) cannot be decrypted.
 fn escrow_keys(
     change: &mut WriteTransaction<'_>,
     user: &mut User,

@@ -19,25 +19,26 @@ use strongroom_model::Id;
 /// The interval in seconds after which a repeating event is logged again.
 const AUDIT_REPEAT_INTERVAL_SECS: u64 = 3600;
 
-/// The number of identical rejections that are logged individually. After these, only the 10th, the 100th and so on are
-/// logged.
+/// The number of identical rejected logins that are audited individually. After these, only the 10th, the 100th and so
+/// on are audited.
 const MAX_UNTHROTTLED_REJECTIONS: u64 = 3;
 
 /// The maximum number of distinct kinds of rejected login that are counted separately. All further kinds share one
 /// counter.
 const MAX_TRACKED_REJECTIONS: usize = 1024;
 
-/// The number of recent audit entries that are searched for a duplicate before a rejected login is logged. The search
-/// is done only outside the service.
+/// The number of recent audit entries that are searched for a duplicate before a rejected login is audited. The search
+/// is done only when the library runs in-process, not in the service.
 const DUPLICATE_SEARCH_DEPTH: u64 = 32;
 
 /// How a login was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum AuthenticationMethod {
     Password,
-    /// The ticket of an enrolled client (`tickets.rs`).
+    /// A login ticket, with which an enrolled remote client restores its login without the PIN (`tickets.rs`).
     Ticket,
-    /// The resumable-login secret of a client on the Unix socket (`resumable_logins.rs`).
+    /// A secret with which a client on the Unix socket resumes its login after a service restart
+    /// (`resumable_logins.rs`).
     ResumableLogin,
 }
 
@@ -62,7 +63,8 @@ struct RejectionCounter {
     last_entry: u64,
 }
 
-/// The events that this process has recently audited. Timestamps come from [`now`].
+/// The logins and rejected attempts that this process has recently audited, kept for rate limiting. Timestamps are
+/// seconds since boot.
 #[derive(Default)]
 pub(crate) struct RecentAuditEvents {
     logins: HashMap<LoginDedupKey, u64>,
@@ -94,7 +96,8 @@ pub(super) fn build_login_failed_entry(user: AuditPrincipal, error: Error) -> Pe
     PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
 }
 
-/// Returns whether the end of the audit log has a recent, identical entry from the same program.
+/// Returns whether one of the last entries in the audit log is recent, identical to `audit_entry`, and from the same
+/// program.
 fn has_recent_duplicate_entry(store: &Store, audit_entry: &PendingAuditEntry) -> Result<bool> {
     let content = |entry: AuditEntry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
@@ -109,7 +112,7 @@ fn has_recent_duplicate_entry(store: &Store, audit_entry: &PendingAuditEntry) ->
         age.is_some_and(|age| age.as_secs() < AUDIT_REPEAT_INTERVAL_SECS)
     };
     let entries = lines.iter().rev().filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?));
-    // After an unlock or a password change, rejections are logged again.
+    // Stop searching at an unlock or a password change, so that the first rejected login after it is audited again.
     let resets = [Event::Unlocked, Event::PasswordReset, Event::PasswordChanged].map(Event::name);
     let mut entries = entries.take_while(|entry| is_recent(entry) && !resets.contains(&&*entry.event));
     Ok(entries.any(|entry| content(entry) == new))
@@ -162,7 +165,8 @@ impl Token {
         Ok(())
     }
 
-    /// Returns the deduplication key of a login, or `None` outside a service.
+    /// Returns the key by which repeated logins are deduplicated in the audit log, or `None` if the library runs
+    /// in-process instead of in the service.
     fn login_dedup_key(
         &self,
         store: &Store,
@@ -200,8 +204,8 @@ impl Token {
 
     /// Audits a rejected attempt that does not count as a wrong password, and fails with `error`.
     pub(super) fn reject_login<T>(&self, store: &Store, user: &User, error: Error) -> Result<T> {
-        // An unlock or a password change alters the strictness value. Including it in the subject makes the next
-        // rejection count as new, so that it is logged.
+        // An unlock or a password change alters the `strictness` field of the user's record header. The field is part
+        // of the rate-limit key (`subject`), so the first rejection after such a change is always audited.
         let subject = format!("{} {} {error}", user.header.id, user.header.strictness());
         self.record_rejection(
             store,

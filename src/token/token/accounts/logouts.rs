@@ -21,7 +21,8 @@ impl Token {
     pub(crate) fn log_out_everywhere(&self, user: Id) -> Result<()> {
         self.prune_resumable_logins(Some(user));
         let store = self.store()?;
-        // This must also work on a partitioned host, so it does not wait for a quorum.
+        // Logging out must also work on a host that is partitioned from the cluster, so this write does not wait for a
+        // quorum.
         self.write(&store, WriteDurability::OnDisk, |change| {
             let Some(user) = change.user(user)? else { return Ok(()) };
             client::increment_logout_counter(change, user.header.id)?;
@@ -32,7 +33,8 @@ impl Token {
         self.refresh_cache(&store)
     }
 
-    /// Returns a user's logout counter, from the cache if it was last read at this file `version`.
+    /// Returns a user's logout counter, which is incremented to invalidate all of the user's logins. Uses the cached
+    /// value if the token file's data version is still `version`.
     pub(super) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
         if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
             return Ok(*count);

@@ -43,12 +43,12 @@ fn build_name_taken_error(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("a user named {name} already exists"))
 }
 
-/// A password set by an officer, after key derivation.
+/// A password that an officer is setting for a user, with the key-encryption key (KEK) already derived from it.
 struct NewPassword {
     kdf_params: KdfParams,
     kek: Secret,
     policy: ResetPolicy,
-    /// The token's reset key, if the reset policy is `keeps`.
+    /// The token's reset key (the escrow key for password resets). `None` unless the reset policy is `keeps`.
     reset: Option<ResetKey>,
 }
 
@@ -114,8 +114,8 @@ impl NewPassword {
             .add_to_audit_entry(audit_entry))
     }
 
-    /// Looks up the user whose password is being set. If that user is an officer and the reset policy is `quorum`, the
-    /// officer's Shamir shares are withdrawn first.
+    /// Looks up the user whose password is being set. Under the reset policy `quorum`, officers hold Shamir shares for
+    /// resetting users' passwords; if the target is an officer, that officer's shares are withdrawn first.
     fn load_target_user(&self, change: &mut WriteTransaction<'_>, name: &str) -> Result<Option<User>> {
         let user = change.user_named(name)?;
         let (Some(officer), ResetPolicy::Quorum { threshold }) =
@@ -223,8 +223,9 @@ impl Token {
         Ok(())
     }
 
-    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the policy's errors,
-    /// or `SessionReadOnly`.
+    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the errors of
+    /// `policy::may_manage` if the caller is not a logged-in officer, and with `SessionReadOnly` in a read-only
+    /// session.
     pub(in crate::token) fn require_officer<'a>(
         access: Access<'a>,
         operation: Operation,
@@ -312,8 +313,8 @@ impl Token {
         let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
         self.write(store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
-            // Read the reset key inside the transaction, because deleting an officer may have replaced it in the
-            // meantime.
+            // Read the reset key (the escrow key for password resets) inside the transaction. The key is replaced when
+            // an officer is deleted, which may have happened concurrently.
             let reset = match policy {
                 ResetPolicy::Keeps => Some(load_reset_key(change, officer)?),
                 _ => None,
@@ -335,8 +336,8 @@ impl Token {
                     }
                 };
             let keeps_keys = existing.is_some() && keys.public == user.public;
-            // The user has earlier keys that will later be encrypted under the current keys. If the current keys cannot
-            // be authenticated, an attacker may have substituted them, so generate new ones.
+            // The user has old keys that are waiting to be encrypted under the current keys. If the current keys cannot
+            // be authenticated, an attacker may have substituted them to obtain the old keys, so generate new ones.
             let in_doubt =
                 !user.earlier_keys.unlinked.is_empty() && !user.is_authenticated_by(new.reset.as_slice());
             if keeps_keys && (in_doubt || existing.is_some_and(|existing| existing.end_logins)) {
@@ -347,7 +348,8 @@ impl Token {
             }
             if existing.is_some() && !keeps_keys {
                 client::increment_logout_counter(change, user.header.id)?;
-                // The new keys cannot decrypt what was encrypted for the old ones.
+                // Drop the user's copies of the reset key (the escrow key for password resets): they were encrypted for
+                // the user's old keys, so the new keys cannot decrypt them.
                 user.former_reset_keys.clear();
                 user.reset_key.clear();
                 if change.member_id().is_some() {
@@ -404,7 +406,7 @@ impl Token {
             Ok(user.header.id)
         })?;
         self.prune_resumable_logins(Some(id));
-        // The lock is committed even if this refresh fails; the next poll of the file picks it up.
+        // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
         let _ = self.refresh_cache(&store);
         Ok(())
     }

@@ -27,9 +27,10 @@ pub(crate) struct PasswordCache {
     /// Each user's encrypted keys and public key, once verified to match.
     verified_keys: HashMap<Id, (Vec<u8>, [u8; 32])>,
     logins: Vec<Weak<Login>>,
-    /// Wrong passwords that could not be counted in the file yet.
+    /// Failed logins that could not be written to the token file yet.
     unwritten: HashMap<UnwrittenFailuresKey, Vec<FailureTag>>,
-    /// Each user's logout counter, with the version of the file in which it was read.
+    /// Each user's logout counter (incremented to invalidate all of their logins), with the token file's data version
+    /// at the time of reading.
     pub(super) logouts: HashMap<Id, (i64, u64)>,
     pub(super) recent: RecentAuditEvents,
 }
@@ -75,7 +76,7 @@ impl PasswordCache {
         current.find_map(|(_, sealed)| user_keys::unwrap(&key, b"verifier", sealed).ok())
     }
 
-    /// Caches a correct password. Returns whether it is the first for this credential version.
+    /// Caches a correct password. Returns true unless this process has already cached the user's current password.
     pub(in crate::token) fn cache_correct_password(
         &mut self,
         user: &User,
@@ -135,7 +136,7 @@ impl PasswordCache {
         self.logins.push(Arc::downgrade(login));
     }
 
-    /// Removes and returns the failed attempts that have not been counted in the file yet.
+    /// Removes and returns the failed logins that have not been written to the token file yet.
     pub(super) fn take_unwritten_failures(&mut self, counter: &FailureCounter) -> Vec<FailureTag> {
         self.unwritten.remove(&unwritten_failures_key(counter)).unwrap_or_default()
     }

@@ -20,8 +20,8 @@ use strongroom_model::token::Role;
 /// earlier user keys that the password decrypts.
 pub(super) struct PasswordAttempt {
     pub(crate) kek: Secret,
-    /// User keys that a partitioned host protected with this password, and that are not yet linked to the user's
-    /// current keys.
+    /// Older keys of the user that this password decrypts, for example from a partitioned host. They are "unlinked":
+    /// not yet encrypted under the user's current keys.
     unlinked: Vec<UserKeys>,
     /// Whether this is the user's first correct password in this process.
     first: bool,
@@ -35,10 +35,10 @@ enum PasswordVerdict {
     Wrong,
     /// The password is wrong, and the same password has already been counted as a failure.
     Repeated,
-    /// The password is one of the user's former passwords, and decrypts earlier keys that are not yet linked to the
-    /// current ones. It is not a guess, so it does not count as a failure.
+    /// The password is one of the user's former passwords: it decrypts older user keys that the current keys do not
+    /// give access to yet. It is not a guess, so it does not count as a failure.
     Former,
-    /// The password was changed or the user was locked in the meantime.
+    /// The password was changed or the user was locked while this attempt was being checked.
     Changed,
 }
 
@@ -61,7 +61,7 @@ impl Token {
         })
     }
 
-    /// Like [`Token::split_pin`], for authentication. A user that this application may not log in as is treated as
+    /// Like [`Token::split_pin`], for authentication. A user who is not on the calling client's allowlist is treated as
     /// nonexistent, so that a client cannot enumerate users.
     pub(super) fn split_pin_for_login<'a>(
         &self,
@@ -85,9 +85,11 @@ impl Token {
         Ok(login)
     }
 
-    /// Decrypts the keys protected by a former password, from a backup or a partitioned host, and links them to the
-    /// logged-in user's keys. Fails with `PinIncorrect` if there are none. Fails with `ActionProhibited` while the
-    /// current password is temporary, because the person who set it must not obtain these keys.
+    /// Recovers older keys of the logged-in user that are protected by a former password, for example after a restore
+    /// or a network partition. They are re-encrypted under the user's current keys.
+    ///
+    /// Fails with `PinIncorrect` if the former password decrypts no keys. Fails with `ActionProhibited` while the
+    /// current password is temporary, because the person who set it must not obtain the older keys.
     pub fn link_keys_by_former_password(&self, access: Access<'_>, former: &[u8]) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
@@ -162,7 +164,8 @@ impl Token {
         self.register_login_at_version(store, login, None)
     }
 
-    /// Like `register_login`. `seen` is the file version at which the user record was read.
+    /// Like `register_login`. `seen` is the token file's data version at the time when the user record was read; `None`
+    /// forces a new check of the record.
     fn register_login_at_version(
         &self,
         store: &Store,
@@ -297,8 +300,8 @@ impl Token {
         if let Some(kek) = known.filter(opens) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
         }
-        // Skip the cache of wrong passwords if the user has unlinked keys, because a wrong password may be a former one
-        // that decrypts them.
+        // Skip the cache of wrong passwords if the user has unlinked keys (older keys still protected by a former
+        // password), because this password may be the one that decrypts them.
         let known = self.verifiers.read().cached_kek_for_wrong_password(user, password);
         if let Some(kek) = known.filter(|kek| user.earlier_keys.unlinked.is_empty() && !opens(kek)) {
             return Ok(PasswordAttempt { kek, unlinked: Vec::new(), first: false, from_cache: true });
@@ -316,8 +319,9 @@ impl Token {
         })
     }
 
-    /// Returns this user's unlinked keys that the password decrypts. Returns none while the current password is
-    /// temporary, because the person who set it must not obtain these keys.
+    /// Returns those of the user's unlinked keys (older keys still protected by a former password) that `password`
+    /// decrypts. The result is empty while the current password is temporary, because the person who set it must not
+    /// obtain these keys.
     pub(in crate::token) fn decrypt_unlinked_keys(
         &self,
         store: &Store,
@@ -387,8 +391,9 @@ impl Token {
             now.save_local_failures(change)?;
             let person = now.user.audit_principal();
             let audit_entry = match verdict {
-                // This process has already audited an attempt with this password. Logins with a stale PIN and a correct
-                // PIN may alternate indefinitely, so leave their audit entries to the caller, which rate-limits them.
+                // This process has already audited an attempt with this password, so write no entry here. The caller
+                // writes a rate-limited one, because logins with a stale PIN and with the correct PIN may alternate
+                // indefinitely.
                 _ if attempt.from_cache => None,
                 PasswordVerdict::Correct(_) => {
                     event.map(|event| PendingAuditEntry::of(event).with_actor(Some(person.clone())))
@@ -516,8 +521,8 @@ impl User {
 /// Compares a password with a user record, and updates the failure count.
 ///
 /// A correct password authenticates the user's keys. In that case this function also repairs the stored public key if
-/// it was altered, and links any unlinked keys that the password decrypts. Neither is done for a former password, which
-/// proves nothing about the current keys.
+/// it was altered. It also re-encrypts, under the current keys, any older keys that the password decrypts. Neither is
+/// done for a former password, which proves nothing about the current keys.
 fn compare_password(counter: &mut FailureCounter, attempt: &PasswordAttempt) -> Result<PasswordVerdict> {
     Ok(match UserKeys::unwrap(&attempt.kek, &counter.user.wrapped_keys) {
         Ok(keys) => {

@@ -24,9 +24,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
 
-/// The length of the user's keys at the end of a login file, encrypted as in the user record. They follow a plaintext
-/// header: the boot id, the user id, then the login time (seconds since boot) and the user's logout counter, both u64
-/// big-endian. Files written by build 02bb76b have no counter.
+/// The length of the encrypted user keys at the end of a saved-login file. They are encrypted as in the user record.
+///
+/// A plaintext header precedes them: the boot id, the user id, the login time (seconds since boot, u64 big-endian) and
+/// the user's logout counter (u64 big-endian). Files written by an old release (build 02bb76b) have no counter.
 const ENCRYPTED_KEYS_LENGTH: usize = 12 + 64 + 16;
 
 /// Returns the kernel's boot id, which changes at every reboot.
@@ -40,7 +41,8 @@ fn parse_login_file_user(file: &[u8], boot: &[u8]) -> Option<Id> {
     Some(Id(*file.strip_prefix(boot)?.first_chunk()?))
 }
 
-/// Derives the key that encrypts the user's keys. It is bound to the file's header and to this token.
+/// Derives the key that encrypts the user's keys in a saved-login file. It is bound to that file's header and to this
+/// token.
 fn derive_login_file_key(secret: &[u8], store: &Store, header: &[u8]) -> Secret {
     derive::hkdf_sha256(&store.token_id().0, secret, &[b"strongroom kept login", header].concat(), 32)
 }
@@ -98,7 +100,8 @@ impl Token {
         Ok((secret, file))
     }
 
-    /// Removes stale login files. If `ended` names a user, also removes all of that user's login files.
+    /// Removes saved-login files that are unreadable or from an earlier boot. If `ended` names a user, also removes all
+    /// of that user's saved-login files.
     pub(crate) fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
@@ -146,9 +149,8 @@ impl Token {
         self.check_user_allowed(&user.name)?;
         let logouts = match logouts {
             Some(logouts) => logouts,
-            // This login has no logout counter, because an old release (build 02bb76b) saved it. That release did not
-            // timestamp account locks. So if the user's lock has a timestamp, the lock happened after this login, and
-            // the login is invalid.
+            // An old release (build 02bb76b) saved this login without a logout counter. Only newer releases set
+            // `last_lock`. So if `last_lock` is set, the user was locked after this login, and the login is invalid.
             None if user.last_lock.unwrap_or_default() == 0 => client::logout_count(store, id)?,
             None => return Err(Error::UserNotLoggedIn),
         };

@@ -18,8 +18,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, derive};
 use strongroom_model::Id;
 
-/// The length of a ticket's plaintext header: the write token of the user record, the login time, and the user's logout
-/// counter at that time.
+/// The length of a login ticket's plaintext header. It holds the write token (record id and version, for
+/// read-your-writes) of the user record, the login time, and the user's logout counter at that time.
 const TICKET_HEADER_LENGTH: usize = WRITE_TOKEN_LENGTH + 8 + 8;
 
 fn derive_ticket_key(store: &Store, client: &Client, header: &[u8]) -> Secret {
@@ -32,7 +32,7 @@ fn derive_ticket_key(store: &Store, client: &Client, header: &[u8]) -> Secret {
 }
 
 impl Token {
-    /// Issues a ticket for a login made by this client.
+    /// Issues a login ticket, with which this remote client can restore `login` on any host without the PIN.
     pub fn issue_ticket(&self, login: &Login, client: &Client) -> Result<Secret> {
         let store = self.store()?;
         let user = store.user(login.user)?.filter(|_| !login.has_ended()).ok_or(Error::UserNotLoggedIn)?;

@@ -12,10 +12,12 @@ use crate::token::transaction::WriteDurability;
 use strongroom_base::error::{Error, Result};
 
 impl Token {
-    /// Checks a PIN of the form `name:password` with an unknown name as the default user's password. A PIN such as
-    /// `web:secret` may really be meant for a deleted, renamed or not yet replicated user `web`, so a failure locks no
-    /// user. After `max_failures`, only this caller's PINs with unknown names are rejected, until an officer unlocks
-    /// the default user.
+    /// Handles a PIN of the form `name:password` in which `name` matches no user: the whole PIN is tried as the default
+    /// user's password.
+    ///
+    /// A failure locks no user, because a PIN such as `web:secret` may be meant for a user `web` who was deleted,
+    /// renamed or not yet replicated. After `max_failures` failures, all such PINs from this caller are rejected, until
+    /// an officer unlocks the default user.
     pub(super) fn check_pin_with_unknown_name(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
         let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());

@@ -23,8 +23,8 @@ impl Token {
         self.change_password(access, old, new, false)
     }
 
-    /// Like `set_pin`. With `end_logins` the user's keys are always renewed, because that ends logins everywhere, even
-    /// in processes and on hosts that run an older version of this library.
+    /// Like `set_pin`. With `end_logins`, the user also gets new encryption keys. That ends the user's logins
+    /// everywhere, even in processes and on hosts that run an older version of this library.
     pub fn change_password(
         &self,
         access: Access<'_>,

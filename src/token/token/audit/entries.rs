@@ -4,7 +4,7 @@ use crate::audit::AuditEntry;
 use crate::store::Store;
 use strongroom_base::error::Result;
 
-/// How many entries are read at once.
+/// How many audit entries are read from the database at once.
 const ENTRIES_PER_READ: usize = 1000;
 
 /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Skips entries

@@ -87,8 +87,8 @@ impl PendingAuditEntry {
     }
 }
 
-/// Returns the rate-limit bucket for an event. Each token key has its own. Session keys share one, because a caller can
-/// create any number of them.
+/// Returns the name of the rate-limit bucket for an audit event about `key`. Each persistent (token) key has its own
+/// bucket. Session keys share one, because a caller can create any number of them.
 fn rate_limit_bucket(event: Event, key: &Key) -> String {
     if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
 }
@@ -155,10 +155,11 @@ impl Token {
         key.is_token() || self.index.read().is_copy(key)
     }
 
-    /// Counts a logout, to be recorded with the next write.
+    /// Counts a logout in memory. The count is added to the audit log with the next write to the token.
     pub(in crate::token) fn record_logout(&self, login: &Login) {
         let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
-        // A forked child may end its copy of a login that its parent still has.
+        // Do not count the logout in a forked child: it only ends its inherited copy of the login, and the parent stays
+        // logged in.
         if same && login.process == std::process::id() {
             self.pending_login_counts.write().record_event(login.user, login.audit_principal(), false);
         }

@@ -70,8 +70,8 @@ impl Token {
         self.remove_exported_entries(access, &store, before, first, found.tip)
     }
 
-    /// Deletes all entries before the checkpoint `first`. `exported` is the end of the export. Returns `FunctionFailed`
-    /// if a restore has replaced the log since the export was verified.
+    /// Deletes all audit entries before the checkpoint `first`. `exported` identifies the last exported entry. Returns
+    /// `FunctionFailed` if a restore has replaced the log since the export was verified.
     pub(in crate::token) fn remove_exported_entries(
         &self,
         access: Access<'_>,
@@ -114,8 +114,8 @@ fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: Au
     Ok(false)
 }
 
-/// Returns the last checkpoint older than `before` whose preceding entries are all in the export, which ends at
-/// `exported`. The log must already have been verified.
+/// Returns the last signed checkpoint in the audit log that is older than `before` and whose preceding entries have all
+/// been exported. `exported` is the last exported sequence number. The log must already have been verified.
 fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<AuditTip>> {
     let (mut next, mut last) = (1, None);
     loop {
@@ -138,8 +138,8 @@ fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<
     }
 }
 
-/// Returns whether `remembered`, a previously saved end of the log, refers to this entry or to the entry just before
-/// it.
+/// Returns whether `remembered`, a previously saved tip (last sequence number and hash) of the audit log, identifies
+/// the entry `line` or the entry just before it.
 pub(in crate::token) fn matches_saved_log_tip(
     sequence: u64,
     line: &[u8],

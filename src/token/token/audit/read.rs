@@ -37,8 +37,8 @@ pub struct AuditUserFilter {
 }
 
 impl AuditUserFilter {
-    /// Returns whether an entry's principal matches. A principal without an id is an unknown user name, and is matched
-    /// by name.
+    /// Returns whether the user named in an audit entry matches this filter. An entry for an unknown user name has no
+    /// user id, and is matched by name.
     pub fn matches(&self, person: &AuditPrincipal) -> bool {
         self.ids.contains(&person.id) || person.id.is_empty() && person.name == self.name
     }
@@ -55,7 +55,7 @@ impl AuditFilter {
     }
 }
 
-/// The result of checking the whole log.
+/// The result of verifying the whole audit log.
 #[derive(Clone, Debug, Default)]
 pub struct AuditVerification {
     pub chain_report: AuditChainReport,
@@ -97,7 +97,7 @@ impl Token {
 
     /// Resolves a user name or id to a filter for the audit log. If a user currently has the name, the filter matches
     /// that user, also under earlier names. Otherwise it matches every user who once had the name. Errors are as for
-    /// [`Token::audit_lines`].
+    /// [`Token::read_audit_log`].
     pub fn resolve_audit_user(&self, access: Access<'_>, name: &str) -> Result<AuditUserFilter> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let mut named = AuditUserFilter { name: name.to_owned(), ids: BTreeSet::new() };
@@ -116,7 +116,7 @@ impl Token {
         Ok(named)
     }
 
-    /// Signs the log as it is now. Only officers may do so.
+    /// Appends a signed checkpoint that covers all audit entries so far. Requires an officer.
     pub fn create_audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
@@ -130,8 +130,8 @@ impl Token {
         load_audit_public_key(&*self.store()?)
     }
 
-    /// Verifies the whole hash chain, and checks its end against the token's state row. `remembered` is an earlier end
-    /// of the log, stored elsewhere, that this log must contain.
+    /// Verifies the audit log's whole hash chain, and checks its last entry against the tip (sequence number and hash)
+    /// recorded in the token file. `remembered` is an earlier tip, stored elsewhere, that the log must contain.
     pub fn verify_audit_log(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
         let store = self.store()?;
         let log = store.audit_log_end()?;

@@ -1,5 +1,6 @@
-//! Audits changes to the key-protection rules that this host relaxes, and to FIPS 140-3 approved-only mode. A change is
-//! recorded at the first login after it, because nothing else reveals when the configuration file was edited.
+//! Audits two kinds of configuration change: which key-protection rules this host relaxes, and whether FIPS 140-3
+//! approved-only mode is on. A change is recorded at the first login after it, because nothing else reveals when the
+//! configuration file was edited.
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store, WriteTransaction};
@@ -12,17 +13,19 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 
 const RULES_KEY_DERIVATION_LABEL: &[u8] = b"rules against attacks";
-/// The name of the `meta` table row that stores the most recently audited settings. The value is text, encrypted with
-/// AES-256-GCM (nonce, ciphertext, tag) and bound to the token id.
+/// The name of the row in the `meta` table that stores the relaxed key-protection rules as they were last audited. The
+/// value is text, encrypted with AES-256-GCM (nonce, ciphertext, tag) and bound to the token id.
 const AUDITED_RULES_ROW_NAME: &str = "rules";
 
-/// Decrypts the last recorded settings. If the row was tampered with, returns `None`, so they are recorded again.
+/// Decrypts the row that lists the relaxed key-protection rules as they were last audited. Returns `None` if the row is
+/// missing or was tampered with, so that the rules are audited again.
 fn decrypt_recorded_rules(secret: &Secret, token: &[u8], row: Option<Vec<u8>>) -> Option<Vec<u8>> {
     Some(user_keys::unwrap(secret, token, &row?).ok()?.to_vec())
 }
 
 impl Token {
-    /// The settings of this host that should be the same on all hosts of a cluster.
+    /// Formats this host's lockout, PIN and key-protection settings as one line. They should be the same on all hosts
+    /// of a cluster.
     pub fn format_policy_settings(&self) -> String {
         let (failures, length) = (self.config.max_failures, self.config.min_pin_length);
         let defaults = self.config.defaults.map(|token| format!("defaults={} ", token.name()));
@@ -30,7 +33,8 @@ impl Token {
         format!("max_failures={failures} min_pin_length={length} {defaults}{rules}").trim_end().to_owned()
     }
 
-    /// Records any change of these settings since the last login, attributing it to the user now logging in.
+    /// Writes an audit entry if the set of relaxed key-protection rules has changed since the last login. The entry is
+    /// attributed to the user who is now logging in.
     pub(in crate::token) fn audit_rule_changes(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
         if self.rules_logged_for.load(Ordering::Relaxed) == u64::from(store.instance_id()) {
             return Ok(());
