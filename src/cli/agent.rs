@@ -17,7 +17,7 @@ use strongroom_base::error::Error;
 use strongroom_replication as sync;
 use strongroom_server::supervision::EXIT_NO_RESTART;
 
-/// Replicate this host's token with the other members, until SIGTERM.
+/// Replicate this host's token with the other hosts of the cluster, until SIGTERM.
 ///
 /// Runs in the foreground and reports readiness to the service manager (sd_notify).
 #[derive(clap::Args)]
@@ -72,7 +72,8 @@ const STATE_CONNECTED: u8 = 1;
 const STATE_PARTITIONED: u8 = 2;
 const STATE_CATCHING_UP: u8 = 3;
 
-/// Reports the agent's state to systemd. State changes are not logged here, because the library already logs them.
+/// Reports the replication agent's connection state to systemd. It does not log state changes, because the replication
+/// code already logs them.
 #[derive(Default)]
 struct SystemdNotifier {
     last_state: AtomicU8,
@@ -80,8 +81,8 @@ struct SystemdNotifier {
 }
 
 impl SystemdNotifier {
-    /// Sends a status line to the service manager; the first call also reports readiness. Programs can use the token
-    /// while the agent is partitioned or catching up, so any first state counts as ready.
+    /// Sends a status line to systemd. The first call also reports readiness, whatever the state is, because programs
+    /// can use the token even while this host is partitioned from the cluster or catching up.
     fn notify(&self, now: u8, status: &str) {
         let mut states = vec![sd_notify::NotifyState::Status(status)];
         if self.last_state.swap(now, Ordering::Relaxed) == STATE_UNKNOWN {
@@ -109,14 +110,16 @@ impl sync::AgentHooks for SystemdNotifier {
 
     fn on_lock_wait(&self, reason: &str) {
         output::log_line(&format!("strongroom agent: {reason}"));
-        // A waiting agent is healthy. Report readiness so that dependent units can start.
+        // An agent that waits for another agent's lock is healthy. Report readiness to systemd so that dependent units
+        // can start.
         let states = [sd_notify::NotifyState::Status(reason), sd_notify::NotifyState::Ready];
         let _ = sd_notify::notify(&states);
     }
 
     async fn stopped(&self) {
         let Ok(termination) = crate::signals::listen_for_termination() else {
-            // Without handlers, the signals' default action terminates the process.
+            // The signal handlers could not be installed. Wait forever: SIGTERM still terminates the process by its
+            // default action.
             return std::future::pending().await;
         };
         termination.await;
@@ -125,8 +128,8 @@ impl sync::AgentHooks for SystemdNotifier {
 }
 
 impl Agent {
-    /// Renders the systemd unit. The unit names the configuration file and the slot explicitly, because a systemd
-    /// service would not find them by default.
+    /// Renders the replication agent's systemd unit. The unit passes the configuration file and the slot as options,
+    /// because a systemd service would not find them by default.
     fn render_unit(&self, context: &mut Context) -> Result<String, Failure> {
         let slot = context.slot()?;
         let command = UnitCommand::from_current_command(context, &["agent"], &self.typed)?;

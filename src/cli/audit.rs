@@ -20,7 +20,7 @@ use strongroom_token::audit::chain::{AuditChainReport, check_export};
 use strongroom_token::audit::{AuditEntry, AuditPrincipal, Event, format_audit_timestamp};
 use strongroom_token::{Access, AuditFilter, AuditUserFilter, Token};
 
-/// How often `follow_log` polls for new entries.
+/// How often `strongroom audit follow` polls for new audit entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn list_event_values() -> Vec<PossibleValue> {
@@ -101,7 +101,7 @@ struct VerifyReport {
     first: u64,
     last: u64,
     checkpoints: u64,
-    /// The number of the last entry that is covered by a signature, or 0 if no entry is signed.
+    /// The sequence number of the last audit entry that a signature covers, or 0 if no entry is signed.
     signed: u64,
     faults: Vec<String>,
 }
@@ -198,7 +198,8 @@ fn prune_log(context: &mut Context, before: &str, exported: &Path) -> CommandRes
     Ok(Output::message(sentence, json!({ "removed": pruned.removed, "first": pruned.first })))
 }
 
-/// Logs in an officer and builds the entry filter from the options.
+/// Logs in an officer and builds the audit entry filter from the command-line options. Returns the filter and the
+/// login.
 fn log_in_and_build_filter(
     context: &mut Context,
     wanted: &FilterOptions,
@@ -212,7 +213,8 @@ fn log_in_and_build_filter(
     Ok((AuditFilter { since, event: wanted.event.clone(), user, object: wanted.object.clone() }, officer))
 }
 
-/// Returns the ID of a user in this entry who has the same name as the requested user but is a different account.
+/// Looks in an audit entry for a different account that has the same name as the user in the filter. Returns that
+/// account's ID, or `None` if there is no such account.
 fn find_other_user_with_name(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
     let same = |person: &&AuditPrincipal| person.name == named.name && !named.matches(person);
     entry.principals().find(same).map(|person| person.id.clone())
@@ -322,13 +324,14 @@ fn export_log(token: &Token, access: Access<'_>, from: u64, output: Option<&Path
     }
 }
 
-/// Verifies an exported file with the token's public key.
+/// Verifies an exported audit log with `key`, the Ed25519 public key of the token's audit log.
 fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
     let read_error = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
     let mut found =
         check_export(BufReader::new(File::open(path).map_err(read_error)?), key).map_err(read_error)?;
     if found.entries > 0 {
-        // An export ends with a checkpoint. Anybody could have written entries that no signature covers.
+        // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
+        // written them.
         if found.signed + 1 < found.tip.sequence || found.checkpoints == 0 {
             found.faults.push(format!(
                 "entries {} to {} are not signed: the end of the export is missing, or they were forged",
@@ -382,11 +385,11 @@ fn report_verification(verified: VerifyReport) -> CommandResult {
 
 fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> String {
     if json {
-        // Escape on output, because earlier releases stored entries unescaped.
+        // Escape the JSON line when printing it, because earlier releases stored audit entries unescaped.
         return escape_json(&String::from_utf8_lossy(line)).into_owned();
     }
-    // The user name of a failed login and the program name are untrusted. Escape them so that they cannot inject
-    // fields.
+    // An attacker controls the program name and the user name of a failed login. Escape spaces and `=` so that these
+    // names cannot add fake `name=value` fields to the output line.
     let word = |text: &str| escape_untrusted(text).replace(' ', "\\u{20}").replace('=', "\\u{3d}");
     let who =
         |person: &Option<AuditPrincipal>| person.as_ref().map_or("-".to_owned(), |person| word(&person.name));

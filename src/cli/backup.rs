@@ -23,7 +23,7 @@ use strongroom_token::backup::{
 };
 use strongroom_token::{Access, Token};
 
-/// Access for operations that need no login.
+/// The access rights passed to token methods for backup operations that need no login.
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 0 };
 
 #[derive(clap::Subcommand)]
@@ -86,7 +86,8 @@ impl Run for Command {
     }
 }
 
-/// Returns the backup directory: the one specified, else the schedule's, else `backups` beside the token's file.
+/// Returns the backup directory: `folder` if it is set, otherwise the backup schedule's directory, otherwise `backups`
+/// beside the token's file.
 pub(crate) fn backup_directory(token: &Token, folder: Option<&Path>) -> PathBuf {
     let beside = || token.path().with_file_name("backups");
     match folder {
@@ -109,7 +110,8 @@ pub(crate) fn format_status_line(token: &Token) -> Result<String, Error> {
         None => "not scheduled".to_owned(),
     };
     let folder = backup_directory(token, None);
-    // `status` must also work for users who cannot read the backup directory.
+    // Show a read error in the status line instead of failing, because `strongroom status` must work for users who
+    // cannot read the backup directory.
     let last = match token.find_newest_backups(&folder, SystemTime::now()) {
         Ok(NewestBackups { file: Some(file), .. }) => format!("last backup {}", file.header.made),
         Ok(NewestBackups { future_dated: Some(_), .. }) => {
@@ -257,8 +259,8 @@ fn list_backups(context: &mut Context, folder: Option<&Path>) -> CommandResult {
     Ok(Output::rows("backups", listed.into_iter().map(build_backup_row).collect()))
 }
 
-/// Builds the failure for a backup that cannot be used. The library logs the cause; `consequence` states the effect on
-/// the command.
+/// Builds the CLI error for a backup file that cannot be used. `consequence` completes the message, for example "no
+/// clone was created." The underlying cause is logged separately.
 pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))

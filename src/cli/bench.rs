@@ -17,7 +17,7 @@ use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 use strongroom_token::session::{Library, OperationOutput};
 
-/// The number of token keys created to measure write throughput.
+/// The number of persistent keys (`CKA_TOKEN`) that the benchmark creates to measure write throughput.
 const STORED_KEY_COUNT: usize = 20;
 
 #[derive(clap::Args)]
@@ -113,7 +113,7 @@ impl Benchmark {
         Ok(Some(made))
     }
 
-    /// Repeats the operation until `stop` is set, and returns the count.
+    /// Repeats the benchmarked operation until `stop` is set. Returns the number of completed operations.
     fn repeat_until_stopped(
         &self,
         library: &Library,
@@ -140,7 +140,8 @@ impl Benchmark {
         Ok(count)
     }
 
-    /// Runs the operation in all these sessions concurrently, and returns the total operations per second.
+    /// Runs the benchmarked operation for the duration `length`, with one thread per session. Returns the total
+    /// operations per second.
     fn measure_rate(
         &self,
         library: &Library,
@@ -164,8 +165,8 @@ impl Benchmark {
     }
 }
 
-/// Measures how many AES token keys are created per second, each durable when its call returns. Destroys them
-/// afterwards.
+/// Measures how many persistent AES keys can be generated per second, including the durable write of each key. Destroys
+/// the keys afterwards.
 fn measure_key_storage(library: &Library, session: u64) -> std::result::Result<BenchmarkRow, Failure> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),

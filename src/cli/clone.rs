@@ -88,7 +88,7 @@ impl Clone {
         let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let header = BackupFile::open(file).map_err(no_backup)?.header;
-        // The header is not authenticated at this point. It is authenticated later, when the backup is decrypted.
+        // The token ID comes from the backup's header, which is not authenticated until the backup is decrypted below.
         let id = parse_id(&header.token).ok_or_else(|| no_backup(Error::EncryptedDataInvalid))?;
         require_unused_prefix(etcd, id)?;
         let secret = self.secret.read()?;
@@ -118,8 +118,8 @@ impl Clone {
              shows a member that does not exist."));
         }
         require_unused_prefix(etcd, joined.token())?;
-        // Download the records into a temporary token that belongs to the source cluster. The slot's file is created
-        // only once they are complete.
+        // Download the source cluster's records into a temporary token file. The slot's real token file is created only
+        // after the download is complete.
         let temporary = TemporaryToken(slot.path.with_extension("clone-draft"));
         temporary.remove();
         let config = SlotConfig { path: temporary.0.clone(), cluster: None, ..slot.clone() };

@@ -47,7 +47,8 @@ pub(crate) fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u3
     clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
 }
 
-/// Builds the reset policy from the command-line options. Returns `None` if no policy was specified.
+/// Builds the password reset policy from `--reset-policy` and `--reset-threshold`. Returns `None` if neither was
+/// specified.
 pub(crate) fn build_reset_policy(
     name: Option<ResetPolicyName>,
     threshold: Option<u32>,
@@ -115,7 +116,8 @@ fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> 
     activate_without_user(context, label, policy, &password)
 }
 
-/// Initialises the token with only its first officer, and returns output that explains which users to create next.
+/// Initialises the token with one officer and no crypto user. The returned output tells the operator which users to
+/// create next.
 pub(crate) fn activate_without_user(
     context: &mut Context,
     label: &str,

@@ -43,13 +43,14 @@ pub(crate) fn script(shell: Shell) -> Result<String, Failure> {
         .map_err(|_| failed())?;
     let mut script = String::from_utf8_lossy(&script).trim_start().to_owned();
     if shell == Shell::Zsh {
-        // zsh runs the installed file on the first Tab and expects completions from that run.
+        // zsh loads the installed script when Tab is first pressed, and expects completions immediately. Call the
+        // completer at the end of the script to provide them.
         script += "[ \"$funcstack[1]\" = _strongroom ] && _clap_dynamic_completer_strongroom \"$@\"\n";
     }
     Ok(script)
 }
 
-/// The kind of name that an argument takes.
+/// The kind of name that shell completion offers for a command-line argument.
 #[derive(Clone, Copy)]
 enum NameKind {
     Key,
@@ -102,7 +103,8 @@ fn classify_argument(group: &str, argument: &Arg) -> Option<NameKind> {
 fn add_name_completion(command: Command, group: &str) -> Command {
     let group = if group.is_empty() { command.get_name().to_owned() } else { group.to_owned() };
     let below = if group == "strongroom" { "" } else { &group };
-    // Offer options only after a dash, or they would crowd out the names.
+    // Offer options only if the word being completed starts with a dash. Otherwise they would bury the key and user
+    // names.
     let begins_option = std::env::args().next_back().is_some_and(|word| word.starts_with('-'));
     let command = command.disable_help_flag(!begins_option).mut_args(|argument| {
         let is_hidden = argument.is_hide_set() || !begins_option && !argument.is_positional();
@@ -178,7 +180,8 @@ fn names(context: &mut Context, kind: NameKind) -> Result<Vec<String>, Failure> 
     Ok(names)
 }
 
-/// Returns whether the environment has a password whose user has no failed attempts since the last login.
+/// Returns whether completion can log in without risking a lockout: the environment supplies a password, and its user
+/// has had no failed attempt since the last login.
 fn can_try_password(context: &mut Context) -> bool {
     let identity = context.options.identity.clone();
     if !identity.has_credentials() || context.remote_slot().is_ok_and(|slot| slot.is_some()) {

@@ -56,7 +56,8 @@ pub(crate) struct Context {
     local_state: local::LocalState,
     /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
-    /// The password supplied for this command. Always `None` in interactive mode, which does not retain passwords.
+    /// The login password supplied for the current command. Always `None` in interactive mode, which does not retain
+    /// passwords.
     pub(crate) password: Option<Secret>,
 }
 
@@ -107,7 +108,7 @@ impl Context {
         self.config.as_ref().ok_or_else(|| Error::GeneralError.into())
     }
 
-    /// Records `--durability` as ignored if the command could not honour it.
+    /// Queues a warning if the user passed `--durability` but it had no effect on the command.
     pub(crate) fn check_durability(&self) {
         let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
         let is_clustered =
@@ -145,8 +146,8 @@ impl Context {
     /// Returns a read-write session on the slot, whether local or remote.
     pub(crate) fn session(&mut self) -> Result<Rc<Session>, Failure> {
         let (id, remote) = (self.slot_id(), self.remote_slot()?);
-        // For a local slot, create a session object on every call. This checks that the token is still usable, and does
-        // not open a PKCS#11 session yet.
+        // For a local slot, call `open_local_session` even if a session is cached, because it checks that the token is
+        // still usable. The call does not open a PKCS#11 session.
         let local_session = remote.is_none().then(|| self.open_local_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_closed());
         if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
@@ -177,14 +178,15 @@ impl Context {
         }
     }
 
-    /// Logs in the user named by the options, who must have the `needed` role.
+    /// Logs in the user named by the command-line options. If `needed` is set, the user must have that role.
     pub(crate) fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
         self.log_in_and_check_options(needed, false)
     }
 
-    /// Logs in, and records a warning for each option that had no effect on the login. If `new_password` is set,
-    /// `--password-file` and `--password-fd` are not used to log in: they hold the password that the command assigns to
-    /// another user.
+    /// Logs in, and queues a warning for each login option that had no effect.
+    ///
+    /// Set `new_password` if the command assigns a password to another user. `--password-file` and `--password-fd` then
+    /// supply that new password, not the login password.
     fn log_in_and_check_options(
         &mut self,
         needed: Option<Role>,
@@ -219,8 +221,8 @@ impl Context {
         Ok(login)
     }
 
-    /// Runs a search, without a login if possible. Logs in if credentials are available or if the anonymous search
-    /// fails.
+    /// Calls `find` to search for objects, and returns the session with the result. If no credentials are available,
+    /// tries without a login first, and logs in only if that search fails.
     pub(crate) fn find<T>(
         &mut self,
         find: impl Fn(&Session) -> Result<T, Failure>,
@@ -244,12 +246,13 @@ impl Context {
     }
 }
 
-/// Builds the error message for a failed connection to a service.
+/// Builds the CLI error for a failed connection to the `strongroom serve` process of a remote slot.
 pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         ConnectError::NoService(error) if slot.uses_tls() => {
-            // Commands for a host omit the word `strongroom`, or this client's --config and --slot would be added.
+            // In the advice below, commands to run on the server omit the word `strongroom`. The error printer adds
+            // this client's `--config` and `--slot` to every command that starts with that word.
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
                     "if the host is new in the cluster, run `strongroom enroll --update`; if its key was renewed, \

@@ -1,4 +1,4 @@
-//! Prometheus metrics of the replication agent.
+//! Prometheus metrics of `strongroom agent`, the daemon that replicates the token through etcd.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -11,7 +11,7 @@ use strongroom_server::metrics_endpoint as metrics;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, MemberSyncState};
 
-/// The most recent metrics reported by the agent's loop.
+/// The most recent metrics from the replication loop, shared with the metrics endpoint.
 #[derive(Clone, Default)]
 pub(crate) struct LatestMetrics(Arc<Mutex<ReplicationMetrics>>);
 
@@ -25,7 +25,7 @@ impl LatestMetrics {
     }
 }
 
-/// The inputs from which the agent's metrics are collected.
+/// The token and the replication counters from which the replication agent's Prometheus metrics are collected.
 pub(crate) struct AgentMetricsSource {
     pub(crate) token: &'static Token,
     pub(crate) replication: LatestMetrics,
@@ -84,7 +84,8 @@ impl AgentMetricsSource {
         }
     }
 
-    /// Registers a set of gauges for each peer, from the status that the agent's loop last reported.
+    /// Registers gauges for each of the other cluster members, using the status that the replication loop last
+    /// reported.
     fn register_peers(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
         let (in_sync, differs, last_seen) = (labelled(), labelled(), labelled());

@@ -14,7 +14,8 @@ pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Out
 
 pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
     let RestoreNotices { keys, dropped, locked, untrusted } = notices;
-    // Keys that are unusable after the restore are always listed, even beyond `MAX_LISTED_OBJECTS`.
+    // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
+    // there are more than `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
         keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
     let mut lines: Vec<_> =

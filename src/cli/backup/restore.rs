@@ -70,7 +70,7 @@ impl Run for Restore {
         };
         let failed = |error| match (error, scope) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
-            // The logged cause gives the remedy. Do not suggest `--force`, which may not help.
+            // The token has already logged the cause and the remedy. Do not suggest `--force`, which may not help here.
             (
                 Error::ActionProhibited,
                 RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
@@ -86,8 +86,8 @@ impl Run for Restore {
         let options =
             RestoreOptions { force: self.force, audit_key, cluster, include_unknown: self.with_unknown };
         let header = BackupFile::open(file).map_err(failed)?.header;
-        // Check for a token mismatch before reading a password. The user would probably enter the officer password of
-        // the backup's token, which would count as a failed login on the existing token.
+        // Reject a backup of a different token before prompting for a password. Otherwise the user would probably enter
+        // that other token's officer password, which counts as a failed login on this token.
         if is_backup_of_another_token(token, &header.token) {
             return Err(build_token_mismatch_error(file, token.path()));
         }
@@ -118,8 +118,8 @@ impl Run for Restore {
     }
 }
 
-/// Returns whether a token exists whose ID differs from `id`. It compares the token's serial number, which is a prefix
-/// of the token's ID.
+/// Returns whether the slot already has a token, and it is not the token with the backup's token ID `id`. The check
+/// uses the token's serial number, which is a prefix of its ID.
 fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
     token.file_exists() && token.info().is_ok_and(|info| !id.replace('-', "").starts_with(&info.serial))
 }
@@ -139,8 +139,8 @@ fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
     ))
 }
 
-/// Builds the error for an existing token that cannot be opened. No officer can log in to such a token, so it cannot be
-/// restored over.
+/// Builds the error for restoring over an existing token that cannot be opened. Such a restore is impossible, because
+/// it requires an officer to log in to that token.
 fn build_unusable_token_error(path: &Path) -> Failure {
     Failure::new(format!("The existing token {} cannot be used; nothing was restored.", path.display())).next(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
@@ -176,7 +176,8 @@ fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Disp
     notices::add_notice_fields(Output::message(sentence, data), &notices)
 }
 
-/// The maximum number of objects listed in a message. Unusable keys are listed in addition.
+/// The maximum number of objects that the output of a restore lists. Keys that are unusable after the restore do not
+/// count towards this limit.
 pub(super) const MAX_LISTED_OBJECTS: usize = 20;
 
 /// Builds the output after restoring a single user or key. The output lists any sharing and trust settings that were

@@ -145,9 +145,11 @@ impl ScheduleArgs {
     }
 }
 
-/// Chooses a name for the token's systemd units that does not overwrite those of another token or configuration.
+/// Chooses a name for the systemd backup units that does not overwrite the units of another token or configuration in
+/// `folder`.
 fn choose_unit_name(folder: &Path, command: &str) -> String {
-    // Ignore the executable's path and `--durability`: neither identifies the token.
+    // When comparing `ExecStart` commands, ignore the executable's path and `--durability`, because neither identifies
+    // the token.
     let words = |command: &str| {
         let (_, words) = command.split_once(' ')?;
         Some(words.replace("--durability local ", "").replace("--durability quorum ", ""))
@@ -188,7 +190,7 @@ fn render_units(
     [(format!("{name}.service"), service), (format!("{name}.timer"), timer)]
 }
 
-/// The line for a crontab; `None` if cron cannot express the interval.
+/// Returns a crontab line that runs `command` at this interval, or `None` if cron cannot express the interval.
 fn format_crontab_line(every_hours: u32, command: &[String]) -> Option<String> {
     let command = shlex::try_join(command.iter().map(String::as_str)).ok()?.replace('%', "\\%");
     match every_hours {

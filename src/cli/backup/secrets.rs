@@ -63,7 +63,7 @@ fn describe_prompt_alternatives(option: &str) -> String {
     format!("{PASSPHRASE_VARIABLE}, or use --passphrase-file or {option}")
 }
 
-/// Parses recovery public keys.
+/// Parses the `--recipient` values: the public keys of the recovery keys that a backup is encrypted for.
 pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {

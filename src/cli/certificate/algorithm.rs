@@ -22,8 +22,8 @@ struct PssParameters {
 }
 
 fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
-    // CAs accept only SHA-2, so the call to `rsa_signature_oid` rejects other hashes. The hash's AlgorithmIdentifier is
-    // then taken from its DigestInfo prefix, which has the form `SEQUENCE { identifier, OCTET STRING }`.
+    // Reject hashes other than SHA-2, which CAs do not accept: `rsa_signature_oid` returns `None` for them. Then
+    // extract the hash's AlgorithmIdentifier from its DigestInfo prefix, `SEQUENCE { identifier, OCTET STRING }`.
     rsa_signature_oid(hash)?;
     let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
     let mask =
@@ -73,8 +73,8 @@ pub(crate) fn build_signature_identifier(
             Some(AlgorithmIdentifierOwned { oid: rsa_signature_oid(hash?)?, parameters: Some(Null.into()) })
         }
         PublicKey::Ec(..) => plain(ecdsa_signature_oid(hash?)?),
-        // The key and its signatures share one OID (RFC 8410, RFC 9881, RFC 9909). The pre-hash mechanisms have
-        // different OIDs.
+        // For EdDSA, ML-DSA and SLH-DSA, the signature OID is the same as the key OID (RFC 8410, RFC 9881, RFC 9909).
+        // Their pre-hash mechanisms are excluded, because those have different OIDs.
         PublicKey::Edwards(..) | PublicKey::MlDsa(..) | PublicKey::SlhDsa(..)
             if !usage.mechanism.name.contains("_HASH_") =>
         {

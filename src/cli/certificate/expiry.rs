@@ -26,7 +26,7 @@ const SECONDS_PER_DAY: u64 = 24 * SECONDS_PER_HOUR;
 /// The minimum warning period before expiry, however short the lifetime is.
 const MIN_WARNING_SECONDS: u64 = 7 * SECONDS_PER_DAY;
 
-/// How many names a warning lists.
+/// The maximum number of names listed in an expiry warning.
 const MAX_NAMES_IN_WARNING: usize = 10;
 
 pub(crate) const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
@@ -98,20 +98,20 @@ impl Lifetime {
 pub(crate) enum ExpiringKind {
     Certificate,
     Key,
-    /// A client that is enrolled at this host.
+    /// A remote client machine that is enrolled (registered for mutual TLS access) at this host.
     #[cfg_attr(windows, expect(dead_code))]
     Client,
     #[cfg_attr(windows, expect(dead_code))]
     Invitation,
-    /// This machine's own enrolment as a client.
+    /// This machine's own client certificate, which it uses to connect to a remote token.
     Enrolment,
 }
 
-/// A certificate, key or enrolment with an expiry date.
+/// A certificate, key, client enrolment or client invitation that has an expiry date.
 pub(crate) struct ExpiringItem {
     pub(crate) kind: ExpiringKind,
     pub(crate) name: String,
-    /// CKA_UNIQUE_ID; empty for clients.
+    /// The object's `CKA_UNIQUE_ID`. Empty for client enrolments and invitations, which are not PKCS#11 objects.
     pub(crate) id: String,
     pub(crate) lifetime: Lifetime,
     /// Whether the item has already been replaced by a newer one, so that its expiry needs no action.
@@ -130,8 +130,9 @@ pub(crate) fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u
 
 /// Builds an expiry item for each certificate in `rows`, whose columns are [`CERTIFICATE_ATTRIBUTES`].
 ///
-/// A certificate is marked as replaced in two cases: its SubjectPublicKeyInfo is in `retired_keys`, or a valid
-/// certificate with the same key and subject expires later and [`can_replace_certificate`] it.
+/// A certificate is marked as replaced in either of two cases:
+/// * Its SubjectPublicKeyInfo is in `retired_keys`.
+/// * A valid certificate with the same key and subject expires later, and passes [`can_replace_certificate`].
 pub(crate) fn build_certificate_items(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
@@ -161,7 +162,7 @@ pub(crate) fn build_certificate_items(
     items.collect()
 }
 
-/// Lists the [`build_certificate_items`] visible to a session.
+/// Returns an expiry item for each certificate that is visible to the session. See [`build_certificate_items`].
 pub(crate) fn list_certificates(
     session: &Session,
     retired_keys: &[Vec<u8>],
@@ -175,7 +176,8 @@ pub(crate) fn list_certificates(
     ))
 }
 
-/// Returns expiry items for the token's invitations, and for the clients that were enrolled for a limited time.
+/// Returns an expiry item for each pending client invitation, and for each remote client whose enrolment has an end
+/// date.
 #[cfg(unix)]
 pub(crate) fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
@@ -187,8 +189,8 @@ pub(crate) fn list_expiring_clients(token: &strongroom_token::Token) -> Result<V
     Ok(items.collect())
 }
 
-/// Returns the expiry of this machine's enrolment for a remote slot, read from the certificate in the slot's identity
-/// file. Returns `None` if there is no identity file, or if the certificate never expires.
+/// Returns the expiry of this machine's TLS client certificate for a remote slot. Returns `None` if the slot has no
+/// identity file, or if the certificate in that file never expires.
 pub(crate) fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;
@@ -204,7 +206,8 @@ pub(crate) fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<Expiring
     }))
 }
 
-/// Names the items that have expired or soon will, for `doctor`. `None` if there are none.
+/// Formats the warning of `strongroom doctor` that lists expired and soon-to-expire items. Returns `None` if there are
+/// no such items.
 pub(crate) fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> Option<String> {
     let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
         let names = items.iter().filter(|item| applies(item.lifetime, now)).map(

@@ -100,7 +100,7 @@ pub(crate) fn read_document(
     }
 }
 
-/// The failure for a file whose document is complete, but cannot be parsed.
+/// Builds the error for a file that holds a complete certificate or request that cannot be parsed.
 pub(crate) fn build_malformed_error(path: &Path, kind: DocumentKind) -> Failure {
     Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.display_name()))
         .next("ask the sender for a new file.")
@@ -116,7 +116,7 @@ fn decode_base64(bytes: &[u8]) -> Option<Vec<u8>> {
         .filter(|der| der.first() == Some(&SEQUENCE))
 }
 
-/// Returns whether this is a SEQUENCE whose declared length exceeds the input.
+/// Returns whether `der` starts with a DER SEQUENCE whose declared length exceeds the input.
 fn is_truncated(der: &[u8]) -> bool {
     let announces_more = |mut reader: SliceReader<'_>| match Header::decode(&mut reader) {
         Ok(header) => header.length() > reader.remaining_len(),
@@ -154,7 +154,8 @@ impl Destination {
         }
     }
 
-    /// Writes PEM. `what` names the document in messages; `data` is the JSON output if there is no file.
+    /// Writes the PEM `text` to the `--out` file, or else to standard output. `what` names the document in messages.
+    /// `data` is printed instead of the PEM if `--json` is used without `--out`.
     pub(crate) fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
         self.check_can_write(context)?;
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {

@@ -1,4 +1,4 @@
-//! Finds certificates in the token: by name, by their key, and as the issuers of another.
+//! Finds certificates in the token by label or ID, or by their key, and builds certificate chains.
 
 use super::bytes;
 use super::names::format_name;
@@ -24,7 +24,7 @@ use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName, SubjectKeyIde
 use x509_cert::name::Name;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-/// A certificate of the token, parsed.
+/// A parsed X.509 certificate that is stored in the token.
 #[derive(Clone)]
 pub(crate) struct StoredCertificate {
     pub(crate) label: String,
@@ -36,7 +36,7 @@ pub(crate) struct StoredCertificate {
 }
 
 impl StoredCertificate {
-    /// Returns `None` if the certificate or one of its names cannot be parsed.
+    /// Parses a DER certificate. Returns `None` if the certificate, its subject or its issuer is malformed.
     fn parse(der: Vec<u8>, label: String, unique_id: Vec<u8>) -> Option<StoredCertificate> {
         let parsed = Certificate::parse(&der)?;
         let (subject, issuer) = (Name::from_der(&parsed.subject).ok()?, Name::from_der(&parsed.issuer).ok()?);
@@ -77,8 +77,8 @@ impl StoredCertificate {
         self.parsed.public_key_bits == other.parsed.public_key_bits
     }
 
-    /// Returns whether `other` was issued by this certificate. If the signature cannot be verified, as with SHA-1, only
-    /// the names and key identifiers are compared.
+    /// Returns whether the key of this certificate signed `other`. If the signature algorithm is not accepted (SHA-1,
+    /// for example), only the issuer name and the key identifiers are compared.
     fn has_issued(&self, session: &Session, other: &StoredCertificate) -> bool {
         if format_name(self.subject()).to_lowercase() != format_name(&other.issuer).to_lowercase() {
             return false;
@@ -106,8 +106,8 @@ fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Fai
     }
 }
 
-/// Finds a certificate by its label or ID. If no certificate has this name, finds the key with this name and returns
-/// that key's preferred certificate.
+/// Finds a certificate by its label or ID. If none matches, finds a key with that label or ID, and returns the key's
+/// best certificate (normally the valid one that expires last).
 pub(crate) fn find_by_name_or_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     find_certificate(session, name, false)
 }
@@ -173,8 +173,8 @@ pub(crate) fn find_certificate_to_renew(
     }
     let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
     let mut versions = Vec::new();
-    // The series ID is the unique ID of the key's first version. That version may lack the series attribute, so search
-    // by both attributes.
+    // All versions of a rotated key share a series ID, which is the unique ID of the first version. The first version
+    // may lack the series attribute, so search by both attributes.
     for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID].into_iter().filter(|_| !series.is_empty()) {
         let template = [(kind, Value::Bytes(series.clone())), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))];
         for row in session.list(template, [CKA_STRONGROOM_VERSION, CKA_PUBLIC_KEY_INFO], usize::MAX)?.0 {

@@ -26,7 +26,8 @@ pub(crate) struct Request {
     pub(crate) signed: SignedStructure,
     pub(crate) subject: Name,
     pub(crate) public_key: SubjectPublicKeyInfoOwned,
-    /// The requested extensions, as one encoded list for each extension request in the attributes.
+    /// The extensions that the CSR requests: one DER-encoded `Extensions` list for each extensionRequest attribute
+    /// value.
     extensions: Vec<Any>,
 }
 
@@ -45,7 +46,7 @@ impl Request {
         info.take(INTEGER)?;
         let subject = Name::from_der(info.take_tlv(SEQUENCE)?).ok()?;
         let public_key = SubjectPublicKeyInfoOwned::from_der(info.take_tlv(SEQUENCE)?).ok()?;
-        // Some tools omit the attributes if there are none.
+        // Some tools omit the CSR's `attributes` field if it is empty.
         let mut attributes = Reader::new(info.take(ATTRIBUTES).unwrap_or_default());
         let mut extensions = Vec::new();
         while !attributes.is_empty() {
@@ -58,7 +59,8 @@ impl Request {
         Some(Request { signed, subject, public_key, extensions })
     }
 
-    /// The requested subject alternative names. No other extension is taken from a request.
+    /// Returns the subjectAltName extension that the CSR requests, if any. It is the only extension that is copied into
+    /// a certificate.
     pub(crate) fn alternative_names(&self) -> Option<Extension> {
         let lists = self.extensions.iter().filter_map(|list| list.decode_as::<Extensions>().ok());
         let names = lists.flatten().find(|one| one.extn_id == SubjectAltName::OID)?;
@@ -89,7 +91,7 @@ impl Request {
     }
 }
 
-/// The names in a subject alternative name extension, as text.
+/// Returns the names in a subjectAltName extension, as text.
 pub(crate) fn list_names(extension: &Extension) -> Vec<String> {
     let names = SubjectAltName::from_der(extension.extn_value.as_bytes()).map(|names| names.0);
     names.unwrap_or_default().iter().map(format_alternative_name).collect()

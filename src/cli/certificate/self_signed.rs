@@ -46,7 +46,7 @@ pub(crate) struct SubjectOptions {
     out: Destination,
 }
 
-/// The names in a new request or certificate.
+/// The subject and the subjectAltName extension of a new CSR or certificate.
 struct SubjectNames {
     subject: Name,
     alternative_extension: Option<Extension>,
@@ -65,7 +65,8 @@ impl SubjectOptions {
         Signer::new(context, &self.key, self.mechanism.as_deref())
     }
 
-    /// Returns the names from the options, with defaults from `current`, the certificate being renewed.
+    /// Chooses the subject and the alternative names from the command-line options. The defaults come from `current`,
+    /// the certificate being renewed.
     fn choose_names(
         &self,
         signer: &Signer,
@@ -175,8 +176,8 @@ pub(crate) fn self_sign(
     if ca {
         extensions.push(build_extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
-    // Keep the existing key identifier: issued certificates refer to it, and another program may have computed it
-    // differently.
+    // Keep the old certificate's subject key identifier. Certificates issued by this key refer to it, and recomputing
+    // it could give a different value if another program created the old certificate.
     let existing_identifier = current
         .filter(|current| current.is_for_key(&signer.info))
         .and_then(|current| current.key_identifier());

@@ -18,7 +18,7 @@ use strongroom_crypto::Hash;
 use strongroom_keyfile::certificate::Certificate;
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
-// The names in these tables are part of the JSON output.
+// The usage names in the next two tables appear in the JSON output, so they must not change.
 const KEY_USAGE_NAMES: [(KeyUsages, &str); 7] = [
     (KeyUsages::DigitalSignature, "digital signature"),
     (KeyUsages::NonRepudiation, "non-repudiation"),
@@ -39,7 +39,7 @@ const EXTENDED_KEY_USAGE_NAMES: [(&str, &str); 7] = [
     ("1.3.6.1.5.5.7.3.9", "OCSP signing"),
 ];
 
-/// The signature algorithms of certificates that are shown by name. Others are shown as their OID.
+/// Maps signature algorithm OIDs to display names. An algorithm that is not listed is shown as its OID.
 const SIGNATURE_ALGORITHM_NAMES: &[(&str, &str)] = &[
     ("1.2.643.2.2.3", "id-GostR3411-94-with-GostR3410-2001"),
     ("1.2.643.7.1.1.3.2", "id-tc26-signwithdigest-gost3410-12-256"),
@@ -147,8 +147,8 @@ fn show_file(path: &Path) -> CommandResult {
     }))
 }
 
-/// Shows a certificate or request from a file, or a certificate in the token. If `name` names a file that is neither
-/// a certificate nor a request, the token is searched for that name too.
+/// Shows the certificate or CSR in the file `name`. If there is no such file, or it holds neither, shows the
+/// certificate in the token that has this label or ID.
 pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     let path = Path::new(name);
     let (session, found) = if path.exists() && !path.is_dir() {
@@ -156,8 +156,8 @@ pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
             Ok(output) => return Ok(output),
             Err(failure) => failure,
         };
-        // A failed lookup is turned into `Ok(None)`, because `find` would otherwise prompt for a password and retry
-        // when the real problem is a bad file.
+        // Convert a failed lookup to `Ok(None)`. On an error, `Context::find` would prompt for a password and retry,
+        // although the real problem is the unreadable file.
         let Ok((session, Some(found))) =
             context.find(|session| Ok(lookup::find_by_name_or_key(session, name).ok()))
         else {

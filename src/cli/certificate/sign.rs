@@ -91,7 +91,7 @@ impl Use {
     }
 }
 
-/// Returns whether this is a CA certificate for the signer's key that permits signing certificates.
+/// Returns whether `certificate` is a CA certificate that matches the signer's key and permits certificate signing.
 fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
     let is_ca = matches!(certificate.decode_extension::<BasicConstraints>(), Ok(Some(basic)) if basic.ca);
     let usage = certificate.decode_extension::<KeyUsage>();
@@ -119,8 +119,8 @@ fn not_after(certificate: &Certificate) -> Duration {
 }
 
 impl Sign {
-    /// Returns the CA's certificate: the file named by `--ca-certificate`, or else the matching certificate in the
-    /// token that [`preference`] ranks highest.
+    /// Returns the CA's certificate from the `--ca-certificate` file. Without that option, returns the best CA
+    /// certificate in the token for the signer's key, as ranked by [`preference`].
     fn find_issuer_certificate(&self, signer: &Signer) -> Result<Certificate, Failure> {
         let found = load_candidate_certificates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();

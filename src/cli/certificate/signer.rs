@@ -25,13 +25,13 @@ use x509_cert::ext::{Extension, ToExtension};
 use x509_cert::name::Name;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
-/// A signing key and its public key.
+/// A private key in the token, with the public key and the mechanism needed to sign certificates and CSRs.
 pub(crate) struct Signer {
     pub(crate) session: Rc<Session>,
     pub(crate) key: Handle,
     pub(crate) info: SubjectPublicKeyInfoOwned,
     usage: MechanismChoice,
-    /// The X.509 signature algorithm that corresponds to `usage`.
+    /// The X.509 signature algorithm that corresponds to the signing mechanism in the `usage` field.
     algorithm: AlgorithmIdentifierOwned,
 }
 
@@ -90,7 +90,7 @@ where
     (is_critical, value).to_extension(&Name::default(), &[]).map_err(map_encoding_error)
 }
 
-/// The subject alternative names for these host names and addresses, if there are any.
+/// Builds a subjectAltName extension for these host names and IP addresses. Returns `None` if `hosts` is empty.
 pub(crate) fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
     let name = |host: &String| match IpAddr::from_str(host) {
         Ok(address) => Ok(GeneralName::from(address)),

@@ -13,7 +13,7 @@ pub(crate) const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 pub(crate) const EXPIRED: &str = "expired";
 pub(crate) const EXPIRES_SOON: &str = "expires soon";
 
-/// Formats a certificate's `not_before` or `not_after` as RFC 3339. Earlier times are shown as the start of 1970.
+/// Formats a certificate's `not_before` or `not_after` as RFC 3339. Times before 1970 are shown as 1970-01-01.
 pub(crate) fn format_time(unix_seconds: i64) -> String {
     format_timestamp(unix_seconds.try_into().unwrap_or_default())
 }

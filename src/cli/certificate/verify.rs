@@ -164,7 +164,8 @@ impl Algorithm {
         };
         let rows = || mechanism::all().filter(is_same_scheme);
         rows().map(MechanismChoice::without_prehash).find(|usage| usage.signed_hash() == hash).or_else(|| {
-            // PKCS#11 has no RSA mechanisms with SHA-512/224 and SHA-512/256, so the command computes those hashes.
+            // PKCS#11 has no RSA mechanisms for SHA-512/224 and SHA-512/256. Fall back to a raw RSA mechanism and hash
+            // the data in the CLI.
             let mechanism = rows().find(|row| matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_PSS))?;
             Some(MechanismChoice { mechanism, hash })
         })
@@ -194,13 +195,13 @@ fn validate_verifying_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedP
     })
 }
 
-/// The type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
+/// Describes the type and size of the key in a SubjectPublicKeyInfo, such as `RSA-2048`.
 pub(crate) fn describe_key(info: &[u8]) -> String {
     validate_public_key(info).map_or_else(|_| "unknown".into(), |key| key.description)
 }
 
-/// Whether the key with this SubjectPublicKeyInfo signed the document. Fails, naming the reason, if the algorithm or the key
-/// is not acceptable.
+/// Returns whether the signature of `document` verifies with the SubjectPublicKeyInfo `info`. Returns an error if the
+/// signature algorithm or the key is not acceptable.
 pub(crate) fn is_signed_by(
     session: &Session,
     document: &SignedStructure,

@@ -1,4 +1,5 @@
-//! The Linux-only part of the command context: local token files and terminal logins.
+//! The Linux-only part of the command context: access to local token files, and to the login that `strongroom login`
+//! caches for a terminal.
 
 use super::{Context, LoggedIn};
 use crate::identity::TerminalLogin;
@@ -19,7 +20,8 @@ use strongroom_token::{Access, Login, Token};
 #[derive(Default)]
 pub(super) struct LocalState {
     library: Option<&'static Library>,
-    /// This terminal's login, cached after the first lookup.
+    /// The login that `strongroom login` stored for this terminal. The outer `None` means not looked up yet; the inner
+    /// `None` means there is no such login.
     terminal_login: Option<Option<Rc<TerminalLogin>>>,
 }
 
@@ -31,7 +33,7 @@ impl LocalState {
     }
 }
 
-/// A user logged in to an in-process token, for commands that need its file.
+/// A login to a token that this process opened directly. Used by commands that need the token's file.
 pub(crate) struct LocalLogin {
     pub(crate) login: Arc<Login>,
     pub(crate) session: u64,
@@ -66,7 +68,8 @@ impl Context {
         self.local_state.terminal_login.clone().flatten()
     }
 
-    /// Disables the terminal login, so that the user comes only from options, the environment or a prompt.
+    /// Makes this command ignore any login stored by `strongroom login`. The user then comes only from options, the
+    /// environment or a prompt.
     pub(crate) fn ignore_terminal(&mut self) {
         self.local_state.terminal_login = Some(None);
     }
@@ -89,8 +92,8 @@ impl Context {
         })
     }
 
-    /// Returns the initialised library. The slots' `defaults` settings are meant for applications and are ignored here,
-    /// so that a command creates the same objects in every slot.
+    /// Returns the PKCS#11 library, initialising it on first use. Each slot's `defaults` setting (default attributes
+    /// for applications) is ignored, so that a command creates the same objects in every slot.
     pub(crate) fn library(&mut self) -> Result<&'static Library, Failure> {
         if self.local_state.library.is_none() {
             let mut config = self.config()?.clone();
@@ -150,8 +153,8 @@ impl Context {
         Ok(LocalLogin { login, session: session.handle()?, password })
     }
 
-    /// Logs in an officer. With `new_password`, --password-file and --password-fd hold the password that the
-    /// command gives to another user, not the officer's own.
+    /// Logs in an officer. If `new_password` is set, `--password-file` and `--password-fd` supply the new password of
+    /// another user, not the officer's login password.
     pub(crate) fn log_in_officer(&mut self, new_password: bool) -> Result<LocalLogin, Failure> {
         self.log_in_locally(Some(Role::Officer), new_password)
     }
@@ -161,12 +164,12 @@ impl Context {
         self.log_in_locally(Some(Role::User), false)
     }
 
-    /// Logs in the user whom the options name, of either role.
+    /// Logs in the user named by the command-line options, who may be an officer or a crypto user.
     pub(crate) fn log_in_any_user(&mut self) -> Result<LocalLogin, Failure> {
         self.log_in_locally(None, false)
     }
 
-    /// Ends the login of this terminal, if it has one.
+    /// Ends the login that `strongroom login` stored for this terminal, if there is one.
     pub(crate) fn end_terminal_login(&mut self) {
         let _ = self.token_name().map(|token| terminal::end(&token));
     }
