@@ -43,18 +43,19 @@ type ConfigResult<T> = std::result::Result<T, String>;
 pub struct Config {
     /// `log`: where log messages go: `stderr`, or a file's path. If absent, nothing is logged.
     pub log: Option<String>,
-    /// `trace`, or the variable `STRONGROOM_TRACE`: a file that gets a line for each C call, without
-    /// secrets; `stderr` for standard error. Absent: none.
+    /// `trace`, or the variable `STRONGROOM_TRACE`: the file to which each PKCS#11 call is logged, without secrets, or
+    /// `stderr`. If absent, calls are not traced.
     pub trace: Option<PathBuf>,
     /// `log_level`: `error`, `warn`, `info`, `debug` or `trace`. Default `warn`.
     pub log_level: log::LevelFilter,
     /// `[[slot]]`: the slots whose tokens are local files.
     pub slots: Vec<SlotConfig>,
-    /// Whether the file has no `[[slot]]`, so that `slots` contains only the default slot.
+    /// Whether the configuration file has no `[[slot]]` table, so that `slots` contains only the default slot.
     pub has_default_slot: bool,
-    /// `[[slot]]` with `service`: the slots whose tokens are accessed through a service.
+    /// `[[slot]]` tables with the option `service`: the slots whose tokens are accessed through a `strongroom serve`
+    /// process.
     pub remote: Vec<RemoteSlot>,
-    /// `[service]`: what `strongroom serve` offers.
+    /// `[service]`: the settings of `strongroom serve`, which serves tokens to other processes and machines.
     pub service: ServiceConfig,
     /// `[kms]`: the settings of `strongroom kms serve`, the proxy for AWS KMS.
     pub kms: KmsConfig,
@@ -70,11 +71,11 @@ pub struct SlotConfig {
     /// `one_host_only`: confirms that the token file is on a network file system (NFS, SMB, sshfs) but is used by no
     /// other host. Default false: a file on such a file system is rejected, because two hosts would corrupt it.
     pub one_host_only: bool,
-    /// `seal`: where the seal key comes from.
+    /// `seal`: the source of the seal key, which unlocks the encrypted token file.
     pub seal: SealConfig,
-    /// `default_user`: the user who logs in if a PIN for CKU_USER has no `name:` in front. Default `user`.
+    /// `default_user`: the user name for a CKU_USER login whose PIN has no `name:` prefix. Default `user`.
     pub default_user: String,
-    /// `default_officer`: the officer who logs in if a PIN for CKU_SO has no `name:` in front. Default `so`.
+    /// `default_officer`: the officer name for a CKU_SO login whose PIN has no `name:` prefix. Default `so`.
     pub default_officer: String,
     /// `max_failures`: the number of distinct wrong PINs after which a user is locked, 1..=1000. Default 5.
     pub max_failures: u32,
@@ -82,12 +83,12 @@ pub struct SlotConfig {
     pub min_pin_length: usize,
     /// `kdf`: the Argon2id cost parameters for new passwords.
     pub kdf: KdfCost,
-    /// `reset_policy`: what happens to a user's objects when an officer gives the user a new password: `keeps`
-    /// (default), `quorum` or `destroys`. A token keeps the policy that it was made with. With `reset_threshold`:
-    /// how many officers a `quorum` needs, 2..=8. Default 2.
+    /// `reset_policy`: what happens to a user's objects when an officer resets the user's password: `keeps` (default),
+    /// `quorum` or `destroys`. The policy is fixed when the token is created. For `quorum`, `reset_threshold` is the
+    /// number of officers who must approve, 2..=8. Default 2.
     pub reset_policy: ResetPolicy,
-    /// `audit_syslog`: the system logger's socket (`/dev/log`), which receives a copy of each entry of the audit
-    /// log. Absent: none.
+    /// `audit_syslog`: the syslog socket (`/dev/log`) that receives a copy of each audit log entry. If absent, no
+    /// copies are sent.
     pub audit_syslog: Option<PathBuf>,
     /// `defaults`: `cloudhsm` or `softhsm2`. Attributes that a template omits then get that product's default values.
     /// If absent, Strongroom's defaults apply.
@@ -100,7 +101,8 @@ pub struct SlotConfig {
     /// This field also holds `approved_only` (default false), which rejects mechanisms, parameters and keys that FIPS
     /// 140-3 does not approve, and implies `token_ivs`.
     pub allow: AllowedSwitches,
-    /// `[slot.cluster]`: the etcd through which this token is replicated to the other cluster members. Absent: none.
+    /// `[slot.cluster]`: the etcd cluster through which this token is replicated to other hosts. If absent, the token
+    /// is not replicated.
     pub cluster: Option<ClusterConfig>,
 }
 
@@ -115,7 +117,7 @@ pub enum Defaults {
 impl Defaults {
     pub const ALL: [Defaults; 2] = [Defaults::CloudHsm, Defaults::SoftHsm2];
 
-    /// The name in the configuration.
+    /// Returns the value of the `defaults` configuration option that selects this product.
     pub const fn name(self) -> &'static str {
         match self {
             Defaults::CloudHsm => "cloudhsm",
@@ -142,20 +144,21 @@ pub struct ClusterConfig {
     /// `certificate`, `key`: the certificate that this host shows to etcd, and its private key (PEM).
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// `user`, `password_file`: this host's login for etcd's user authentication. Absent: not used.
+    /// `user`, `password_file`: the user name and password file with which this host authenticates to etcd. If absent,
+    /// no password is used.
     pub user: Option<(String, PathBuf)>,
-    /// `prefix`: the beginning of this cluster's keys in etcd. Default `strongroom/`.
+    /// `prefix`: the prefix of all etcd keys that this cluster uses. Default `strongroom/`.
     pub prefix: String,
     /// `durability`: when a change counts as committed. With `quorum` (default), a majority of etcd's servers must have
     /// stored it. With `local`, only this host's disk must have it.
     pub durability: Durability,
     /// `quorum_timeout_ms`: how long a call waits for a majority of etcd's servers, 100..=600000. Default 5000.
     pub quorum_timeout_ms: u64,
-    /// `metrics`: the address at which `strongroom agent` serves its metrics (OpenMetrics). It must be a loopback
-    /// address unless `metrics_from_network` is true. Absent: none.
+    /// `metrics`: the address at which the replication daemon, `strongroom agent`, serves OpenMetrics. It must be a
+    /// loopback address unless `metrics_from_network` is true. If absent, no metrics are served.
     pub metrics: Option<SocketAddr>,
-    /// `background`: whether the module starts a background thread that replicates the token when no agent is running.
-    /// Default true; ignored if the program forbids threads.
+    /// `background`: whether the PKCS#11 module replicates the token in a background thread when the replication daemon
+    /// (`strongroom agent`) is not running. Default true; ignored if the program forbids threads.
     pub background: bool,
 }
 
@@ -167,7 +170,7 @@ pub enum Durability {
     Quorum,
 }
 
-/// What an officer needs to give a user a new password, and what that does to the user's objects.
+/// The password reset policy: how many officers must approve a reset, and whether the user's objects survive it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetPolicy {
     /// Any officer can reset a password, and the user's objects are kept.
@@ -184,7 +187,7 @@ impl ResetPolicy {
 }
 
 impl ClusterConfig {
-    /// For tests: an etcd that cannot be reached.
+    /// Returns a test configuration whose etcd endpoint is unreachable.
     #[cfg(any(test, feature = "testing"))]
     pub fn for_test() -> ClusterConfig {
         ClusterConfig {
@@ -203,7 +206,8 @@ impl ClusterConfig {
 }
 
 impl SlotConfig {
-    /// Returns whether a program that uses this token replicates it in a background thread when no agent is running.
+    /// Returns whether a program that uses this token replicates it in a background thread when the replication daemon
+    /// (`strongroom agent`) is not running.
     pub fn syncs_in_background(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
     }
@@ -244,7 +248,7 @@ pub struct KdfCost {
 /// `[slot.seal]`: the source of the seal key, which unlocks the token file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SealConfig {
-    /// `key_file`: 32 random bytes in a file of mode 0600, made on C_InitToken if absent.
+    /// `key_file`: a file of mode 0600 that contains 32 random bytes. C_InitToken creates it if it does not exist.
     KeyFile(PathBuf),
     /// `credential`: a systemd credential with the same contents as a key file (`LoadCredentialEncrypted=`). It is read
     /// from the file of this name in `$CREDENTIALS_DIRECTORY`.
@@ -269,7 +273,8 @@ impl SealConfig {
         Ok(SealConfig::Credential { name: name.to_owned(), directory })
     }
 
-    /// The file with the key or the passphrase; `None` for a credential or a variable.
+    /// Returns the path of the key file or passphrase file, or `None` if the secret comes from a systemd credential or
+    /// an environment variable.
     pub fn file(&self) -> Option<&Path> {
         match self {
             SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => Some(path),
@@ -325,7 +330,7 @@ impl Config {
     }
 }
 
-/// Prints a message to standard error if no log is open yet.
+/// Prints a message to standard error if logging is not enabled yet.
 fn print_if_no_log(text: &str) {
     if log::max_level() == log::LevelFilter::Off {
         print_warning(text);

@@ -1,10 +1,10 @@
-//! The ID of a record.
+//! The 16-byte ID of a stored record, such as an object or an account.
 
 use crate::object::unique_id;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 
-/// The byte positions that are preceded by a dash in the text form.
+/// The indexes of the ID bytes that are preceded by a dash in the UUID-style text form.
 const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
 
 /// The permanent 16-byte random identifier of a record.
@@ -48,7 +48,7 @@ impl Id {
         Ok(Id(id))
     }
 
-    /// Resets the per-process prefix, so that a forked child generates a different one.
+    /// Resets the per-process random ID prefix, so that a forked child does not generate the same IDs as its parent.
     pub fn reset_prefix_after_fork() {
         PROCESS_ID_PREFIX.store(0, Ordering::Relaxed);
     }
@@ -58,8 +58,8 @@ impl Id {
     /// each record would touch ten separate pages.
     pub fn random_clustered() -> Result<Id> {
         const IDS_PER_PREFIX: u32 = 32;
-        /// The current two-byte prefix in the upper half, and the number of IDs that may still use it in the lower
-        /// half.
+        /// The upper 16 bits hold the current two-byte ID prefix. The lower 16 bits count how many more IDs may use
+        /// that prefix.
         static CURRENT_PREFIX: AtomicU32 = AtomicU32::new(0);
         let mut id = Id::random()?;
         let own = u32::from(u16::from_be_bytes([id.0[0], id.0[1]]));
@@ -73,7 +73,7 @@ impl Id {
         Ok(id)
     }
 
-    /// Parses an id. `None` unless it is written exactly as `Display` writes it.
+    /// Parses an ID in lower-case UUID-style text, as `Display` writes it. Returns `None` for any other format.
     pub fn parse(name: &[u8]) -> Option<Id> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Some(byte - b'0'),

@@ -22,7 +22,8 @@ pub const STATE_ATTRIBUTES: [AttributeType; 4] =
 
 /// The state of a key that is currently valid, and neither suspended nor retired.
 pub const STATE_IN_USE: &str = "in use";
-/// Shown in place of [`STATE_IN_USE`] for a pending version. Scripts read this value.
+/// The state shown instead of [`STATE_IN_USE`] for a pending key version (created by rotation, but not yet active).
+/// Scripts read this value.
 pub const STATE_PENDING: &str = "waits";
 
 /// Returns a key's state on the date `today`. If several states apply, returns the most restrictive. `values` holds the

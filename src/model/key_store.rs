@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The CKA_APPLICATION value of the data object that describes a key store.
+/// The CKA_APPLICATION value of the data object that holds the settings of an AWS KMS external key store.
 pub const STORE_APPLICATION: &str = crate::token::KMS_STORE_APPLICATION;
-/// The CKA_APPLICATION value of an entry in a key store's list of keys.
+/// The CKA_APPLICATION value of a data object that adds one key to an AWS KMS external key store.
 pub const KEY_APPLICATION: &str = "AWS KMS key";
 
 /// The settings of a key store, as stored in its data object.
@@ -14,7 +14,7 @@ pub struct KeyStoreSettings {
     pub region: String,
     #[serde(default)]
     pub opens_sample_proxy: bool,
-    /// The access key ids that are valid, newest first.
+    /// The access key IDs with which AWS KMS may authenticate to this key store, newest first.
     pub credentials: Vec<String>,
 }
 

@@ -22,7 +22,7 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// An address in the configuration file.
+/// A listen address (IP address and port), deserialized from a string in the configuration file.
 #[derive(Clone, Copy, Deserialize, PartialEq)]
 #[serde(try_from = "String")]
 pub(super) struct ListenAddress(pub SocketAddr);

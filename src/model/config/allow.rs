@@ -16,7 +16,7 @@ macro_rules! switches {
         impl AllowSwitch {
             pub const ALL: &[AllowSwitch] = &[$(AllowSwitch::$switch,)*];
 
-            /// The name in the configuration.
+            /// Returns the switch's option name in the `[slot.allow]` table.
             pub const fn name(self) -> &'static str {
                 match self { $(AllowSwitch::$switch => $name,)* }
             }
@@ -103,7 +103,8 @@ pub struct AllowedSwitches(u32);
 const APPROVED_ONLY_BIT: u32 = 1 << 31;
 
 impl AllowedSwitches {
-    /// Adds `approved_only`. Fails if a switch is on that allows something FIPS 140-3 does not approve.
+    /// Returns this set with the `approved_only` flag added. Fails if an enabled switch allows something that FIPS
+    /// 140-3 does not approve.
     pub(super) fn approved_only(self) -> ConfigResult<AllowedSwitches> {
         match self.switches().find(|switch| switch.is_unapproved()) {
             None => Ok(AllowedSwitches(self.0 | APPROVED_ONLY_BIT)),

@@ -69,7 +69,8 @@ impl Config {
             log: file
                 .log
                 .map(|path| resolve_path(Path::new(""), Path::new(&path)).to_string_lossy().into_owned()),
-            // Paths are relative to the file's directory. `stderr` is not a path.
+            // A relative trace path is resolved against the configuration file's directory. The value `stderr` is kept
+            // unchanged.
             trace: file
                 .trace
                 .map(|path| if path == Path::new("stderr") { path } else { resolve_path(directory, &path) }),
@@ -133,7 +134,8 @@ struct RawClusterConfig {
     background: Option<bool>,
 }
 
-/// Validates the `metrics` address of a table: it must be a loopback address unless `from_network` is set.
+/// Validates the `metrics` address in the TOML table named `table`. It must be a loopback address unless `from_network`
+/// is set.
 pub(super) fn validate_metrics_address(
     table: &str,
     metrics: Option<ListenAddress>,
@@ -250,7 +252,8 @@ impl RawSealConfig {
     }
 }
 
-/// The maximum number of remote slots. It is limited because a session handle must encode its slot.
+/// The maximum number of remote slots. The limit exists because each session handle encodes the slot that it belongs
+/// to.
 const MAX_REMOTE_SLOTS: usize = 100;
 
 impl RawSlotConfig {
@@ -321,7 +324,8 @@ impl RawSlotConfig {
             max_failures: validate_range_or_default("max_failures", self.max_failures, 5, 1, 1000)?,
             cluster: self.cluster.map(|cluster| cluster.validate(directory)).transpose()?,
             defaults: self.defaults,
-            // Without `token_ivs`, a slot with `approved_only` could not encrypt with AES-GCM by C_Encrypt.
+            // `approved_only` implies `token_ivs`: FIPS 140-3 requires the token to generate AES-GCM IVs, so C_Encrypt
+            // would otherwise always fail.
             token_ivs: self.token_ivs || self.approved_only,
             allow: if self.approved_only { allow.approved_only()? } else { allow },
             audit_syslog: self.audit_syslog.map(|socket| resolve_path(directory, &socket)),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// The address, certificates and users of the proxy for AWS KMS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KmsConfig {
-    /// `address`: where KMS connects. Default `0.0.0.0:443`.
+    /// `address`: the listen address to which AWS KMS connects. Default `0.0.0.0:443`.
     pub address: SocketAddr,
     /// `certificate`: the server's certificate and any intermediate certificates, as PEM. The file is reloaded when it
     /// changes.
@@ -21,15 +21,17 @@ pub struct KmsConfig {
     /// `client_ca`: the CAs that client certificates are verified against, as PEM. If absent, no client certificate is
     /// requested.
     pub client_ca: Option<PathBuf>,
-    /// `client_name`: the name that a client certificate must have (CN or DNS name), or a list of them. Absent: any name.
+    /// `client_name`: the accepted names (CN or DNS name) of client certificates, as one name or a list. If absent, any
+    /// name is accepted.
     pub client_names: Vec<String>,
-    /// `metrics`: the address that serves OpenMetrics. It must be a loopback address unless `metrics_from_network` is true.
-    /// Absent: none.
+    /// `metrics`: the address at which the proxy serves OpenMetrics. It must be a loopback address unless
+    /// `metrics_from_network` is true. If absent, no metrics are served.
     pub metrics: Option<SocketAddr>,
     /// `[[kms.user]]`: the users whose key stores are served. If empty, the proxy serves the key stores of the user who
     /// starts it.
     pub users: Vec<KmsUser>,
-    /// `[[kms.allow]]`: which callers of KMS may use a key. If empty, any caller that KMS authorises.
+    /// `[[kms.allow]]`: rules that limit which AWS principals may use a key. If empty, every principal that AWS KMS
+    /// authorises is allowed.
     pub allowed: Vec<KmsAccessRule>,
 }
 
@@ -37,9 +39,10 @@ pub struct KmsConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsUser {
-    /// `name`: the crypto user.
+    /// `name`: the name of the crypto user (a token account that owns keys).
     pub name: String,
-    /// `password_file`: a file with the password, which nobody else may read. Absent: the systemd credential `kms-NAME`.
+    /// `password_file`: the file with the user's password, which must be readable only by its owner. If absent, the
+    /// systemd credential `kms-NAME` is used.
     pub password_file: Option<PathBuf>,
 }
 
@@ -56,7 +59,7 @@ pub struct KmsAccessRule {
 }
 
 impl KmsAccessRule {
-    /// Whether this rule applies to the key.
+    /// Returns whether this access rule applies to the key with ID `key` in the key store `store`.
     fn applies_to_key(&self, store: &str, key: &str) -> bool {
         self.store == store && self.key.as_ref().is_none_or(|own| own == key)
     }
@@ -89,7 +92,8 @@ impl Default for KmsConfig {
     }
 }
 
-/// One client name or a list: the certificate of KMS has a different name in each region.
+/// The `client_name` option: one certificate name, or a list, because AWS KMS uses a different client certificate name
+/// in each region.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum ClientNames {

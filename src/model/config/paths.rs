@@ -6,7 +6,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The configuration file to read, if there is one.
+/// Returns the path of the configuration file: the one that C_Initialize's `argument` names, or else the default.
+/// Returns `None` if there is no file.
 pub(super) fn find(argument: Option<&str>) -> Option<PathBuf> {
     if let Some(text) = argument {
         let path = Path::new(text.strip_prefix("config=").unwrap_or(text));
@@ -35,7 +36,8 @@ pub fn distrust_environment() {
     IS_ENVIRONMENT_IGNORED.store(true, Ordering::Relaxed);
 }
 
-/// A variable of the environment that is set and not empty.
+/// Returns the value of an environment variable. Returns `None` if it is unset or empty, or after
+/// `distrust_environment` was called.
 pub fn variable(name: &str) -> Option<OsString> {
     if IS_ENVIRONMENT_IGNORED.load(Ordering::Relaxed) {
         return None;
@@ -55,7 +57,8 @@ pub(super) fn resolve_path(directory: &Path, path: &Path) -> PathBuf {
     let plain = directory.join(path);
     let below = ["~", "$HOME", "${HOME}"].iter().find_map(|home| path.strip_prefix(home).ok());
     match (below, variable("HOME")) {
-        // Earlier versions created a directory literally named `~`, which may still contain tokens.
+        // Expand `~` only if the unexpanded path does not exist. Earlier versions created a directory literally named
+        // `~`, which may still contain tokens.
         (Some(below), Some(home)) if !plain.exists() => Path::new(&home).join(below),
         _ => plain,
     }

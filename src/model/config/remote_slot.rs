@@ -3,14 +3,14 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// The maximum number of hosts per slot.
+/// The maximum number of server hosts that one remote slot may list.
 pub const MAX_HOSTS: usize = 16;
 
-/// Where a service listens.
+/// The address of a `strongroom serve` process: a Unix socket or a TLS endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     Unix(PathBuf),
-    /// `HOST:PORT`.
+    /// A TLS endpoint, written as `HOST:PORT`.
     Tls(String),
 }
 
@@ -56,9 +56,10 @@ impl fmt::Display for Address {
 pub struct RemoteSlot {
     /// `id`: the slot number that programs see.
     pub id: u64,
-    /// `service`: one socket, or 1 to [`MAX_HOSTS`] hosts.
+    /// `service`: the server addresses: one Unix socket, or 1 to [`MAX_HOSTS`] TLS hosts.
     pub service: Vec<Address>,
-    /// `service_account`: the Unix account that a socket's service runs as, by name or number. Absent: any.
+    /// `service_account`: the Unix account, by name or UID, that the server behind the Unix socket must run as. If
+    /// absent, any account is accepted.
     pub account: Option<String>,
     /// `service_identity`: the identity file that `strongroom enroll` wrote. It is required for TLS, and absent for a
     /// Unix socket.
@@ -77,7 +78,7 @@ impl RemoteSlot {
         self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// A copy of this slot that has only this address.
+    /// Returns a copy of this slot configuration with `address` as its only server address.
     pub fn with_single_address(&self, address: &Address) -> RemoteSlot {
         RemoteSlot { service: vec![address.clone()], ..self.clone() }
     }

@@ -12,21 +12,23 @@ use std::path::{Path, PathBuf};
 /// The service's socket, its clients and its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceConfig {
-    /// `socket`: where programs connect. Default `/run/strongroom/socket`.
+    /// `socket`: the path of the Unix socket to which local programs connect. Default `/run/strongroom/socket`.
     pub socket: PathBuf,
-    /// `listen`: the address and port at which clients on other machines connect. Absent: none.
+    /// `listen`: the address and port to which clients on other machines connect. If absent, only the Unix socket is
+    /// served.
     pub listen: Option<SocketAddr>,
     /// `connections`: the maximum number of concurrent connections, 1..=100000. Default 1000.
     pub connections: u32,
     /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
     pub request_mib: u32,
-    /// `memory_mib`: how much memory the clients' data may take together, in MiB, at least 256. Default: half of the host's.
+    /// `memory_mib`: the limit on the total memory used for all clients' data, in MiB, at least 256. Default: half of
+    /// the host's memory.
     pub memory_mib: Option<u32>,
     /// `login_hours`: the hours after which a program must log in again, 1..=8760. Absent: it stays logged in as long
     /// as it runs.
     pub login_hours: Option<u32>,
-    /// `metrics`: the address at which the service serves its metrics (OpenMetrics). It must be a loopback address unless
-    /// `metrics_from_network` is true. Absent: none.
+    /// `metrics`: the address at which the service serves OpenMetrics. It must be a loopback address unless
+    /// `metrics_from_network` is true. If absent, no metrics are served.
     pub metrics: Option<SocketAddr>,
     /// `[[service.client]]`: the Unix accounts that may connect to the socket. If empty, anyone who can open the socket
     /// may connect.
@@ -39,8 +41,8 @@ pub struct ServiceConfig {
 pub struct ClientConfig {
     /// `account`: the Unix account that the client runs as, by name or number.
     pub account: String,
-    /// `users`: the token users that this client may log in as. A PIN without a user name logs in the first of them. If
-    /// absent, any user is allowed.
+    /// `users`: the token users that this client may log in as. The first is the default for a PIN without a user name.
+    /// If absent, any user is allowed.
     #[serde(default)]
     pub users: Vec<String>,
 }

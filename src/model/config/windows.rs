@@ -31,7 +31,8 @@ pub fn find() -> Option<PathBuf> {
         .or_else(|| [machine_config_path(), user_config_path()].into_iter().flatten().find(is_denied))
 }
 
-/// As [`find`], without the files that this account cannot see. A service may be denied access to its own `%APPDATA%`.
+/// Like [`find`], but skips configuration files that this account cannot access. A Windows service may be denied access
+/// to its own `%APPDATA%`.
 pub fn find_accessible() -> Option<PathBuf> {
     let named = std::env::var_os("STRONGROOM_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from);
     named.or_else(|| {
@@ -44,7 +45,7 @@ pub fn is_access_denied(error: &io::Error) -> bool {
     error.kind() == ErrorKind::PermissionDenied
 }
 
-/// The password file that belongs to a configuration.
+/// Returns the path of the file `password` in the same directory as the configuration file.
 pub fn password_file(configuration: &Path) -> PathBuf {
     configuration.with_file_name("password")
 }
@@ -62,7 +63,8 @@ pub fn read_pin(file: &Path) -> io::Result<Option<String>> {
     Ok(Some(pin))
 }
 
-/// Reads a file as Notepad or PowerShell saves it.
+/// Reads a text file in the encodings that Notepad and PowerShell write: UTF-8 or UTF-16, with an optional byte-order
+/// mark.
 pub fn read_text(file: &Path) -> io::Result<String> {
     text::text(&text::read_small(file)?)
         .map_err(|line| io::Error::new(ErrorKind::InvalidData, format!("line {line} is not text")))

@@ -176,8 +176,8 @@ pub(super) fn start_pkcs7_key_wrap(
     start_pkcs7_key_wrap_with_limit(key, &params, direction, 8)
 }
 
-/// Wraps and unwraps like AWS CloudHSM's mechanism. Its documentation says that it adds "at least 8 bytes", so up to
-/// 16 are removed.
+/// Starts AWS CloudHSM's AES key wrap with PKCS#5 padding. CloudHSM's documentation says that it adds "at least 8
+/// bytes", so unwrapping accepts up to 16 bytes of padding.
 pub(super) fn start_cloudhsm_pkcs5_key_wrap(
     key: Arc<Key>,
     params: Params,

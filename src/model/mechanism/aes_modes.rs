@@ -63,7 +63,8 @@ fn start_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -
     })
 }
 
-/// Starts GMAC: the GCM tag over additional data only. The input is that data, so the parameter must not contain any.
+/// Starts GMAC, which is a GCM tag computed over additional authenticated data (AAD) only. The operation's input is the
+/// AAD, so the mechanism parameter must not contain AAD.
 fn start_gmac(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let Params::Gcm { iv, aad, tag_bits } = params else { return Err(Error::MechanismParamInvalid) };
     check_gcm_params(&iv, tag_bits)?;

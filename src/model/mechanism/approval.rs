@@ -13,12 +13,12 @@ use strongroom_base::error::Error;
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Curve, Edwards, Hash};
 
-/// Bits of security that a key needs to protect something new (SP 800-131A).
+/// The minimum key strength, in bits, for applying protection, such as encrypting or signing (SP 800-131A).
 const MIN_STRENGTH_TO_PROTECT: u64 = 112;
-/// Bits of security that a key needs to read or verify what was protected earlier.
+/// The minimum key strength, in bits, for legacy use: decrypting or verifying data that was protected earlier.
 const MIN_LEGACY_STRENGTH: u64 = 80;
 
-/// The error for something that is not approved, and the reason.
+/// A failed FIPS approval check: the PKCS#11 error to return, and an explanation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApprovalFailure(pub Error, pub &'static str);
 
@@ -104,7 +104,8 @@ pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
         return Err(ApprovalFailure(Error::MechanismInvalid, "the mechanism is not FIPS-approved"));
     }
     let outside = |key_type: &u64| matches!(*key_type, CKK_SLH_DSA | CKK_HSS);
-    // CKM_PUB_KEY_FROM_PRIV_KEY computes nothing, so it does not need the module.
+    // CKM_PUB_KEY_FROM_PRIV_KEY performs no cryptography, so it is approved even for key types that the FIPS module
+    // lacks.
     let outside = row.derive_public_key.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
     if strongroom_crypto::IS_FIPS_BUILD && outside {
@@ -124,8 +125,8 @@ fn hash_strength(mechanism: u64) -> Option<u64> {
     })
 }
 
-/// Whether the hash is approved for key derivation and transport. SHA-1 is still approved for everything but new
-/// signatures.
+/// Returns whether the hash is FIPS-approved for key derivation and key transport. SHA-1 is still approved for
+/// everything except new signatures.
 fn is_approved_kdf_hash(hash: Hash) -> bool {
     hash.is_nist() || hash == Hash::Sha1
 }
@@ -189,7 +190,7 @@ fn check_params(params: &Params, usage: u64) -> ApprovalResult {
     if is_approved { Ok(()) } else { Err(ApprovalFailure(Error::MechanismParamInvalid, reason)) }
 }
 
-/// Checks that the key's type and curve are approved for any use at all. The error is the reason.
+/// Checks that the key's type and curve are FIPS-approved for at least one use. Returns an explanation if they are not.
 fn check_key_type(object: &Object) -> Result<(), &'static str> {
     let is_approved = match object.key_type() {
         Some(CKK_EC) => {
@@ -212,8 +213,8 @@ fn check_key_type(object: &Object) -> Result<(), &'static str> {
     if is_approved { Ok(()) } else { Err("the key type is not FIPS-approved") }
 }
 
-/// Checks that a new object is approved. Public keys need only the legacy strength, because they may be needed to
-/// verify old signatures.
+/// Checks that a new key's type and strength are FIPS-approved. Public keys need only the legacy strength of 80 bits,
+/// because they may have to verify old signatures.
 pub fn object(object: &Object) -> ApprovalResult {
     if object.key_type().is_none() {
         return Ok(());

@@ -62,7 +62,8 @@ impl<C: BlockMode<BLOCK> + Send + 'static, const BLOCK: usize> BufferedBlockCiph
         Ok(())
     }
 
-    /// Decrypts a full block that is held back because it may contain the padding.
+    /// Decrypts the buffered block in place during a padded decryption. The block is not output yet, because it may be
+    /// the last one and contain the padding.
     fn decrypt_held_block(&mut self) -> Result<()> {
         if self.is_unpadding() && self.buffered == BLOCK && !self.is_decrypted {
             let sealed = self.buffer.clone();

@@ -1,5 +1,6 @@
-//! AES with ciphertext stealing: the output is as long as the input, without padding. CTS (PKCS#11 3.2 §6.15) is SP
-//! 800-38A's CBC-CS1, as in NSS and Kryoptic: the shortened block stands before the last one. XTS (§6.14) is for disks.
+//! AES modes with ciphertext stealing, whose output is as long as the input. CTS (PKCS#11 3.2 §6.15) is CBC-CS1 of SP
+//! 800-38A, as in NSS and Kryoptic: the truncated ciphertext block comes before the last block. XTS (§6.14) is for disk
+//! encryption.
 
 use super::operation::BufferedTransform;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row, secret};

@@ -43,7 +43,8 @@ impl ResumableCmac {
         BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
     }
 
-    /// Computes the single block that is equivalent to all data before the last block. Consumes the running state.
+    /// Computes one block that gives the same CMAC chaining value as all input before the last block. This finalizes
+    /// `self.state`.
     fn equivalent_prefix_block(&mut self) -> Result<Block> {
         let mut subkey = Block::default();
         self.process_ecb_block(Direction::Encrypt, &mut subkey)?;
@@ -61,7 +62,7 @@ impl ResumableCmac {
     }
 }
 
-/// Multiplies by two in the field of SP 800-38B §6.1.
+/// Doubles a block in GF(2^128), as CMAC subkey generation requires (SP 800-38B §6.1).
 fn double_in_field(block: &Block) -> Block {
     let number = u128::from_be_bytes(**block);
     Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())

@@ -28,7 +28,8 @@ fn xor(key: &[u8], data: &[u8]) -> Secret {
     Secret::from(key.iter().zip(data).map(|(key, data)| key ^ data).collect::<Vec<u8>>())
 }
 
-/// Extracts bits from a position on, most significant bit first, wrapping around at the end of the key.
+/// Extracts `length` bytes from the key, starting at the bit position in `params`. Bits are read most significant
+/// first, wrapping around at the end of the key.
 fn extract_bits(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
     let Params::BitPosition(first) = params else { return Err(Error::MechanismParamInvalid) };
     let (value, length) = (key.value(), length.ok_or(Error::TemplateIncomplete)?);

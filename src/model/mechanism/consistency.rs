@@ -17,8 +17,8 @@ pub fn check_key_pair(public: &Object, private: &Object) -> Result<()> {
         Some(CKK_ML_DSA) => CKM_ML_DSA,
         Some(CKK_SLH_DSA) => CKM_SLH_DSA,
         Some(CKK_ML_KEM) => CKM_ML_KEM,
-        // Key agreement keys cannot sign, so compare the public key info of both objects. Each copy was computed
-        // separately from the private key.
+        // Key agreement keys cannot sign, so compare CKA_PUBLIC_KEY_INFO of the two objects instead. Each value was
+        // computed separately from the private key.
         _ => {
             let [one, other] = [public, private].map(|half| half.bytes(CKA_PUBLIC_KEY_INFO));
             return if one == other { Ok(()) } else { Err(Error::DeviceError) };

@@ -16,7 +16,8 @@ const KEY_TYPES: &[u64] = &[CKK_DH];
 /// The minimum and maximum size of the prime, in bits.
 const KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 
-/// The group of a key. `DomainParamsInvalid` for a group that is not supported.
+/// Returns the Diffie-Hellman group given by a key's CKA_PRIME and CKA_BASE, or `DomainParamsInvalid` if it is not
+/// supported.
 pub(super) fn group(object: &Object) -> Result<Group> {
     Group::new(strip_leading_zeros(object.bytes(CKA_PRIME)), strip_leading_zeros(object.bytes(CKA_BASE)))
 }
@@ -25,7 +26,7 @@ fn build_public_key_info_attribute(group: &Group, public: &[u8]) -> (u64, Value)
     (CKA_PUBLIC_KEY_INFO, Value::Bytes(pkcs8::dh_public_info(group, public)))
 }
 
-/// The attributes of a private key, its group included.
+/// Builds the attributes of a Diffie-Hellman private key, including its group's prime and generator.
 fn build_private_key_attributes(group: &Group, private: Secret) -> Result<KeyMaterial> {
     let public = group.public(&private)?;
     Ok(vec![
@@ -37,7 +38,7 @@ fn build_private_key_attributes(group: &Group, private: Secret) -> Result<KeyMat
     ])
 }
 
-/// Checks an imported key, and returns the attributes that follow from it.
+/// Validates an imported Diffie-Hellman key, and returns the attributes that are computed from it.
 pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     let (group, value) = (group(object)?, strip_leading_zeros(object.bytes(CKA_VALUE)));
     if object.class() == CKO_PRIVATE_KEY {

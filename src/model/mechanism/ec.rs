@@ -38,8 +38,8 @@ fn start_raw_sign(key: Arc<Key>, _: Params) -> Result<Box<dyn Transform>> {
     )))
 }
 
-/// Verifies `signature`, which is r || s. Leading zeros common to both may be omitted (PKCS#11 3.2 §6.3.1), as Java
-/// does for one in four P-521 signatures.
+/// Verifies an ECDSA `signature` in the form r || s. Leading zero bytes common to r and s may be omitted (PKCS#11 3.2
+/// §6.3.1), as Java does for one in four P-521 signatures.
 fn verify(key: &Key, digest: &[u8], signature: &[u8]) -> Result<()> {
     let (length, public) = (signature_length(key)?, key.ec_public()?);
     let (r, s) = signature.split_at(signature.len() / 2);
@@ -91,7 +91,7 @@ fn derive_ecdh_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> 
     }
 }
 
-/// The last `length` bytes of a shared secret, or all of it.
+/// Returns the last `length` bytes of a shared secret, or the whole secret if `length` is `None`.
 pub(super) fn truncate_shared_secret(secret: Secret, length: Option<usize>) -> Result<Secret> {
     let cut = secret.len().checked_sub(length.unwrap_or(secret.len())).ok_or(Error::KeySizeRange)?;
     Ok(if cut == 0 { secret } else { Secret::from(&secret[cut..]) })

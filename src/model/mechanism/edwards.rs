@@ -30,7 +30,8 @@ fn scheme(curve: Edwards, params: Params) -> Result<EdScheme> {
         Params::Eddsa { prehash: false, context } if context.is_empty() => Ok(EdScheme::Pure),
         Params::Eddsa { context, .. } if context.len() > 255 => Err(Error::MechanismParamInvalid),
         Params::Eddsa { prehash: true, context } => Ok(EdScheme::Prehash(context)),
-        // The portable implementation has no Ed25519ctx, but reports this only when it signs, which is too late.
+        // The pure-Rust backend does not support Ed25519ctx. Reject it here, because that backend would fail only
+        // later, when signing.
         Params::Eddsa { context, .. } if strongroom_crypto::HAS_AWS_LC || curve == Edwards::Ed448 => {
             Ok(EdScheme::Context(context))
         }
