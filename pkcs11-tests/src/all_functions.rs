@@ -47,7 +47,8 @@ impl CallRecorder {
         messages::call_signature_functions(self, &keys);
     }
 
-    /// Takes a configuration, and its temporary directory, which is removed on drop.
+    /// Creates a recorder from a temporary directory and the path of the configuration file in it. The directory is
+    /// removed on drop.
     pub fn new((directory, config): (tempfile::TempDir, PathBuf)) -> CallRecorder {
         let (session, return_codes) = (Cell::new(0), RefCell::default());
         CallRecorder { module: Module::load(), session, return_codes, config, _directory: directory }

@@ -41,7 +41,7 @@ pub fn run_expecting_failure(config: &Path, arguments: &[&str]) -> String {
     strongroom(config, arguments).expect_failure()
 }
 
-/// Passes passwords to a command, and runs it.
+/// An extension trait for `Command`: passes passwords to `strongroom` through the environment, and runs it.
 pub trait RunCommand {
     fn user_password(&mut self, password: &[u8]) -> &mut Self;
 

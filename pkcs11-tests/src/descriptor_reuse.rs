@@ -7,13 +7,14 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 const FILE_CONTENT: &[u8] = &[b'A'; 200_000];
 
-/// The application's files, each with its inode. They stay open until the process exits.
+/// The files that the simulated daemon has opened on reused descriptor numbers, each with its inode. They stay open
+/// until the process exits.
 #[derive(Default)]
 pub struct ApplicationFiles(Vec<(&'static File, u64)>);
 
 impl ApplicationFiles {
-    /// Replaces each descriptor whose path ends in `ending` with a new, locked file. `all` matches every descriptor
-    /// except the standard streams. Returns the number replaced.
+    /// Replaces each open descriptor whose path ends in `ending` with a new, locked file. The special value `all`
+    /// matches every descriptor except the standard streams. Returns the number of descriptors replaced.
     pub fn replace_descriptors(&mut self, ending: &str) -> usize {
         let listed: Vec<_> = std::fs::read_dir("/proc/self/fd").expect("descriptors").flatten().collect();
         let listed: Vec<_> = listed.into_iter().map(|entry| entry.path()).collect();
@@ -41,7 +42,7 @@ impl ApplicationFiles {
         numbers.len()
     }
 
-    /// Whether each file is still open, with its content, its offset and its lock.
+    /// Returns whether all the simulated daemon's files are still open, with their content, offset and lock unchanged.
     pub fn are_intact(&self) -> bool {
         self.0.iter().all(|&(mut file, inode)| {
             let mut content = vec![0; FILE_CONTENT.len()];
@@ -55,7 +56,8 @@ impl ApplicationFiles {
     }
 }
 
-/// Sets a write lock on the whole file, or queries the existing lock. Returns its type, start and length.
+/// Calls `fcntl` to set or query a write lock on the whole file, depending on `command`. Returns the lock's type, start
+/// and length.
 fn whole_file_lock(file: &File, command: i32) -> (i32, i64, i64) {
     let mut lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
     // SAFETY: the descriptor is open, and `lock` is the `flock` structure that these commands expect.

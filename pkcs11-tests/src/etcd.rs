@@ -24,7 +24,8 @@ pub struct Etcd {
     peers: Vec<u16>,
     /// The connections between the members.
     pub links: PeerLinks,
-    /// Counts the traffic between the members, and between members and hosts.
+    /// Counts the network traffic among etcd members and between members and hosts, and can kill a process at a chosen
+    /// count.
     pub traffic: Arc<KillTrigger>,
     members: Vec<Option<Child>>,
     options: Vec<String>,
@@ -240,7 +241,8 @@ impl Etcd {
         run(&mut self.command(args, true))
     }
 
-    /// Compacts the history up to now, unless a host has just done so.
+    /// Compacts etcd's history up to the current revision. It is not an error if a Strongroom host has already
+    /// compacted it.
     pub fn compact(&self) {
         let mut command = self.command(&["compaction", &self.revision().to_string()], true);
         let ran = command.output().expect("etcdctl");
@@ -270,7 +272,8 @@ impl Etcd {
         assert!(capacity.count() < 100, "etcd's storage quota was never exhausted");
     }
 
-    /// Writes junk under all these names in one transaction. etcd must run with `--max-txn-ops`.
+    /// Writes a dummy value to each of these keys in one transaction. etcd must have been started with a large enough
+    /// `--max-txn-ops`.
     pub fn put_many(&self, names: impl Iterator<Item = String>) {
         let puts: String = names.map(|name| format!("put {name} junk\n")).collect();
         assert!(self.etcdctl_with_input(&["txn"], format!("\n{puts}\n\n").as_bytes()), "a large transaction");
@@ -283,14 +286,15 @@ impl Etcd {
         text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
     }
 
-    /// Returns whether hosts may compact this etcd's history. Since 3.4.42, 3.5.28 and 3.6.9 only administrators may.
+    /// Returns whether etcd allows the hosts' non-admin user to compact its history. Since etcd 3.4.42, 3.5.28 and
+    /// 3.6.9, only administrators may compact.
     pub fn lets_hosts_compact(&self) -> bool {
         let args = ["--user", &format!("{USER}:{PASSWORD}"), "compaction", "1"];
         let printed = self.command(&args, false).output().expect("etcdctl");
         !String::from_utf8_lossy(&printed.stderr).contains("permission denied")
     }
 
-    /// Writes a key `times` times, as a host does with its status.
+    /// Writes an etcd key `times` times, to simulate the periodic status updates of a host.
     pub fn put_repeatedly(&self, key: &str, times: u32) {
         let post = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
@@ -314,7 +318,7 @@ impl Etcd {
         read.expect("etcdctl").status.success()
     }
 
-    /// The value of a key.
+    /// Returns the value of an etcd key. Panics if the key does not exist.
     pub fn get(&self, key: &str) -> Vec<u8> {
         let mut value = self.etcdctl(&["get", key, "--print-value-only"]).stdout;
         assert_eq!(value.pop(), Some(b'\n'), "{key} does not exist");

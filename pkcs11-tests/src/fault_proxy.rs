@@ -36,24 +36,26 @@ pub struct FaultyLink {
     trigger: Arc<KillTrigger>,
 }
 
-/// Counts the chunks on all links that share it, and kills a process just before a chosen chunk is forwarded.
+/// Kills a process at a chosen point in the network traffic. It counts the chunks (the data of one read each) that the
+/// proxies forward, and sends SIGKILL just before the chosen chunk.
 #[derive(Default)]
 pub struct KillTrigger {
     passed: AtomicI64,
-    /// The number of the chunk that triggers the kill, or 0 for none.
+    /// The process is killed just before the data chunk with this number is forwarded; 0 disables the kill.
     kill_at: AtomicI64,
     victim: AtomicI32,
 }
 
 impl KillTrigger {
-    /// Resets the count, and arranges to kill `victim` just before the chunk with the given number is forwarded.
+    /// Resets the count of forwarded data chunks, and arranges to kill process `victim` just before chunk number
+    /// `chunk` is forwarded.
     pub fn arm(&self, victim: u32, chunk: i64) {
         self.victim.store(victim as i32, Ordering::Release);
         self.kill_at.store(chunk, Ordering::Release);
         self.passed.store(0, Ordering::Release);
     }
 
-    /// Disarms the trigger, and returns the number of chunks forwarded.
+    /// Cancels the planned kill, and returns the number of data chunks that the proxies have forwarded.
     pub fn disarm(&self) -> i64 {
         self.kill_at.store(0, Ordering::Release);
         self.passed.load(Ordering::Acquire)
@@ -69,7 +71,8 @@ impl KillTrigger {
 }
 
 impl FaultProxies {
-    /// Starts a proxy for each of these local ports. `trigger` counts the chunks.
+    /// Starts a TCP proxy in front of each local port in `to`. `trigger` counts the forwarded data chunks, and can kill
+    /// a process at a chosen count.
     pub fn new(to: &[u16], trigger: &Arc<KillTrigger>) -> FaultProxies {
         let mut wires = FaultProxies { ports: Vec::new(), link: Arc::new(FaultyLink::new(trigger)) };
         for port in to.iter().copied() {
@@ -94,7 +97,7 @@ impl std::ops::Deref for FaultProxies {
 }
 
 impl FaultyLink {
-    /// Creates a link whose chunks are counted by `trigger`.
+    /// Creates a link without faults. `trigger` counts the data chunks that the link forwards.
     pub fn new(trigger: &Arc<KillTrigger>) -> FaultyLink {
         FaultyLink { trigger: Arc::clone(trigger), ..FaultyLink::default() }
     }
@@ -116,7 +119,7 @@ impl FaultyLink {
         self.held[direction as usize].store(true, Ordering::Release);
     }
 
-    /// Delays every chunk by this time, in each direction.
+    /// Delays all forwarded data by `delay`, in each direction.
     pub fn add_latency(&self, delay: Duration) {
         self.delay_ms.store(delay.as_millis() as u64, Ordering::Release);
     }

@@ -82,7 +82,8 @@ pub fn ike2_prf_plus(prf: CK_MECHANISM_TYPE, seed: Option<Key>, data: &[u8]) -> 
     )
 }
 
-/// Builds any IKE mechanism with a valid parameter. `key` is used if the parameter requires a key handle.
+/// Builds the IKE mechanism `kind` with valid sample parameters. `key` is used only if the parameters require a key
+/// handle.
 pub fn ike(kind: CK_MECHANISM_TYPE, key: Key) -> CK_MECHANISM {
     match kind {
         CKM_IKE_PRF_DERIVE => ike_prf(CKM_SHA256_HMAC, false, None, [b"a nonce", b"another"]),

@@ -13,9 +13,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicI32, Ordering};
 
-/// If set, only the tests of this module run. `ci/black-box` uses it to run several modules in parallel.
+/// The environment variable that limits a run to the tests of one top-level module. `ci/black-box` uses it to run
+/// several modules in parallel.
 const SELECTED_MODULE_VARIABLE: &str = "TEST_MODULE";
-/// Set by the supervisor for its children, to the name of their module.
+/// The environment variable that tells a child test process which top-level module it runs. The parent process sets it.
 const RUNNING_MODULE_VARIABLE: &str = "RUNNING_TEST_MODULE";
 /// The options of libtest whose value may be a separate argument.
 const OPTIONS_WITH_VALUE: [&str; 7] =
@@ -28,19 +29,22 @@ static CHILD_GROUP: AtomicI32 = AtomicI32::new(0);
 #[macro_export]
 macro_rules! isolate_modules {
     () => {
-        // libtest generates `main` and has no hook, so the supervisor is a constructor, which runs before `main`.
+        // libtest generates `main` and has no hook, so the code that starts the child processes runs as an ELF
+        // constructor, before `main`.
         #[used]
         #[unsafe(link_section = ".init_array")]
         static SUPERVISOR: extern "C" fn() = $crate::isolation::supervise;
     };
 }
 
-/// Returns the module whose tests this process or its parent runs, or `None` in a program without isolation.
+/// Returns the name of the top-level test module that this process runs or was started by. Returns `None` if the test
+/// program does not use `isolate_modules!`.
 pub fn running_module() -> Option<String> {
     std::env::var(RUNNING_MODULE_VARIABLE).ok()
 }
 
-/// Runs the selected tests in child processes, and exits. Returns if libtest should handle the arguments itself.
+/// Runs the selected tests in one child process per module, and then exits. Returns instead of exiting if libtest
+/// should handle the arguments itself, as in a child process or for `--list`.
 pub extern "C" fn supervise() {
     if running_module().is_some() {
         return;
@@ -125,7 +129,8 @@ fn run_module(module: &str, tests: &[String], options: &[&str]) -> bool {
     status.success()
 }
 
-/// Signals such as Ctrl-C do not reach another session, so the supervisor forwards them to the child and its processes.
+/// Forwards a signal to the child's process group, and exits. The child runs in its own Unix session, so Ctrl-C would
+/// not reach it otherwise.
 extern "C" fn forward_signal(signal: libc::c_int) {
     let group = CHILD_GROUP.load(Ordering::SeqCst);
     // SAFETY: both calls are async-signal-safe, and the process group is that of our own child.

@@ -236,8 +236,8 @@ impl Module {
         self.generate(session, CKM_AES_KEY_GEN, &attributes).expect("AES key")
     }
 
-    /// Generates a generic secret that can both sign and derive. Its MACs could reveal derived keys, so a strict token
-    /// rejects this.
+    /// Generates a generic secret that can both sign and derive. This requires a token with relaxed key rules, because
+    /// the secret's MACs could reveal derived keys.
     pub fn generate_generic_secret(&self, session: CK_SESSION_HANDLE) -> CK_OBJECT_HANDLE {
         let uses = [CKA_DERIVE, CKA_SIGN, CKA_VERIFY, CKA_EXTRACTABLE].map(yes);
         let attributes = [&uses[..], &[number(CKA_VALUE_LEN, 48)]].concat();
@@ -339,7 +339,7 @@ impl Module {
     }
 }
 
-/// CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
+/// The vendor attribute `CKA_STRONGROOM_OWNER`: the user who owns the object.
 pub const OWNER: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0002;
 pub const SHARED_WITH: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0003;
 pub const SUSPENDED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_0010;

@@ -30,7 +30,8 @@ pub fn bytes(field: &Value) -> Vec<u8> {
     field.as_str().map_or_else(Vec::new, |text| STANDARD.decode(text).expect("base64"))
 }
 
-/// The integrity value of a ciphertext: SHA-256 over additional data, metadata, IV, ciphertext and tag.
+/// Computes the ciphertext data integrity value of the AWS XKS API: SHA-256 over the AAD, metadata, IV, ciphertext and
+/// tag.
 pub fn compute_integrity_value(
     additional: &[u8],
     metadata: &[u8],
@@ -78,7 +79,8 @@ impl ExternalKeyStore {
         }
     }
 
-    /// Builds a request to `path` under the store's URI path, with KMS's request metadata and the extra `fields`.
+    /// Builds an XKS API request. `path` is relative to the key store's URI path. The body has the request metadata
+    /// that AWS KMS sends, plus `fields`.
     pub fn request(&self, path: &str, operation: &str, fields: Value) -> Request {
         let mut body = json!({"requestMetadata": {
             "awsPrincipalArn": "arn:aws:iam::123456789012:user/Alice",

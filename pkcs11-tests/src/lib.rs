@@ -4,7 +4,8 @@
 //! A process has only one instance of the module, so each top-level module of a test program runs as a separate
 //! process with its own token: see [`isolation`] and [`fixture`].
 
-// `call!` puts its callers' expressions into an unsafe block, which saves this client much repetition.
+// The `call!` macro evaluates its arguments inside an unsafe block, so that the tests need no unsafe block for each
+// PKCS#11 call.
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 pub mod all_functions;
@@ -59,7 +60,8 @@ fn cargo_target_directory() -> PathBuf {
         .map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from)
 }
 
-/// The built module: `STRONGROOM_MODULE`, or the debug build beside this crate.
+/// Returns the path of the PKCS#11 library under test: the value of `STRONGROOM_MODULE`, or else the debug build in
+/// Cargo's target directory.
 pub fn module_path() -> PathBuf {
     if let Some(path) = std::env::var_os("STRONGROOM_MODULE") {
         return path.into();
@@ -67,7 +69,8 @@ pub fn module_path() -> PathBuf {
     cargo_target_directory().join("debug/libstrongroom.so")
 }
 
-/// The `strongroom` command beside the module, or the debug build's if there is none.
+/// Returns the path of the `strongroom` executable: the one in the library's directory if it exists, or else the debug
+/// build.
 pub fn tool_path() -> PathBuf {
     let beside = module_path().with_file_name("strongroom");
     if beside.is_file() { beside } else { cargo_target_directory().join("debug/strongroom") }
@@ -245,8 +248,8 @@ pub const ALLOW_SWITCHES: [&str; 12] = [
     "unwrap_wrapping_keys",
 ];
 
-/// Enables switches in a configuration like [`cheap_config`]. It appends `[slot.allow]` to the file, so the slot's own
-/// options must be written first.
+/// Relaxes the named key protection rules in a configuration file from [`cheap_config`], by appending a `[slot.allow]`
+/// table. Write the slot's other options first.
 pub fn allow(config: &std::path::Path, switches: &[&str]) {
     let mut text = std::fs::read_to_string(config).expect("configuration");
     text.push_str("[slot.allow]\n");
@@ -267,7 +270,7 @@ pub fn create_crypto_user(config: &std::path::Path, name: &str, pin: &[u8]) {
         .expect_success();
 }
 
-/// The module with a fresh token, an officer, a user, and the user logged in.
+/// A test fixture: the loaded module with a fresh token that has an officer and a logged-in user.
 pub struct Fixture {
     pub module: Module,
     pub config: PathBuf,

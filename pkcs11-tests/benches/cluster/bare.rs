@@ -35,7 +35,8 @@ impl EtcdBaseline {
         begun.elapsed()
     }
 
-    /// Measures new keys per second, in transactions like those of replication.
+    /// Measures how many new keys etcd stores per second, with `batch` conditional puts in each transaction, as
+    /// replication sends them.
     pub fn measure_throughput(&mut self, (name, value): (usize, usize), batch: usize, time: Duration) -> f64 {
         let (begun, mut count) = (Instant::now(), 0);
         while begun.elapsed() < time {

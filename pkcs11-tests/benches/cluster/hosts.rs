@@ -1,6 +1,6 @@
-//! The cluster under benchmark: three hosts, as slots of one configuration. A creates the cluster, B is a member from
-//! the start, and C joins on request. The agents are processes that can be paused, so that etcd can be measured without
-//! their load.
+//! The cluster under benchmark: three hosts, configured as three slots of one module. Host A creates the cluster, host
+//! B is a member from the start, and host C joins later. Each host's replication agent is a process that can be paused,
+//! so that etcd can be measured without the agents' load.
 
 use crate::bare::EtcdBaseline;
 use cryptoki_sys::*;
@@ -89,7 +89,8 @@ impl Hosts {
         self.temp_dir.path().join(format!("{durability}.toml"))
     }
 
-    /// Builds a `strongroom` command with durability `local`, so that its changes stay queued for the module to send.
+    /// Builds a `strongroom` command with durability `local`: the command does not wait for etcd, and leaves its
+    /// changes queued for replication.
     fn command(&self, host: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.tool);
         command
@@ -136,7 +137,7 @@ impl Hosts {
         (time, costs.expect("resource usage of the join command"))
     }
 
-    /// Starts a host's agent, and waits until it is connected and in sync.
+    /// Starts a host's replication agent, and waits until it is connected to etcd and in sync.
     pub fn start_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.temp_dir.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
@@ -145,7 +146,7 @@ impl Hosts {
         });
     }
 
-    /// Starts a host's agent without waiting.
+    /// Starts a host's replication agent, without waiting for it to connect.
     pub fn spawn_agent(&mut self, host: usize) {
         let log = std::fs::File::create(self.temp_dir.path().join(format!("agent-{host}.log"))).expect("log");
         self.agents[host] = Some(self.command(host, &["agent"]).stderr(log).spawn().expect("agent"));
@@ -215,7 +216,7 @@ impl Hosts {
         session
     }
 
-    /// Waits until this host and A hold the same data, by comparing their digests.
+    /// Waits until `host` and host A hold the same data, by comparing the digests in `cluster status`.
     pub fn wait_until_in_sync(&self, host: usize) {
         wait_for("both hold the same", Duration::from_millis(200), || {
             let output = [A, host].map(|host| {

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 const LATENCY_SAMPLE_COUNT: usize = 200;
 /// The number of records in one replication transaction.
 const BATCH_SIZE: usize = 64;
-/// How long each side of a comparison runs before the other takes over.
+/// How long Strongroom runs before the etcd baseline takes its turn, and vice versa.
 const TIME_SLICE: Duration = Duration::from_millis(700);
 
 /// The target for a host that catches up, in records per second of wall-clock time.
 const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
 
-/// Measures how long it takes to create a key on A with durability `quorum`, and until it appears on B. Alternates with
-/// plain etcd puts of the same size.
+/// Measures how long host A takes to create a key with durability `quorum`, and how long the key takes to appear on
+/// host B. The measurements alternate with plain etcd puts of the same size.
 pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     println!("\nOne key at a time, with durability quorum ({LATENCY_SAMPLE_COUNT} times):");
     let (here, there) = (hosts.user(A), hosts.user(B));
@@ -59,8 +59,8 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     assert_eq!(call!(hosts.module, C_Logout, there), CKR_OK);
 }
 
-/// Measures how fast A's agent sends a backlog of records, alternating with plain etcd transactions. B's agent is
-/// stopped.
+/// Measures how fast host A's replication agent sends a backlog of records to etcd, compared with plain etcd
+/// transactions. Host B's agent is stopped during the measurement.
 pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nA stream of {count} records from A:");
     hosts.stop_agent(B);
@@ -109,7 +109,8 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
     targets.check_at_most("MiB of the sending agent", hosts.agent_resource_usage(A).memory, 150.0);
 }
 
-/// Restarts B's agent, and measures how fast it reads the records that it missed.
+/// Restarts host B's replication agent, and measures how fast it fetches the records that were written while it was
+/// stopped.
 pub fn measure_catch_up(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nB was away, and catches up {count} records:");
     let begun = Instant::now();
@@ -121,7 +122,7 @@ pub fn measure_catch_up(hosts: &mut Hosts, count: usize, targets: &mut Performan
     targets.check_at_most("MiB of the agent", costs.memory, 150.0);
 }
 
-/// Measures how fast C reads all records when it joins.
+/// Measures how fast the new host C fetches all records when it joins the cluster.
 pub fn measure_join(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nC joins, and reads {count} records from nothing:");
     let (time, costs) = hosts.join(C);
@@ -143,7 +144,7 @@ fn print_throughput(count: usize, time: Duration, costs: &ResourceUsage) {
     );
 }
 
-/// Compares B's signing rate while its agent applies A's new records with its rate when idle.
+/// Compares host B's signing rate in two states: idle, and while it applies records replicated from host A.
 pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nP-256 signatures on B, at rest and while {count} records come in:");
     let here = hosts.user(A);

@@ -1,4 +1,4 @@
-//! A group of forked processes that prepare, and then start their work at the same moment.
+//! A group of forked worker processes. Each runs its setup first, and then all start the timed work at the same moment.
 
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// A watchdog alarm kills each process after this time.
 const MAX_LIFETIME_SECONDS: u32 = 120;
-/// Reported instead of a duration if the work panicked.
+/// The value that a worker process reports instead of a duration if it panicked.
 const FAILURE_MARKER: u64 = u64::MAX;
 
 /// A group of worker processes, which are killed on drop.
@@ -17,8 +17,8 @@ pub struct WorkerGroup {
 }
 
 impl WorkerGroup {
-    /// Forks `count` processes, and waits until each has run `prepare`, which returns its work. The caller must be
-    /// single-threaded.
+    /// Forks `count` worker processes, and waits until each has run `prepare`. `prepare` returns the closure to be
+    /// timed. The caller must be single-threaded.
     pub fn spawn<Work: FnOnce()>(count: usize, prepare: impl Fn() -> Work) -> WorkerGroup {
         let ((started, start), (reports, report)) = (pipe().expect("a pipe"), pipe().expect("a pipe"));
         let mut crowd = WorkerGroup { processes: Vec::new(), start, reports };

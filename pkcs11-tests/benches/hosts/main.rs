@@ -24,7 +24,7 @@ const FAILOVER_CLIENT_COUNT: usize = 20;
 #[derive(Clone, Copy)]
 struct RunSettings {
     rounds: usize,
-    /// How long each side of a ratio runs in a round.
+    /// How long each of two compared setups runs in one round.
     time: Duration,
     /// How many times a host is killed, and how many times one is paused with SIGSTOP.
     failures: usize,
@@ -92,11 +92,12 @@ fn tls(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTarget
     targets.check_at_most("TLS, times the socket's processor time", ratio, 1.3);
 }
 
-/// Kills or pauses a host, and returns the latency of the next signature for each program that was using it.
+/// Kills a host, or pauses it with SIGSTOP if `is_silent`. Returns the latency of the next signature for each client
+/// process that was using that host.
 fn failover_latencies(site: &Deployment, is_silent: bool) -> Vec<Duration> {
     let mut hosts = [(); 2].map(|()| Host::start(&site.config));
     let client = site.enroll_client(&hosts.each_ref());
-    // A program chooses its host at random, and a single thread then sticks to it.
+    // Each client process chooses a host at random, and keeps using that host as long as it has only one thread.
     let programs = (0..FAILOVER_CLIENT_COUNT).map(|_| {
         let before = hosts.each_ref().map(Host::calls);
         let program = WorkerGroup::spawn(1, || {
@@ -141,7 +142,7 @@ fn measure_connection_burst(site: &Deployment, targets: &mut PerformanceTargets)
     println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
     let host = Host::start(&site.config);
     let client = site.enroll_client(&[&host]);
-    // Loaded before forking, so that the processes share the library's pages. It is not initialised yet.
+    // The library is loaded before forking, so that the processes share its pages. `C_Initialize` is not called yet.
     let _library = Module::load();
     let mut crowd = WorkerGroup::spawn(BURST_CLIENT_COUNT, || {
         || {

@@ -50,7 +50,7 @@ impl Deployment {
         host
     }
 
-    /// Enrols a new client of these hosts, and returns its configuration.
+    /// Enrols a new remote client with these hosts, and returns the path of the client's configuration file.
     pub fn enroll_client(&self, hosts: &[&Host]) -> PathBuf {
         enroll(hosts, &format!("web{}", self.clients.replace(self.clients.get() + 1)), &[])
     }
@@ -66,7 +66,7 @@ pub fn allowed_cpus() -> Vec<usize> {
     }
 }
 
-/// A program that is logged in, and has found its key.
+/// A PKCS#11 client that is logged in, and holds the handle of its signing key.
 pub struct Signer {
     module: Module,
     pub session: CK_SESSION_HANDLE,
@@ -82,7 +82,8 @@ impl Signer {
         Signer { key: found.expect("a search")[0], module, session, mechanism }
     }
 
-    /// Creates a signer for the P-256 key, in a process that has no other signer and so needs no copy of the library.
+    /// Creates a signer for the P-256 key. The process must have no other signer, because this loads the library itself
+    /// instead of a private copy.
     pub fn in_own_process(client_config: &Path) -> Signer {
         let module = Module::load();
         module.initialize(client_config).expect("C_Initialize");

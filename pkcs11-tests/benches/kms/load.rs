@@ -31,8 +31,8 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Sends a request at each scheduled time, and returns the latencies. A request that became due during the previous
-    /// one is timed from when it was due.
+    /// Sends a request at each scheduled time, and returns the latencies. If a slow response delays the next request,
+    /// that request's latency is counted from its scheduled time.
     fn run(self, mut send_request: impl FnMut()) -> Vec<Duration> {
         let mut latencies = Vec::new();
         let mut due = self.begin;

@@ -1,5 +1,6 @@
-//! Measures the per-call overhead over the raw primitive, on 64 bytes, for every mechanism that processes data with a
-//! secret key or with none. Only our module is measured, in a separate process whose token allows triple DES.
+//! Measures how much time a PKCS#11 call adds to the underlying crypto library call, for 64 bytes of data. Covers the
+//! symmetric ciphers, MACs and digests. Only Strongroom is measured, in a separate process whose token allows triple
+//! DES.
 
 use crate::raw::{
     self, build_aead_operation, build_cipher_operation, build_hmac_operation, digest, select_aead,
@@ -72,7 +73,7 @@ fn build_raw_operation(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         // Padding adds a block, and so does the subkey that CMAC mixes into the last one.
         CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::triple_des(DATA_LENGTH + 8),
         CKM_AES_GCM | CKM_AES_GMAC => build_aead_operation(DATA_LENGTH, select_aead(true)),
-        // This mechanism also generates its IV.
+        // CloudHSM's GCM mechanism generates its own IV, so the baseline generates one too.
         CLOUDHSM_AES_GCM => {
             let (mut seal, mut iv) = (build_aead_operation(DATA_LENGTH, select_aead(true)), [0; 12]);
             // SAFETY: the pointer and the length belong to the same array.
@@ -112,7 +113,7 @@ fn key(fixture: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     fixture.module.generate(fixture.session, maker, &attributes).expect("a key")
 }
 
-/// Returns the operation through our module: the Init call and the single-part call.
+/// Returns a closure that runs the mechanism through Strongroom: the Init call, then the single-part call.
 fn ours(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
     let (module, session) = (&fixture.module, fixture.session);
     let mut with = if kind == CKM_AES_CCM { ccm(DATA_LENGTH) } else { mechanism(kind) };
@@ -144,7 +145,8 @@ fn lookup_mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
     names.find(|mechanism_name| mechanism_name.starts_with("CKM_")).unwrap_or_else(|| format!("{kind:#x}"))
 }
 
-/// Measures the microseconds per operation of the raw primitive and of our module.
+/// Returns the microseconds per operation as `[raw primitive, Strongroom]`, or `None` if the mechanism has no raw
+/// baseline.
 fn micros_per_call(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(fixture.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
@@ -153,7 +155,8 @@ fn micros_per_call(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bo
     Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
 }
 
-/// The child process: prints a line for each mechanism. Returns false if any exceeds the overhead target.
+/// Prints each mechanism's call overhead; runs in a child process. Returns false if any mechanism exceeds the overhead
+/// target.
 pub fn print_call_overheads() -> bool {
     let (fixture, mut count, mut kept) = (relaxed_fixture(), 0, true);
     assert_eq!(call!(fixture.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);

@@ -28,8 +28,8 @@ use task::{KeyPairType::*, Task, Task::*};
 
 const PASS_DURATION: Duration = Duration::from_millis(150);
 
-/// The benchmarks: name, task, and the target for our minimum throughput relative to the raw primitive (0 for no
-/// target).
+/// The benchmarks. Each row has a name, a task, and Strongroom's minimum throughput as a fraction of the raw
+/// primitive's (0 for no target).
 const BENCHMARKS: &[(&str, Task, f64)] = &[
     ("RSA-2048 sign", Sign(Rsa(2048)), 0.96),
     ("RSA-3072 sign", Sign(Rsa(3072)), 0.96),
@@ -70,7 +70,8 @@ const BENCHMARKS: &[(&str, Task, f64)] = &[
 /// The target for a call's maximum overhead over the raw primitive on 64 bytes, in microseconds.
 const MAX_OVERHEAD_MICROS: f64 = 1.0;
 
-/// Performs one operation, and returns whether it succeeded. Boxed, so that all subjects have the same type.
+/// A closure that performs one benchmarked operation, and returns whether it succeeded. Boxed, so that closures for
+/// different libraries have the same type.
 pub type Operation<'a> = Box<dyn FnMut() -> bool + 'a>;
 
 /// Returns this thread's CPU time, which excludes the machine's other jobs.
@@ -79,7 +80,7 @@ fn thread_cpu_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Runs one pass, and returns the operations per second.
+/// Repeats the operation for `length` of CPU time, and returns the operations per second.
 fn run_pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
     let (start, mut count, mut batch) = (thread_cpu_time(), 0u64, 1u64);
     loop {
@@ -97,7 +98,8 @@ fn run_pass(operation: &mut Operation<'_>, length: Duration) -> f64 {
     }
 }
 
-/// Runs alternating passes, and returns each subject's median rate, or `None` if it does not support the task.
+/// Times the compared implementations in turn, several times. Returns each one's median operations per second, or
+/// `None` for one that does not support the task.
 fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Option<f64>> {
     let (passes, length) = if quick { (3, PASS_DURATION / 5) } else { (7, PASS_DURATION) };
     let mut rates = vec![Vec::new(); subjects.len()];
@@ -151,7 +153,7 @@ fn run_benchmarks(subjects: &[Subject], quick: bool, only: &str, missed_targets:
 #[derive(Default)]
 struct Arguments {
     quick: bool,
-    /// The number of keys for the large-token benchmark.
+    /// The number of keys to create for the benchmark of a token with many objects (`--objects`).
     objects: Option<usize>,
     out: Option<PathBuf>,
     /// The name and path of each module.

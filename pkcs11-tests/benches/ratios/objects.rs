@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 const SMALL_KEY_COUNT: usize = 100;
-/// The large key count for other modules. Ours uses the count from `--objects`.
+/// The number of keys in the many-objects measurement for other vendors' modules. For Strongroom, `--objects` sets the
+/// number.
 const PEER_KEY_COUNT: usize = 10_000;
 const WRITER_THREADS: usize = 8;
 
@@ -40,12 +41,13 @@ struct ObjectTimings {
     first_use: f64,
     /// C_Initialize and C_OpenSession.
     start: f64,
-    /// Listing all handles.
+    /// The time to list the handles of all objects.
     list: f64,
 }
 
 impl ObjectTimings {
-    /// Returns each measurement's name and time, and the target for its maximum ratio between many and few objects.
+    /// Returns a row for each measurement: its name, its time, and the maximum allowed slowdown on a token with many
+    /// objects.
     fn rows(&self) -> [(&'static str, f64, f64); 5] {
         [
             ("find", self.repeated_find, 1.5),
@@ -78,8 +80,8 @@ fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
     assert!(matches!(code, CKR_OK | CKR_ATTRIBUTE_TYPE_INVALID), "{}: {code:#x}", subject.name);
 }
 
-/// Reinitialises the module and flushes recent writes to disk, because a million new keys keep the machine busy for a
-/// while.
+/// Reinitialises the module and flushes pending writes to disk. Otherwise the writes of up to a million new keys would
+/// disturb the next measurement.
 fn restart_and_sync_disk(subject: &mut Subject) {
     subject.restart(true);
     // SAFETY: `sync` has no preconditions.
@@ -148,8 +150,8 @@ fn generate_keys(subject: &Subject, have: usize, wanted: usize) {
     });
 }
 
-/// Compares the times for few objects with those for many: `max_objects` for our module, and `PEER_KEY_COUNT` for the
-/// others.
+/// Compares operation times on a token with few keys and on one with many. "Many" is `max_objects` for Strongroom, and
+/// `PEER_KEY_COUNT` for other modules.
 pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mut Vec<String>) {
     println!("\nAES keys on the token, median microseconds:");
     for (number, subject) in subjects.iter_mut().enumerate() {
@@ -186,7 +188,8 @@ pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mu
     }
 }
 
-/// Compares the creation of a token key with one fsync on the same disk, and its rate on many threads with that on one.
+/// Compares the time to create a token key with the time of one fsync on the same disk. Also compares the key creation
+/// rate of several threads with that of one thread.
 pub fn measure_durable_writes(subject: &Subject, missed_targets: &mut Vec<String>) {
     let mut file =
         File::create(std::env::temp_dir().join(format!("strongroom-bench-{}", std::process::id())))

@@ -53,8 +53,8 @@ fn strongroom(tool: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Measures a whole `strongroom user list` process with many users. Listing is linear (a unit test checks that), and
-/// the target is one second for ten thousand users.
+/// Measures the run time of `strongroom user list` on a token with many users. The target is one second per ten
+/// thousand users; a unit test checks that the time grows linearly.
 pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
     let directory = tempfile::tempdir().expect("temporary directory");
     let config = directory.path().join("config.toml");

@@ -101,7 +101,7 @@ fn build_ed25519_operation(verify: bool) -> Operation<'static> {
     }
 }
 
-/// ML-DSA over a precomputed message representative.
+/// Returns a closure that signs or verifies with ML-DSA, given a precomputed message representative (mu).
 fn build_ml_dsa_operation(verify: bool) -> Operation<'static> {
     let (seed, representative, mut signature) = ([7u8; 32], [7u8; 64], vec![0u8; 3309]);
     // SAFETY: the key and contexts are never freed, and the buffers outlive the calls.
@@ -125,7 +125,7 @@ fn build_ml_dsa_operation(verify: bool) -> Operation<'static> {
     }
 }
 
-/// ECDH on P-256, including decoding the peer's point.
+/// Returns a closure that performs ECDH on P-256, including decoding the peer's point.
 fn build_ecdh_operation() -> Operation<'static> {
     let (mut point, mut shared) = ([0u8; 65], [0u8; 32]);
     // SAFETY: the key and the point are never freed, and the buffers outlive the calls.
@@ -188,7 +188,7 @@ fn build_decapsulate_operation() -> Operation<'static> {
     }
 }
 
-/// AES key wrap (RFC 3394).
+/// Returns a closure that wraps `size` bytes with AES key wrap (RFC 3394).
 pub fn wrap_key(size: usize) -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = (vec![5u8; size], vec![0u8; size + 8]);
@@ -201,7 +201,7 @@ pub fn wrap_key(size: usize) -> Operation<'static> {
     }
 }
 
-/// AES key wrap with padding (RFC 5649).
+/// Returns a closure that wraps 32 bytes with padded AES key wrap (RFC 5649).
 fn wrap_key_padded() -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = ([5u8; 32], [0u8; 40]);

@@ -3,17 +3,18 @@
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
-/// One benchmark's operations per second for each subject; `None` where it is unsupported.
+/// One benchmark's operations per second for each compared implementation; `None` if an implementation does not support
+/// the operation.
 pub struct ResultRow {
     pub name: &'static str,
-    /// The target for our rate, as a fraction of the raw rate; 0 for no target.
+    /// Strongroom's target rate, as a fraction of the rate of direct AWS-LC calls; 0 for no target.
     pub target_ratio: f64,
-    /// Our rate with a token key. `rates` are measured with session keys.
+    /// Strongroom's rate with a token key. The values in `rates` are measured with session keys.
     pub token_key_rate: Option<f64>,
     pub rates: Vec<Option<f64>>,
 }
 
-/// The number of leading subjects that are crypto libraries, not PKCS#11 modules.
+/// The number of result columns that belong to crypto libraries. They precede the columns of the PKCS#11 modules.
 pub const LIBRARY_COUNT: usize = 3;
 
 /// All results of one run.
@@ -36,7 +37,7 @@ impl ResultRow {
         self.rates[LIBRARY_COUNT]
     }
 
-    /// Returns our rate divided by that of another subject.
+    /// Returns Strongroom's rate divided by the rate in result column `other`.
     pub fn ratio_to(&self, other: usize) -> Option<f64> {
         Some(self.our_rate()? / self.rates[other]?)
     }
@@ -46,7 +47,7 @@ impl ResultRow {
         Some(1e6 / self.our_rate()? - 1e6 / self.rates[0]?)
     }
 
-    /// Returns the rate of the fastest other module.
+    /// Returns the rate of the fastest PKCS#11 module other than Strongroom.
     pub fn best_peer_rate(&self) -> Option<f64> {
         self.rates[LIBRARY_COUNT + 1..].iter().flatten().copied().reduce(f64::max)
     }

@@ -63,8 +63,8 @@ pub fn threads(subjects: &[Subject], missed_targets: &mut Vec<String>) {
     }
 }
 
-/// A worker process on the shared token: signs for a while on as many threads as the variable `THREADS` says, and
-/// prints its rate.
+/// The main function of a benchmark worker process. It signs with a key on the shared token, and prints its signatures
+/// per second. The environment variable `THREADS` sets the number of threads.
 pub fn run_signing_worker(path: &str) {
     let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
     let subject = Subject::load_with_existing_token("strongroom", path);

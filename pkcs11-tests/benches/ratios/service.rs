@@ -30,7 +30,8 @@ impl Server {
     }
 }
 
-/// Starts our service with its socket in this directory. Returns it, and a client configuration for it.
+/// Starts `strongroom serve` with its socket in `directory`. Returns the process, and the path of a client
+/// configuration that connects to it.
 pub fn start_service(module: &Path, directory: &Path) -> (Server, PathBuf) {
     let (socket, config) = (directory.join("ours"), directory.join("client.toml"));
     std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
@@ -64,7 +65,8 @@ fn anonymous_rss_kib(process: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-/// Measures how much the service's memory grows, in KiB, with many connections that have only sent their greeting.
+/// Returns the growth of the service's memory, in KiB, after opening many idle connections that send only the protocol
+/// greeting.
 fn idle(socket: &Path, process: u32) -> u64 {
     let before = anonymous_rss_kib(process);
     let connections: Vec<UnixStream> = (0..IDLE_CONNECTIONS)
@@ -80,8 +82,8 @@ fn idle(socket: &Path, process: u32) -> u64 {
     more
 }
 
-/// Measures the round trips per second of 256 bytes to another thread over a socket, which is the OS's minimum cost for
-/// a call.
+/// Measures round trips per second for a 256-byte echo between two threads over a Unix socket. No call to the service
+/// can be faster.
 fn echo() -> f64 {
     let (mut client, mut peer) = UnixStream::pair().expect("a pair");
     std::thread::spawn(move || {

@@ -18,8 +18,8 @@ pub struct Subject {
     pub session: CK_SESSION_HANDLE,
 }
 
-/// `CK_C_INITIALIZE_ARGS` as NSS defines it: its parameters are where the standard has `pReserved`, and one more field
-/// follows.
+/// `CK_C_INITIALIZE_ARGS` as NSS defines it. NSS expects its configuration string in the standard's `pReserved`, and
+/// adds one field at the end.
 #[repr(C)]
 struct NssInitializeArgs {
     standard: CK_C_INITIALIZE_ARGS,
@@ -28,8 +28,8 @@ struct NssInitializeArgs {
 
 impl Subject {
     /// Loads and initialises a module, creates a token in its first slot, opens a session and logs in. The module's
-    /// configuration comes from the environment that `ci/bench` prepared. With `BENCH_PIN`, another vendor's existing
-    /// token is used as it is.
+    /// configuration comes from the environment that `ci/bench` prepared. If the variable `BENCH_PIN` is set, other
+    /// vendors' modules log in to their existing token with that PIN instead.
     pub fn load(name: &str, path: &str) -> Subject {
         let own = std::env::var("BENCH_PIN").ok().filter(|_| name != "strongroom");
         let mut subject = Self::load_and_initialize(name, path);

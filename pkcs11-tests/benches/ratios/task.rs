@@ -22,7 +22,7 @@ pub enum Task {
     X25519,
     /// Decrypts with RSA-2048 and OAEP. The hash is SHA-1, the only one that SoftHSM2 supports for OAEP.
     DecryptOaep,
-    /// ML-KEM-768.
+    /// Decapsulates a shared secret with ML-KEM-768.
     Decapsulate,
     /// Wraps a 32-byte AES key with CKM_AES_KEY_WRAP or CKM_AES_KEY_WRAP_KWP.
     WrapKey(CK_MECHANISM_TYPE),
@@ -30,11 +30,11 @@ pub enum Task {
     UnwrapKey(CK_MECHANISM_TYPE),
     /// Derives a 32-byte AES key from a 48-byte secret, by HKDF or SP 800-108 with SHA-256.
     Derive(CK_MECHANISM_TYPE),
-    /// AES-256-GCM.
+    /// Encrypts this many bytes with AES-256-GCM.
     Encrypt(usize),
-    /// SHA-256.
+    /// Hashes this many bytes with SHA-256.
     Digest(usize),
-    /// HMAC-SHA-256.
+    /// Computes HMAC-SHA-256 over this many bytes.
     Hmac(usize),
     Random(usize),
     /// Opens and closes a session.

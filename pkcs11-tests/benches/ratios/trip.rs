@@ -16,9 +16,9 @@ use std::time::Duration;
 
 const ROUNDS: usize = 15;
 const CALLS_PER_PASS: usize = 4000;
-/// The calls to measure: name, task, request and response sizes in bytes, and the target for the overhead as a multiple
-/// of an echo (infinity for no target). A signature also takes longer in the service because the CPU does other work
-/// between calls.
+/// The calls to measure. Each row has a name, a task, the request and response sizes in bytes, and the maximum overhead
+/// as a multiple of a plain socket echo (infinity for no target). Signing itself is slower in the service, because the
+/// CPU does other work between calls.
 const MEASURED_CALLS: [(&str, Task, [usize; 2], f64); 2] = [
     ("C_GenerateRandom", Task::Random(32), [82, 60], 1.4),
     ("P-256 sign", Task::Sign(KeyPairType::P256), [280, 128], f64::INFINITY),
@@ -47,8 +47,8 @@ pub fn worker(path: &str) {
     }
 }
 
-/// The echo process: reads requests and writes responses of the given lengths on standard input, a socket, until it
-/// closes.
+/// The main function of the echo process, whose standard input is a socket. It answers each request with a response
+/// until the socket closes. `lengths` holds the two sizes in bytes, separated by a space.
 pub fn run_echo_process(lengths: &str) {
     let mut stream =
         UnixStream::from(std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned().expect("a socket"));

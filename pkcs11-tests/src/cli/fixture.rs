@@ -51,8 +51,8 @@ impl CliFixture {
         self.directory.path()
     }
 
-    /// Builds a `strongroom` command that runs in this directory. Its environment has the passwords of the users and of
-    /// key files.
+    /// Builds a `strongroom` command that runs in the fixture's directory. Environment variables supply the officer's
+    /// password, the user's password, and the password of encrypted key files.
     pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
         let mut command = cli::program();
         command
@@ -103,7 +103,7 @@ impl CliFixture {
         response["data"].clone()
     }
 
-    /// The rows of `key list`.
+    /// Returns the JSON rows that `strongroom key list` prints.
     pub fn keys(&self) -> Vec<Json> {
         self.json(&["key", "list"])["keys"].as_array().expect("keys").clone()
     }
@@ -120,7 +120,7 @@ impl CliFixture {
         self.ran("openssl", &arguments.split(' ').collect::<Vec<_>>())
     }
 
-    /// Runs a program in this directory, and returns its output.
+    /// Runs an external program in the fixture's directory, asserts that it succeeds, and returns its standard output.
     pub fn ran(&self, program: &str, arguments: &[&str]) -> Vec<u8> {
         let mut command = Command::new(program);
         let ran = command.args(arguments).current_dir(self.directory()).stdin(Stdio::null()).output();

@@ -10,10 +10,10 @@ pub struct Certificates(PathBuf);
 impl Certificates {
     /// The proxy's host name.
     pub const HOST: &str = "keys.example.com";
-    /// The name that KMS has in its certificate.
+    /// The subject name in the TLS client certificate of AWS KMS.
     pub const KMS_SUBJECT_NAME: &str = "cks.kms.eu-central-1.amazonaws.com";
 
-    /// Creates the CA `ca` and the service's certificate `proxy`.
+    /// Creates a test CA (`ca.pem`), and a server certificate for the XKS proxy (`proxy.pem`).
     pub fn new(directory: &Path) -> Certificates {
         let certificates = Certificates(directory.to_owned());
         certificates.root("ca");

@@ -19,7 +19,8 @@ pub struct KmsConnector {
 }
 
 impl KmsConnector {
-    /// `client` names the client certificate, if any. `versions` lists the allowed TLS versions.
+    /// Creates a TLS connector for the XKS proxy at `address`. `client` names the client certificate, if any.
+    /// `versions` lists the allowed TLS versions.
     pub fn new(
         address: SocketAddr,
         certificates: &Certificates,

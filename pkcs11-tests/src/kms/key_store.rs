@@ -43,7 +43,7 @@ impl KeyStore {
         Proxy::start(self.command(&[]), &self.certificates)
     }
 
-    /// Adds these lines to the configuration.
+    /// Appends these lines to the fixture's `strongroom.toml`.
     pub fn configure(&self, lines: &str) {
         let text = String::from_utf8(self.vault.read("strongroom.toml")).expect("text");
         self.vault.write("strongroom.toml", text + lines);
@@ -56,7 +56,7 @@ pub fn create_store(vault: &CliFixture, name: &str, options: &[&str]) -> Externa
     ExternalKeyStore::read(&vault.path(&format!("{name}.json")), REGION)
 }
 
-/// Sets a request's ID, so that its line can be found in the log.
+/// Sets a request's `kmsRequestId`, so that a test can find the request in the proxy's log.
 pub fn with_request_id(request: Request, id: &str) -> Request {
     request.edit_body(|body| body["requestMetadata"]["kmsRequestId"] = id.into())
 }

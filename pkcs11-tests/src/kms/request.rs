@@ -17,7 +17,7 @@ pub struct Request {
     pub secret: String,
     pub region: String,
     pub service: String,
-    /// Further headers, in lower case.
+    /// HTTP headers to send in addition to `host` and `x-amz-date`, with lower-case names.
     pub headers: Vec<(String, String)>,
     /// The names of the signed headers, in order.
     pub signed: Vec<String>,
