@@ -1,16 +1,18 @@
-//! Tracks the service client on whose behalf this thread computes. Long computations are cancelled when the client
-//! disconnects; those that cannot be cancelled have a limit.
+//! Cancellation of long computations in the service. Each thread records which client it is working for, so that a
+//! computation can stop when that client disconnects. Computations that cannot be cancelled are limited instead.
 
 use std::cell::RefCell;
 
 type IsWaitingFn = Box<dyn Fn() -> bool>;
 
 thread_local! {
-    /// Reports whether the client is still waiting. `None` if the caller is this process itself.
+    /// A callback that reports whether this thread's client is still waiting for the result. `None` if the thread is
+    /// not serving a client.
     static CLIENT: RefCell<Option<IsWaitingFn>> = const { RefCell::new(None) };
 }
 
-/// Marks this thread as working for a client, for the rest of its life.
+/// Marks this thread as serving a client until the thread exits. `is_waiting` reports whether that client still waits
+/// for the result.
 pub fn set_client(is_waiting: IsWaitingFn) {
     CLIENT.set(Some(is_waiting));
 }

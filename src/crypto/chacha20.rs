@@ -13,13 +13,13 @@ pub enum Stream {
     Original(Box<ChaCha20Legacy>),
     /// RFC 8439: a nonce of 12 bytes, a counter of 32 bits.
     Ietf(Box<ChaCha20>),
-    /// XChaCha20: a nonce of 24 bytes, a counter of 32 bits (256 GiB; the draft has no more).
+    /// XChaCha20: a 24-byte nonce and a 32-bit counter, so at most 256 GiB per nonce, as in the IETF draft.
     Extended(Box<XChaCha20>),
 }
 
 impl Stream {
-    /// Starts the key stream at `block`. Returns `MechanismParamInvalid` if the counter cannot reach it, or for an
-    /// unsupported nonce length.
+    /// Creates a cipher whose key stream starts at block number `block`. Returns `MechanismParamInvalid` if `block`
+    /// does not fit the counter, or if the nonce length is unsupported.
     pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<Stream> {
         let wrong = Error::MechanismParamInvalid;
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;

@@ -19,7 +19,7 @@ pub fn element(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
     tag.and_then(|tag| AnyRef::new(tag, &contents)?.to_der()).unwrap_or_default()
 }
 
-/// A non-negative INTEGER from big-endian bytes.
+/// Encodes big-endian bytes as a non-negative DER INTEGER.
 pub fn integer(bytes: &[u8]) -> Vec<u8> {
     number(bytes).and_then(|number| number.to_der()).unwrap_or_default()
 }
@@ -65,12 +65,13 @@ impl<'a> Reader<'a> {
         self.0.first().copied()
     }
 
-    /// The contents of the next element, which must have this tag.
+    /// Consumes the next element and returns its contents. Returns `None` if it does not have this tag.
     pub fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
         AnyRef::from_der(self.take_tlv(tag)?).ok().map(AnyRef::value)
     }
 
-    /// The next element whole, tag and length included.
+    /// Consumes the next element and returns it whole, with tag and length. Returns `None` if it does not have this
+    /// tag.
     pub fn take_tlv(&mut self, tag: u8) -> Option<&'a [u8]> {
         let next = || SliceReader::new(self.0)?.tlv_bytes();
         let whole = next().ok().filter(|whole| whole.first() == Some(&tag))?;
@@ -78,13 +79,13 @@ impl<'a> Reader<'a> {
         Some(whole)
     }
 
-    /// A non-negative INTEGER as big-endian bytes without leading zeros.
+    /// Consumes a non-negative INTEGER, and returns it as big-endian bytes without leading zeros.
     pub fn unsigned(&mut self) -> Option<Secret> {
         let whole = self.take_tlv(INTEGER)?;
         UintRef::from_der(whole).ok().map(|number| Secret::from(digits(number)))
     }
 
-    /// The elements of a SEQUENCE.
+    /// Consumes a SEQUENCE, and returns a reader over its elements.
     pub fn sequence(&mut self) -> Option<Reader<'a>> {
         self.take(SEQUENCE).map(Reader)
     }

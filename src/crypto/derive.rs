@@ -83,7 +83,8 @@ pub enum AgreementKdf {
 }
 
 impl AgreementKdf {
-    /// Without a `length`, the key is as long as the hash.
+    /// Derives `length` bytes from the shared secret. If `length` is `None`, the result is as long as the hash's
+    /// output.
     pub fn derive(self, shared: &[u8], info: &[u8], length: Option<usize>) -> Secret {
         match self {
             AgreementKdf::X963(hash) => x963(hash, shared, info, length.unwrap_or(hash.length())),
@@ -97,7 +98,8 @@ pub fn x963(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
     counter_kdf(hash, length, [Some(shared), None, Some(info)])
 }
 
-/// The one-step KDF with a hash (SP 800-56Cr2 §4.1, once SP 800-56A §5.8.1.1): as X9.63's, but the counter comes first.
+/// Derives a key with the hash-based one-step KDF (SP 800-56Cr2 §4.1, formerly SP 800-56A §5.8.1.1). It differs from
+/// X9.63 only in hashing the counter first.
 pub(crate) fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Secret {
     counter_kdf(hash, length, [None, Some(shared), Some(info)])
 }
@@ -145,7 +147,8 @@ mod tests {
         assert_eq!(okm[38..], [0x87, 0x18, 0x58, 0x65]);
     }
 
-    /// Extract and expand by our HMAC give the same as the crate `hkdf`, which makes the store's keys.
+    /// Our HKDF-Extract and HKDF-Expand must match the `hkdf` crate, which derives the keys that encrypt the token
+    /// store.
     #[test]
     fn extract_then_expand_equals_hkdf() {
         for length in [0, 1, 31, 32, 33, 100, 255 * 32] {

@@ -49,8 +49,8 @@ impl Group {
         Ok(power::power(&[2], private, &self.0)?.to_vec())
     }
 
-    /// Fails unless a public value, of any length, is in the subgroup and is not trivial, as 1 is (SP 800-56A
-    /// §5.6.2.3.1).
+    /// Checks that a Diffie-Hellman public value is in the prime-order subgroup, and is not a trivial value such as 1
+    /// (SP 800-56A §5.6.2.3.1). The value may have any length.
     pub fn validate_public(&self, public: &[u8]) -> Result<()> {
         let public = self.in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
         // Compute the subgroup order q = (p - 1) / 2. Because p is odd, this is p shifted right by one bit.

@@ -127,7 +127,8 @@ fn ml_dsa_agrees() {
                 assert_eq!(our_public.verify(&what, signature), Err(Error::SignatureInvalid));
                 assert_eq!(their_public.verify(&what, signature), Err(Error::SignatureInvalid));
             }
-            // Corrupt one byte of the expanded key. The field K is skipped below, because any value of K is valid.
+            // Corrupt one byte of the expanded ML-DSA key. If the byte is in the signing seed K (bytes 32 to 63),
+            // nothing is asserted, because any K is valid.
             let at = [0, 64, 128][number % 3] + number * 977 % (expanded.len() - 128);
             let mut wrong = expanded.clone();
             wrong[at] ^= 1 << (number % 8);
@@ -151,7 +152,7 @@ fn ml_dsa_agrees() {
     }
 }
 
-/// Length of s1 in an expanded ML-DSA key.
+/// The length in bytes of the secret vector s1 in an expanded ML-DSA key, for each parameter set.
 const S1_LENGTHS: [usize; 3] = [4 * 96, 5 * 128, 7 * 96];
 
 /// The number of random keys to test per ML-KEM parameter set.
@@ -178,7 +179,8 @@ fn ml_kem_agrees() {
                 assert_ne!(other, secret);
                 assert_eq!(theirs.decapsulate(&ciphertext).unwrap(), other);
             }
-            // A changed bit of either key: both implementations refuse the key, or both accept it.
+            // Flip one bit in the private key and one in the public key. The two backends must agree on whether each
+            // key is still valid.
             let (mut wrong, mut wrong_public) = (ours.expanded().unwrap(), public);
             let length = wrong.len();
             wrong[number * 977 % length] ^= 1 << (number % 8);
@@ -412,7 +414,8 @@ fn gcm_agrees() {
             assert_eq!(parts, second[..size]);
             assert_eq!(stream.tag().unwrap()[..tag], second[size..]);
             let mut again = vec![0; size + tag];
-            // The stream also encrypts other messages between two encryptions of this one.
+            // Reuse one stream for this message, two others, and this message again. Each result must match the
+            // portable backend's.
             for (iv, aad) in [(&iv[..], &aad[..]), (&[7; 17], b"other"), (&[8; 12], b""), (&iv, &aad)] {
                 ours.restart_seal(&mut stream, iv, aad).unwrap();
                 stream.seal(&plain, &mut again).unwrap();

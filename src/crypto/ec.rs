@@ -17,7 +17,7 @@ pub enum Curve {
     P384,
     P521,
     Secp256k1,
-    /// brainpoolP256r1 (RFC 5639), and so on.
+    /// brainpoolP256r1 (RFC 5639). The other brainpool variants are also the `r1` curves.
     BrainpoolP256,
     BrainpoolP320,
     BrainpoolP384,
@@ -104,14 +104,14 @@ pub(super) fn params_match_curve(params: &[u8], oid: &[u8], names: &[&[u8]]) -> 
 }
 
 /// A parsed private key, ready to use.
-#[allow(clippy::large_enum_variant)] // A `Box` would slow down every signature.
+#[allow(clippy::large_enum_variant)] // Boxing the large variant would slow down every signature.
 pub enum PrivateKey {
     Chosen(chosen::PrivateKey),
     Portable(portable::ec::PrivateKey),
 }
 
 /// A parsed and validated public key, ready to use.
-#[allow(clippy::large_enum_variant)] // As above.
+#[allow(clippy::large_enum_variant)] // Not boxed, to avoid an indirection in every operation.
 pub enum PublicKey {
     Chosen(chosen::PublicKey),
     Portable(portable::ec::PublicKey),

@@ -19,8 +19,8 @@ fn prehash(message: &[u8]) -> PreHasherXof<Shake256> {
     Shake256::default().chain(message).into()
 }
 
-/// Whether a point is encoded as RFC 8032 §5.2.3 demands: unused bits are zero, and y is below p. The crate accepts
-/// others, too.
+/// Returns whether a point has the canonical encoding of RFC 8032 §5.2.3: unused bits are zero, and y is below p.
+/// `ed448_goldilocks` also accepts other encodings.
 fn is_canonical(point: &[u8; KEY_LENGTH]) -> bool {
     // 2^448 - 2^224 - 1, little-endian.
     let prime: [u8; KEY_LENGTH - 1] = std::array::from_fn(|index| if index == 28 { 0xfe } else { 0xff });
@@ -78,8 +78,8 @@ impl PublicKey {
         let signature = Signature::from_bytes(signature);
         match scheme {
             EdScheme::Pure => self.0.verify_raw(&signature, message),
-            // The crate stores the context's length in one byte, but checks the length only when signing, so check it
-            // here.
+            // `ed448_goldilocks` rejects a context longer than 255 bytes when signing but not when verifying, so reject
+            // it here.
             EdScheme::Context(context) | EdScheme::Prehash(context) if context.len() > 255 => {
                 return Err(Error::MechanismParamInvalid);
             }

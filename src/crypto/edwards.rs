@@ -58,7 +58,7 @@ pub enum PrivateKey {
     Ed448(ed448::PrivateKey),
 }
 
-#[allow(clippy::large_enum_variant)] // As above.
+#[allow(clippy::large_enum_variant)] // Few keys are in use at a time, so the large variant wastes little memory.
 pub enum PublicKey {
     Ed25519(ed25519::PublicKey),
     Ed448(ed448::PublicKey),
@@ -85,7 +85,7 @@ impl PrivateKey {
         }
     }
 
-    /// `signature` has [`Edwards::signature_length`] bytes.
+    /// Signs `message` under the given EdDSA scheme. `signature` must have [`Edwards::signature_length`] bytes.
     pub fn sign_as(&self, scheme: &EdScheme, message: &[u8], signature: &mut [u8]) -> Result<()> {
         match self {
             Self::Ed25519(key) => {

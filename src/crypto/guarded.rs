@@ -41,14 +41,14 @@ pub struct Block {
 
 // SAFETY: a block exclusively owns its memory, like a `Box<[u8]>`.
 unsafe impl Send for Block {}
-// SAFETY: as above; shared references only read.
+// SAFETY: a shared reference to a block allows only reading.
 unsafe impl Sync for Block {}
 
 pub(crate) struct Arena {
-    /// Free blocks of each class, as addresses.
+    /// The addresses of the free blocks in each size class.
     free: [Vec<usize>; SIZE_CLASSES],
-    /// The start and length of each mapping, sorted by address. Not a map, whose nodes would be scattered among blocks
-    /// that are freed later, and would pin their pages.
+    /// The start address and length of each mapping, sorted by address. This is a `Vec` because the nodes of a tree
+    /// would be scattered over the heap, and would keep otherwise empty pages allocated.
     mapped: Vec<(usize, usize)>,
 }
 
@@ -70,8 +70,8 @@ impl Arena {
 static ARENA: Mutex<Arena> =
     Mutex::new(Arena { free: [const { Vec::new() }; SIZE_CLASSES], mapped: Vec::new() });
 
-/// Locks all guarded memory and the heap over a fork, so that the child does not inherit them in the middle of a change
-/// by another thread. Until it is dropped, this thread must not allocate.
+/// Holds the allocator locks during a fork, so that the child does not inherit a half-finished allocation of another
+/// thread. This thread must not allocate until the guard is dropped.
 pub struct ForkGuard {
     _heap: heap::ForkGuard,
     _arena: MutexGuard<'static, Arena>,
@@ -153,7 +153,7 @@ impl Block {
         Layout::array::<u8>(size).unwrap_or(Layout::new::<u8>())
     }
 
-    /// The first `length` bytes; the caller asks for no more than the `size` that it gave to [`Block::new`].
+    /// Returns the first `length` bytes. `length` must not exceed the `size` passed to [`Block::new`].
     pub fn bytes(&self, length: usize) -> &[u8] {
         let length = length.min(self.capacity);
         // SAFETY: the block has `capacity` initialised bytes, or none and a dangling start.
@@ -223,7 +223,7 @@ pub(crate) mod tests {
         for size in [1, 100_000] {
             let block = Block::new(size);
             let is_locked = || flags(block.start.as_ptr() as usize).contains(" lo");
-            // RLIMIT_MEMLOCK may have prevented the locking.
+            // Skip the check if the block was never locked, which RLIMIT_MEMLOCK can cause.
             if is_locked() {
                 // SAFETY: the range lies within the block, and `munlock` does not change its contents.
                 unsafe { libc::munlock(block.start.as_ptr().cast(), size) };

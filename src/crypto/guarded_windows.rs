@@ -9,7 +9,7 @@ impl Block {
         Block(vec![0; size].into())
     }
 
-    /// The first `length` bytes; the caller asks for no more than the `size` that it gave to [`Block::new`].
+    /// Returns the first `length` bytes. `length` must not exceed the `size` passed to [`Block::new`].
     pub fn bytes(&self, length: usize) -> &[u8] {
         &self.0[..length.min(self.0.len())]
     }

@@ -1,6 +1,6 @@
-//! HSS signature verification (RFC 8554, SP 800-208) for LMS trees of height 5 and 10, with SHA-256 and 32 bytes. The
-//! crate `lms-signature` verifies single trees up to that height; the hierarchy (§6) is implemented here. Signing is
-//! not supported: a signer must never reuse state, but copies, backups and clusters of a token would.
+//! HSS signature verification (RFC 8554, SP 800-208) for LMS trees of height 5 and 10, with 32-byte SHA-256 hashes. The
+//! crate `lms-signature` verifies single trees; the hierarchy (§6) is implemented here. Signing is not supported: an
+//! HSS signer must never reuse its state, and copying, backing up or replicating a token would duplicate that state.
 
 use lms_signature::lms::{LmsMode, LmsSha256M32H5, LmsSha256M32H10, Signature, VerifyingKey};
 use lms_signature::ots::{LmsOtsSha256N32W1, LmsOtsSha256N32W2, LmsOtsSha256N32W4, LmsOtsSha256N32W8};

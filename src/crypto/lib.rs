@@ -9,7 +9,7 @@
 //! length; a wrong one is [`Error::GeneralError`](strongroom_base::error::Error), never a panic. Secrets are returned
 //! as [`Secret`]. Keys are `Send + Sync`, and many threads can use one at once without additional locking.
 
-// AWS-LC's FIPS module has the same functions. The `fips` build uses it under the default crate's name.
+// The `fips` build imports `aws_lc_fips_sys` under the name `aws_lc_sys`, because both crates have the same functions.
 #[cfg(feature = "fips")]
 extern crate aws_lc_fips_sys as aws_lc_sys;
 

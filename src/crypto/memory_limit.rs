@@ -26,7 +26,7 @@ pub fn limit() -> Option<u64> {
     cgroup_paths().iter().filter_map(|group| read_number(group, "memory.max")).chain(older).min()
 }
 
-/// Returns an upper bound on the bytes that can still be used, or `None` if there is no limit.
+/// Returns an upper bound on the bytes that this process's cgroup can still use, or `None` if it has no memory limit.
 pub fn available() -> Option<u64> {
     let host = rustix::system::sysinfo();
     let swap = host.freeswap as u64 * u64::from(host.mem_unit);

@@ -127,7 +127,7 @@ macro_rules! messages {
             self.facts.message(context)
         }
 
-        /// The representative of a message that the caller hashed (HashML-DSA).
+        /// Computes the message representative μ from a digest that the caller computed (HashML-DSA).
         pub fn of_digest(&self, context: &[u8], hash: PreHash, digest: &[u8]) -> Result<Representative> {
             self.facts.of_digest(context, hash, digest)
         }

@@ -36,7 +36,8 @@ pub(crate) fn unpad_implicit(
         good &= lengths.iter().fold(Choice::from(0), |fits, wanted| fits | wanted.ct_eq(&real_length));
     }
     let out_length = u32::conditional_select(&fake_length, &real_length, good);
-    // Both the real and the synthetic message end their blocks. Select one block in constant time, then take its tail.
+    // The real and the synthetic message both sit at the end of their buffers. Select one buffer in constant time, then
+    // take its last `out_length` bytes.
     let mut picked = Secret::zeroed(length);
     for ((out, real), fake) in picked.iter_mut().zip(block.iter()).zip(fake.iter()) {
         *out = u8::conditional_select(fake, real, good);
@@ -175,7 +176,7 @@ pub(crate) fn pad_pss(
     Ok(())
 }
 
-/// EMSA-PSS verification (§9.1.2) of a block that the public operation gave.
+/// Verifies the EMSA-PSS encoding (RFC 8017 §9.1.2) in `block`, the result of the raw RSA public-key operation.
 pub fn verify_pss(
     hash: Hash,
     mgf: Hash,
@@ -217,7 +218,7 @@ fn encoded_part(bits: usize, block: &mut [u8]) -> Result<&mut [u8]> {
     Ok(&mut block[leading..])
 }
 
-/// Which bits of the first encoded byte may be set.
+/// Returns the mask of the bits that may be set in the first byte of a PSS encoding, for a modulus of `bits` bits.
 fn top_mask(bits: usize) -> u8 {
     0xff >> (8 * (bits - 1).div_ceil(8) - (bits - 1))
 }

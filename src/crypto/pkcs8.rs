@@ -19,7 +19,7 @@ pub enum PrivateKey {
     Ec(Curve, Secret, Option<Vec<u8>>),
     Edwards(Edwards, Secret),
     Montgomery(Montgomery, Secret),
-    /// The private value.
+    /// A Diffie-Hellman group and private value.
     Dh(dh::Group, Secret),
     MlDsa(ml_dsa::Set, SeedAndValue),
     /// The raw key (RFC 9909 §6), not validated.
@@ -98,7 +98,8 @@ fn encode_private_key_info(algorithm_parts: &[&[u8]], key: &[u8]) -> ::der::Resu
     der::encode_secret(&PrivateKeyInfoRef::new(algorithm(algorithm_parts)?, OctetStringRef::new(key)?))
 }
 
-/// Encodes both the seed and the expanded key if present, because other tokens may require either.
+/// Encodes an ML-DSA or ML-KEM private key. If both the seed and the expanded key are present, both are written,
+/// because other tokens may require either.
 fn seed_and_value(parts: &SeedAndValue) -> ::der::Result<Secret> {
     match (&parts.seed, &parts.value) {
         (Some(seed), Some(value)) => {
@@ -129,7 +130,8 @@ pub fn decode(der: &[u8]) -> Result<PrivateKey> {
     parse(der).ok_or(Error::WrappedKeyInvalid)
 }
 
-/// Reads a private key that was unwrapped. Zeros may follow it: SoftHSM2 fills the last block with them.
+/// Parses a PrivateKeyInfo after unwrapping. Up to seven trailing zero bytes are allowed, because SoftHSM2 pads the
+/// last block with zeros.
 pub fn decode_wrapped(bytes: &[u8]) -> Result<PrivateKey> {
     let mut reader = der::Reader::new(bytes);
     let key = reader.take_tlv(der::SEQUENCE).ok_or(Error::WrappedKeyInvalid)?;
@@ -137,15 +139,15 @@ pub fn decode_wrapped(bytes: &[u8]) -> Result<PrivateKey> {
     if is_filled { decode(key) } else { Err(Error::WrappedKeyInvalid) }
 }
 
-/// The parts of a PrivateKeyInfo that matter here.
+/// The fields of a PKCS#8 PrivateKeyInfo that this module uses: algorithm, private key and optional public key.
 struct PrivateKeyInfoFields<'a> {
     algorithm: AlgorithmIdentifierRef<'a>,
     key: &'a [u8],
     public: Option<&'a [u8]>,
 }
 
-/// Parses the DER directly, because the crate `pkcs8` rejects version 1 with a public key and version 2 without one.
-/// Both occur in real files, and some have the public key in an explicitly tagged element, which is skipped.
+/// Parses a PrivateKeyInfo leniently. The `pkcs8` crate is not used, because it rejects two forms that occur in real
+/// files: version 1 with a public key, and version 2 without one. An explicitly tagged public key is skipped.
 fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>> {
     let mut outer = SliceReader::new(der)?;
     let parts = outer.sequence(|info| -> ::der::Result<_> {
@@ -216,12 +218,13 @@ fn parse(der: &[u8]) -> Option<PrivateKey> {
     }
 }
 
-/// The curve that an algorithm names.
+/// Returns the named curve in the parameters of an AlgorithmIdentifier, or `None` if it is missing or unsupported.
 fn curve(algorithm: AlgorithmIdentifierRef<'_>) -> Option<Curve> {
     Curve::from_params(&algorithm.parameters?.to_der().ok()?)
 }
 
-/// Parses an OCTET STRING of `length` bytes (RFC 8410 §7). An accompanying public key must match it.
+/// Parses an RFC 8410 §7 private key: an OCTET STRING of `length` bytes. If `public` is given, it must equal the public
+/// key that `own` computes from those bytes.
 fn parse_octets(
     length: usize,
     der: &[u8],
@@ -436,7 +439,7 @@ mod tests {
         assert!(decode(&[&encoded[..], &[0]].concat()).is_err());
     }
 
-    /// A PrivateKeyInfo of this version that ends with `more`.
+    /// Builds an Ed25519 PrivateKeyInfo with the given version. `more` is the DER of any optional fields after the key.
     fn ed25519(version: u8, seed: &[u8; 32], more: &[u8]) -> Vec<u8> {
         let (version, algorithm) =
             (der::integer(&[version]), der::element(SEQUENCE, &[Edwards::Ed25519.oid_der()]));

@@ -31,11 +31,11 @@ owned!(
 
 // SAFETY: a context is used by one thread at a time through `&mut`.
 unsafe impl Send for CipherContext {}
-// SAFETY: as above.
+// SAFETY: a CMAC context is used by one thread at a time through `&mut`.
 unsafe impl Send for CmacContext {}
 // SAFETY: sealing and opening read an EVP_AEAD_CTX and change nothing in it.
 unsafe impl Send for AeadContext {}
-// SAFETY: as above.
+// SAFETY: encryption and decryption only read the EVP_AEAD_CTX, so threads can share it.
 unsafe impl Sync for AeadContext {}
 
 /// Selects one of `choices` by the key's length (16, 24 or 32 bytes), or returns `KeySizeRange`.
@@ -198,7 +198,7 @@ impl GcmKey {
         let special = if tag_length == 16 { None } else { Some(Self::context(&self.key, tag_length)?) };
         let context = special.as_ref().unwrap_or(&self.context);
         let mut written = 0;
-        // SAFETY: as in `seal`.
+        // SAFETY: each pointer is passed with the length of its slice, and AWS-LC checks the output capacity.
         let code = unsafe {
             let (nonce, data, extra) = (iv.as_ptr(), input.as_ptr(), aad.as_ptr());
             let (context, capacity) = (context.get(), out.len());
@@ -233,8 +233,8 @@ impl GcmKey {
         Ok(stream)
     }
 
-    /// As [`GcmKey::start_seal`], but reuses a stream that this key started. For short messages, this and
-    /// [`GcmStream::seal`] are faster than `seal`.
+    /// Starts a new encryption on an existing `stream`, which must come from this key's [`GcmKey::start_seal`]. For
+    /// short messages, this call followed by [`GcmStream::seal`] is faster than `GcmKey::seal`.
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
         let (raw, failed) = (stream.context.get(), Error::MechanismParamInvalid);
         // SAFETY: each pointer is passed with the length of its slice. A NULL output marks the input as additional
@@ -257,7 +257,8 @@ impl GcmKey {
     }
 }
 
-/// A running GCM encryption. The caller collects the parts of a decryption, and passes them to `open` in one piece.
+/// A multi-part GCM encryption in progress. There is no multi-part decryption: callers buffer the ciphertext and pass
+/// all of it to `GcmKey::open`.
 pub struct GcmStream {
     context: CipherContext,
     iv_length: usize,

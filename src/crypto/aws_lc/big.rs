@@ -38,7 +38,7 @@ impl Big {
     }
 }
 
-/// The value, big-endian without leading zeros.
+/// Converts a BIGNUM to big-endian bytes without leading zeros. NULL gives an empty result.
 pub(crate) fn bytes(number: *const aws::BIGNUM) -> Secret {
     if number.is_null() {
         return Secret::default();
@@ -51,7 +51,7 @@ pub(crate) fn bytes(number: *const aws::BIGNUM) -> Secret {
     }
 }
 
-/// Writes the value into `out`, left-padded with zeros.
+/// Writes a BIGNUM into `out` as big-endian bytes, left-padded with zeros.
 pub(crate) fn write_padded(number: *const aws::BIGNUM, out: &mut [u8]) -> Result<()> {
     // SAFETY: the BIGNUM is valid, and the pointer and the length come from the same slice.
     check(unsafe { aws::BN_bn2bin_padded(out.as_mut_ptr(), out.len(), number) }, Error::GeneralError)

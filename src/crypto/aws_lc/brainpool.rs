@@ -20,7 +20,7 @@ owned!(Generator, aws::EC_POINT, aws::EC_POINT_free);
 
 // SAFETY: AWS-LC reads a group without changing it, and its reference count is atomic.
 unsafe impl Send for Group {}
-// SAFETY: as above.
+// SAFETY: AWS-LC never modifies a group after construction, so threads can share it.
 unsafe impl Sync for Group {}
 
 /// A curve's parameters in hexadecimal: the prime p, the coefficients A and B, the generator's x and y, and the order
@@ -60,8 +60,8 @@ const P512: DomainParameters = [
     c"aadd9db8dbe9c48b3fd4e6ae33c9fc07cb308db3b3c9d20ed6639cca70330870553e5c414ca92619418661197fac10471db1d381085ddaddb58796829ca90069",
 ];
 
-/// Returns the group of a brainpool curve, or `None` for any other curve. Groups are cached on first use, without a
-/// lock that a forked child could inherit locked.
+/// Returns the EC_GROUP of a brainpool curve, or `None` for any other curve. Each group is cached on first use. The
+/// cache is lock-free, so a forked child cannot deadlock on it.
 pub(crate) fn group(curve: Curve) -> Result<Option<&'static Group>> {
     static GROUPS: [OnceBox<Group>; 4] = [const { OnceBox::new() }; 4];
     let (index, parameters) = match curve {

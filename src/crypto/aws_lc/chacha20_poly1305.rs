@@ -42,7 +42,7 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
 /// `EncryptedDataInvalid`, `out` is zeroed.
 pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mut [u8]) -> Result<()> {
     let (context, mut written) = (context(key)?, 0);
-    // SAFETY: as in `seal`.
+    // SAFETY: each pointer is passed with the length of its slice, and AWS-LC checks the output capacity.
     let code = unsafe {
         let (target, capacity, nonce) = (out.as_mut_ptr(), out.len(), nonce.as_ptr());
         let (data, length, extra, extra_length) = (input.as_ptr(), input.len(), aad.as_ptr(), aad.len());

@@ -29,7 +29,7 @@ owned!(
 
 // SAFETY: AWS-LC reads an EC_KEY without changing it when signing, verifying and agreeing.
 unsafe impl Send for Handle {}
-// SAFETY: as above.
+// SAFETY: AWS-LC only reads an EC_KEY during ECDSA and ECDH, so threads can share it.
 unsafe impl Sync for Handle {}
 
 impl Handle {

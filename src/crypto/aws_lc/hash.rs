@@ -25,11 +25,11 @@ owned!(
 
 // SAFETY: the contexts hold no thread-local state, and AWS-LC copies from one without changing it.
 unsafe impl Send for Digesting {}
-// SAFETY: as above.
+// SAFETY: a shared digest context is only copied, which does not modify it.
 unsafe impl Sync for Digesting {}
-// SAFETY: as above.
+// SAFETY: an HMAC context holds no thread-local state.
 unsafe impl Send for Authenticating {}
-// SAFETY: as above.
+// SAFETY: a shared HMAC context is only copied, which does not modify it.
 unsafe impl Sync for Authenticating {}
 
 /// Checks a handle that AWS-LC allocated. Aborts if out of memory, as Rust's allocator does.
@@ -51,7 +51,7 @@ enum DigestState {
 
 // SAFETY: the raw pointer refers to a static digest description, which never changes.
 unsafe impl Send for DigestState {}
-// SAFETY: as above.
+// SAFETY: the raw pointer refers to an immutable static digest description, so threads can share it.
 unsafe impl Sync for DigestState {}
 
 /// A running digest.
@@ -119,12 +119,12 @@ impl Context {
         }
     }
 
-    /// Always returns `StateUnsaveable`.
+    /// Always returns `StateUnsaveable`, because the FIPS module cannot export a digest's state.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         Err(Error::StateUnsaveable)
     }
 
-    /// Always returns `SavedStateInvalid`.
+    /// Always returns `SavedStateInvalid`, because the FIPS module cannot import a digest's state.
     pub fn load(&mut self, _: &[u8]) -> Result<()> {
         Err(Error::SavedStateInvalid)
     }
@@ -196,12 +196,12 @@ impl Hmac {
         }
     }
 
-    /// Always returns `StateUnsaveable`.
+    /// Always returns `StateUnsaveable`, because the FIPS module cannot export an HMAC's state.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         Err(Error::StateUnsaveable)
     }
 
-    /// Always returns `SavedStateInvalid`.
+    /// Always returns `SavedStateInvalid`, because the FIPS module cannot import an HMAC's state.
     pub fn load(&mut self, _: &[u8]) -> Result<()> {
         Err(Error::SavedStateInvalid)
     }

@@ -6,8 +6,8 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::os::raw::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 
-/// The size of the header that stores each block's layout, because `release` is not given the size. It equals C's
-/// alignment.
+/// The size of the header in which each block stores its layout. The header is needed because AWS-LC does not pass the
+/// size when it frees a block. 16 bytes is also the alignment that C code expects.
 const HEADER_SIZE: usize = 16;
 
 /// Installs our allocator when the library is loaded, because AWS-LC accepts custom memory functions only before its
@@ -18,7 +18,8 @@ const HEADER_SIZE: usize = 16;
 #[cfg_attr(not(feature = "fips"), unsafe(link_section = ".init_array"))]
 static AT_LOAD: extern "C" fn() = {
     extern "C" fn at_load() {
-        // SAFETY: the three functions use the same heap. The call would fail if others had been set, but none were.
+        // SAFETY: all three callbacks use the same heap. The call fails only if other callbacks are already installed,
+        // and none are.
         unsafe { aws_lc_sys::CRYPTO_set_mem_functions(Some(allocate), Some(resize), Some(release)) };
     }
     at_load
@@ -28,10 +29,11 @@ fn layout(size: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(HEADER_SIZE)?, HEADER_SIZE).ok()
 }
 
-/// Writes the header of a block from our heap, and returns the rest of the block, which is for AWS-LC; NULL for NULL.
+/// Stores `layout` in the header of a newly allocated block, and returns the address after the header, which AWS-LC may
+/// use. Returns NULL if `start` is NULL.
 ///
 /// # Safety
-/// The block is NULL or has this layout.
+/// `start` is NULL, or points to a block with this layout.
 unsafe fn write_header(start: *mut u8, layout: Layout) -> *mut c_void {
     if start.is_null() {
         return null_mut();
@@ -72,7 +74,7 @@ unsafe extern "C" fn release(block: *mut c_void, _: *const c_char, _: c_int) {
 
 unsafe extern "C" fn resize(block: *mut c_void, size: usize, _: *const c_char, _: c_int) -> *mut c_void {
     let Some(new) = layout(size) else { return null_mut() };
-    // SAFETY: as in `release`; the header is among the bytes that are kept.
+    // SAFETY: `block` came from `allocate` or `resize`, and is not NULL. Reallocation preserves its header.
     unsafe {
         let (start, old) = read_header(block);
         write_header(Heap.realloc(start, old, new.size()), new)

@@ -26,7 +26,7 @@ owned!(
 // SAFETY: AWS-LC reads an EVP_PKEY without changing it when signing and verifying; its count of
 // references is atomic.
 unsafe impl Send for Handle {}
-// SAFETY: as above.
+// SAFETY: AWS-LC only reads an EVP_PKEY when signing and verifying, so threads can share it.
 unsafe impl Sync for Handle {}
 
 fn nid(set: Set) -> i32 {
@@ -102,7 +102,7 @@ impl PrivateKey {
 
     pub(crate) fn public(&self) -> Result<Vec<u8>> {
         let (mut out, mut length) = (vec![0; self.set.public_length()], self.set.public_length());
-        // SAFETY: as above.
+        // SAFETY: the key is valid, and `length` is the buffer's length.
         let code = unsafe { aws::EVP_PKEY_get_raw_public_key(self.key.get(), out.as_mut_ptr(), &mut length) };
         check(code, Error::FunctionFailed)?;
         Ok(out)

@@ -74,7 +74,7 @@ impl PrivateKey {
         #[cfg(not(feature = "fips"))]
         // SAFETY: the key handle is valid.
         check(unsafe { aws::EVP_PKEY_kem_check_key(key.get()) }, Error::AttributeValueInvalid)?;
-        // The FIPS module's library does not have these checks for ML-KEM.
+        // The FIPS version of AWS-LC cannot validate ML-KEM private keys, so RustCrypto validates the key instead.
         #[cfg(feature = "fips")]
         crate::portable::ml_kem::PrivateKey::from_expanded(set, expanded)?;
         Ok(Self { set, key, expanded: Secret::from(expanded) })

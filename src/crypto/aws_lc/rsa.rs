@@ -16,7 +16,7 @@ owned!(
 
 // SAFETY: the only part of an RSA key that changes during use is the blinding cache, which AWS-LC protects with a lock.
 unsafe impl Send for Handle {}
-// SAFETY: as above.
+// SAFETY: AWS-LC locks the blinding cache, the only mutable part of an RSA key, so threads can share the key.
 unsafe impl Sync for Handle {}
 
 type RawOperation =
@@ -124,7 +124,7 @@ impl PrivateKey {
         portable::rsa::PrivateKey::complete(public, private_exponent)
     }
 
-    /// Modulus length in bytes: the length of every block and signature below.
+    /// Returns the modulus length in bytes, which is also the length of each ciphertext and signature.
     pub fn length(&self) -> usize {
         self.length
     }
@@ -163,8 +163,8 @@ impl PrivateKey {
         self.raw(&block, signature)
     }
 
-    /// Decrypts PKCS#1 v1.5 with implicit rejection, so wrong padding is never an error. The module `pkcs1` explains
-    /// this and `lengths`.
+    /// Decrypts PKCS#1 v1.5 with implicit rejection: bad padding yields a pseudorandom message instead of an error.
+    /// `lengths` lists the acceptable plaintext lengths; an empty list accepts any.
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;

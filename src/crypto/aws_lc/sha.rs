@@ -1,5 +1,5 @@
-//! SHA-1 and SHA-2 by AWS-LC, as digests with RustCrypto's traits: HMAC is built from them, and their states can be
-//! saved. On processors without instructions for SHA-256 they take 0.6 of the time of RustCrypto's own.
+//! SHA-1 and SHA-2 from AWS-LC, wrapped in RustCrypto's digest traits so that HMAC can use them and their states can be
+//! saved. On processors without SHA-256 instructions, they take 60% of the time that RustCrypto's implementations take.
 
 use aws_lc_sys as aws;
 use hmac::digest::common::hazmat::{DeserializeStateError, SerializableState, SerializedState};
@@ -66,13 +66,14 @@ macro_rules! digest {
 
         impl FixedOutputReset for $name {
             fn finalize_into_reset(&mut self, out: &mut Output<Self>) {
-                // SAFETY: as above.
+                // SAFETY: the context is initialised, and `out` has the digest's size.
                 unsafe { aws::$finish(out.as_mut_ptr(), &mut self.0) };
                 self.reset();
             }
         }
 
-        /// The state words, the number of bits so far, and the contents of the buffer.
+        /// The serialised state holds the chaining words, the number of bits hashed so far, and the buffered partial
+        /// block.
         impl SerializableState for $name {
             type SerializedStateSize = $saved;
 
@@ -105,7 +106,7 @@ macro_rules! digest {
     };
 }
 
-/// A word of either size.
+/// A 32-bit or 64-bit word of a SHA state, which can be read from big-endian bytes.
 trait Word<const SIZE: usize> {
     fn from(bytes: [u8; SIZE]) -> Self;
 }

@@ -61,7 +61,8 @@ fn prime(bits: usize, digits: &str, added: u32) -> Vec<u8> {
     for (byte_of, pair) in prime[middle.clone()].iter_mut().zip(digits.as_bytes().chunks_exact(2)) {
         *byte_of = byte(pair);
     }
-    // The prime is one less than a multiple of 2^64, which produces the trailing ones and borrows one from the digits.
+    // The RFC's formula multiplies the digits plus the offset by 2^64, then subtracts 1. The subtraction sets the low
+    // 64 bits and borrows 1, hence `added - 1`.
     let mut carry = added - 1;
     for byte in prime[middle].iter_mut().rev() {
         carry += u32::from(*byte);
@@ -75,7 +76,7 @@ const fn hex_digit_value(digit: u8) -> u8 {
     if digit.is_ascii_digit() { digit - b'0' } else { digit - b'a' + 10 }
 }
 
-/// Whether this number, without leading zeros, is one of the primes.
+/// Returns whether `number` (big-endian, without leading zeros) is an RFC 7919 or RFC 3526 prime.
 pub fn is_known(number: &[u8]) -> bool {
     let of_length = PRIMES.iter().filter(|(bits, ..)| bits / 8 == number.len());
     of_length
@@ -83,7 +84,7 @@ pub fn is_known(number: &[u8]) -> bool {
         .any(|prime| prime == number)
 }
 
-/// All primes, by length; of each length, RFC 7919's comes first.
+/// Returns all supported primes, shortest first. For each length, the RFC 7919 prime precedes the RFC 3526 prime.
 #[cfg(any(test, feature = "testing"))]
 pub fn all() -> Vec<Vec<u8>> {
     PRIMES.iter().flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)]).collect()

@@ -38,8 +38,8 @@ const ARENA_COUNT: usize = 16;
 const SEGMENT_SIZE: usize = 1 << 20;
 /// Larger blocks get a separate mapping. A segment can hold a block of this size at any alignment up to it.
 const MAX_ARENA_BLOCK: usize = 64 << 10;
-/// The page offset of a large block that came from the C library because mmap failed. Mappings are page-aligned, so
-/// `free_large` can tell the two apart.
+/// The offset within a page at which a large block starts if it came from `malloc` because `mmap` failed. Mapped blocks
+/// start at offset 0, so `free_large` can tell the two kinds apart.
 const FALLBACK_OFFSET: usize = PAGE / 2;
 /// The size of the emergency reserve: one segment per arena. It is never written, so it uses only address space.
 const RESERVE_SIZE: usize = ARENA_COUNT * SEGMENT_SIZE;
@@ -74,7 +74,7 @@ impl Arena {
     }
 }
 
-/// Where an arena's memory comes from.
+/// The source from which dlmalloc obtains 1 MiB segments for one arena.
 struct Segments {
     number: usize,
 }
@@ -143,7 +143,7 @@ unsafe impl dlmalloc::Allocator for Segments {
     }
 }
 
-/// The head of the segment that an address is in.
+/// Returns the header of the heap segment that contains the address `inside`.
 fn segment_header(inside: *mut u8) -> *mut SegmentHeader {
     inside.map_addr(|address| address & !(SEGMENT_SIZE - 1)).cast()
 }
@@ -158,7 +158,8 @@ fn map(length: usize) -> *mut u8 {
     if !start.is_null() || length > RESERVE_SIZE {
         return start;
     }
-    // Retry even if there was no reserve, because another thread may have just released it.
+    // Out of memory: release the emergency reserve and retry. Retry even if the reserve is already gone, because
+    // another thread may have just released it.
     release_reserve();
     map_once(length)
 }
@@ -188,8 +189,8 @@ fn release_reserve() {
     }
 }
 
-/// Whether a call is guaranteed the memory that it needs, apart from large blocks. Restores the reserve if it is
-/// missing.
+/// Returns whether a new PKCS#11 call may start: the thread is within its memory quota, and the emergency memory
+/// reserve exists or can be recreated. Large allocations still need their own check.
 #[inline]
 pub fn has_reserve() -> bool {
     quota::can_allocate(0) && has_space()
@@ -213,8 +214,8 @@ fn make_reserve() -> bool {
     true
 }
 
-/// Returns `HostMemory` if a block of this length cannot be allocated now. For a large block it probes the kernel,
-/// because the C library could keep succeeding from leftover memory while everything else is exhausted.
+/// Returns `HostMemory` if `length` bytes cannot be allocated now. A large size is tested with `mmap` directly, because
+/// `malloc` may succeed from its free lists even when the address space is exhausted.
 pub fn check_allocation(length: usize) -> Result<()> {
     if !quota::can_allocate(length) {
         return Err(Error::HostMemory);
@@ -230,7 +231,7 @@ pub fn check_allocation(length: usize) -> Result<()> {
     }
     let mut probe = Vec::<u8>::new();
     let found = probe.try_reserve_exact(length);
-    // Otherwise the compiler would remove the allocation, which nobody uses, and assume that it succeeded.
+    // `black_box` keeps the compiler from removing the unused allocation and assuming that it succeeded.
     std::hint::black_box(&probe);
     found.map_err(|_| Error::HostMemory)
 }
@@ -251,7 +252,8 @@ pub fn try_zeroed_vec(length: usize) -> Result<Vec<u8>> {
     }
 }
 
-/// As `map`, aligned to its length, which is a power of two.
+/// Maps `length` zeroed bytes at an address that is a multiple of `length`, which must be a power of two. Returns null
+/// on failure.
 fn map_aligned(length: usize) -> *mut u8 {
     // The kernel usually places a mapping directly below the previous one. So after one aligned mapping, the following
     // ones are usually aligned on the first try.
@@ -280,14 +282,15 @@ fn map_aligned(length: usize) -> *mut u8 {
 unsafe fn wipe(start: *mut u8, size: usize) {
     // SAFETY: the caller owns `size` bytes at `start`.
     unsafe { start.write_bytes(0, size) }
-    // Lets the compiler assume that somebody reads the zeros, so that it does not remove the writes.
+    // `black_box` keeps the compiler from optimising away the zeroing.
     std::hint::black_box(start);
 }
 
 /// Locks an uncontended arena if there is one, starting with this thread's preferred arena.
 fn arena() -> ArenaGuard {
     let mark = 0u8;
-    // Stacks are mostly at least a megabyte apart; if not, two threads prefer the same arena.
+    // Identify the thread by the megabyte that its stack is in. Threads whose stacks are closer than that just prefer
+    // the same arena.
     let stack = std::hint::black_box(&raw const mark).addr() >> 20;
     let first = ((stack as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize;
     for turn in 0..ARENA_COUNT {
@@ -302,10 +305,11 @@ fn arena() -> ArenaGuard {
 pub(crate) struct Heap;
 
 impl Heap {
-    /// Searches all arenas for free space, after one failed to get a new segment.
+    /// Tries to allocate from every arena in turn. This is the fallback when the preferred arena is full and cannot
+    /// grow.
     #[cold]
     fn alloc_from_any_arena(size: usize, align: usize) -> *mut u8 {
-        // SAFETY: as in `alloc`.
+        // SAFETY: dlmalloc accepts any size, and the alignment is a power of two.
         let tried = ALL_ARENAS.iter().map(|arena| unsafe { arena.lock().malloc(size, align) });
         tried.into_iter().find(|start| !start.is_null()).unwrap_or(null_mut())
     }
@@ -432,7 +436,7 @@ unsafe impl GlobalAlloc for Heap {
     }
 }
 
-/// Locks the heap over a fork.
+/// Holds the locks of all heap arenas during a fork, so that the child inherits a consistent heap.
 pub struct ForkGuard(#[expect(dead_code, reason = "held, not read")] [ArenaGuard; ARENA_COUNT]);
 
 pub fn fork_guard() -> ForkGuard {

@@ -27,7 +27,7 @@ pub(crate) fn aes_modes(rng: &mut InputGenerator) {
         let (mut first, mut second) = (vec![0; length], vec![0; length]);
         let result = ours.update(&data, &mut first);
         assert_eq!(result, theirs.update(&data, &mut second), "{mode:?} {direction:?}");
-        // Both stop before the counter would wrap.
+        // Both backends return an error when the CTR counter would wrap, which ends this test case.
         if result.is_err() {
             return;
         }

@@ -6,8 +6,8 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 
-/// The ID of a quota owner. [`UNMETERED`] has no total and no limit. [`EXEMPT_FROM_TOTAL`] has the per-owner limit, but
-/// does not count towards the shared one.
+/// Identifies the account that heap allocations are charged to. Two IDs are special: [`UNMETERED`] is neither counted
+/// nor limited, and [`EXEMPT_FROM_TOTAL`] has only the per-owner limit, not the limit on all owners together.
 pub type QuotaOwner = u16;
 pub(crate) const UNMETERED: QuotaOwner = 0;
 pub const EXEMPT_FROM_TOTAL: QuotaOwner = 1;
@@ -24,12 +24,13 @@ const FLUSH_THRESHOLD: isize = 64 << 10;
 static ENABLED: AtomicBool = AtomicBool::new(false);
 /// The bytes in use per owner. Entry 0 is the sum of all owners except [`EXEMPT_FROM_TOTAL`].
 static USED: [AtomicIsize; MAX_OWNER as usize + 1] = [const { AtomicIsize::new(0) }; MAX_OWNER as usize + 1];
-/// The limit per owner. `TOTAL_LIMIT` is the limit for the sum.
+/// The maximum number of heap bytes that one quota owner (account) may use.
 static PER_OWNER_LIMIT: AtomicIsize = AtomicIsize::new(0);
 static TOTAL_LIMIT: AtomicIsize = AtomicIsize::new(0);
 
 thread_local! {
-    /// This thread's current owner, and the bytes not yet added to the totals.
+    /// The account that this thread's allocations are charged to, and the bytes that the thread has not yet added to
+    /// `USED`.
     static THREAD_USAGE: Cell<(QuotaOwner, isize)> = const { Cell::new((UNMETERED, 0)) };
 }
 
@@ -47,7 +48,7 @@ pub fn set_thread_owner(owner: QuotaOwner) -> QuotaOwner {
     before
 }
 
-/// Whether this thread's owner may allocate `more` bytes.
+/// Returns whether the account that this thread works for may allocate `more` bytes within its quota.
 #[inline]
 pub(crate) fn can_allocate(more: usize) -> bool {
     !ENABLED.load(Relaxed) || is_within_quota(more)
@@ -66,7 +67,7 @@ fn is_within_quota(more: usize) -> bool {
     }
 }
 
-/// Adjusts the shared total, for memory that is not yet assigned to an owner.
+/// Adds `bytes`, which may be negative, to the memory usage of all accounts together, without charging any one account.
 pub fn add_to_total(bytes: isize) {
     USED[0].fetch_add(bytes, Relaxed);
 }

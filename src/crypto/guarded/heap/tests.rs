@@ -206,7 +206,8 @@ fn unused_segments_are_unmapped() {
         let blocks: Vec<_> = (0..12_000).map(|_| alloc_filled(20_000, 1)).collect();
         let full = resident() - before;
         blocks.into_iter().for_each(|start| free(start, 20_000));
-        // The child may also free memory that other tests left to it.
+        // Memory use can end below its starting value, because the forked child may free memory inherited from other
+        // tests.
         let left = resident().saturating_sub(before);
         eprintln!("{full} bytes, then {left}");
         full > 200_000_000 && left < full / 2
