@@ -22,7 +22,7 @@ pub(super) fn read_flag(token: &dyn Calls, object: Handle, attribute: AttributeT
     Ok(read_value(token, object, attribute)? == Value::Bool(true))
 }
 
-/// Implements [`Session::display_name`](super::Session::display_name).
+/// Returns a key's name for display: its label, else its certificate's label, else its `CKA_ID` as text.
 pub(super) fn read_display_name(token: &dyn Calls, key: Handle) -> Result<String> {
     let read_label = |object| read_text(token, object, CKA_LABEL).ok().filter(|label| !label.is_empty());
     if let Some(label) = read_label(key) {
@@ -37,7 +37,7 @@ pub(super) fn read_display_name(token: &dyn Calls, key: Handle) -> Result<String
     Ok(certificate_label.unwrap_or_else(|| key_id_as_text(&id).unwrap_or_default().to_owned()))
 }
 
-/// Returns a `CKA_ID` as text, if it is not empty and a user could type it.
+/// Returns a `CKA_ID` as text. Returns `None` if the ID is empty, is not UTF-8, or contains control characters.
 pub fn key_id_as_text(id: &[u8]) -> Option<&str> {
     str::from_utf8(id).ok().filter(|text| !text.is_empty() && !text.chars().any(char::is_control))
 }

@@ -54,7 +54,8 @@ macro_rules! calls {
             })*
         }
 
-        /// Runs the call with this wire name for a client. Fails if the name or an argument is unknown or malformed.
+        /// Runs the administration call whose wire name is `name` on `token`. Fails if the name or an argument is
+        /// unknown or malformed.
         pub fn dispatch(token: &impl Calls, name: &str, arguments: &mut Fields<'_>) -> DecodeResult<Result<Box<dyn Field>>> {
             match name {
                 $($wire => {
@@ -75,14 +76,14 @@ calls! {
     /// The parts of the slot's configuration that the CLI needs.
     fn rules as "rules"() -> SlotSettings;
 
-    /// This host and the other hosts of the token's cluster.
+    /// Describes the host that serves this session, and the other hosts of the token's cluster.
     fn hosts as "hosts"() -> HostsInfo;
 
     /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
     fn user as "user"(name as "name": String) -> Option<User>;
 
-    /// The user to log in as when none is specified: the slot's default user or officer, or the only one with this
-    /// role. `None` if this client is not allowed to log in as any user with this role.
+    /// Returns the user to log in as when the command names none. That is the slot's configured default for `role`, or
+    /// else the only user with that role. Returns `None` if this client may not log in as any user with that role.
     fn default_user as "usual_user"(role as "role": Role) -> Option<String>;
 
     /// Whether this client may log in as a user with this role other than `name`.
@@ -93,8 +94,8 @@ calls! {
 
     fn login as "login"(role as "role": Role, name as "name": String, password as "password": Secret) -> ();
 
-    /// Performs a context-specific login for the operation that was just started, as keys with CKA_ALWAYS_AUTHENTICATE
-    /// require.
+    /// Performs a context-specific login (CKU_CONTEXT_SPECIFIC) for the operation that was just started. Keys with
+    /// CKA_ALWAYS_AUTHENTICATE require this login.
     fn confirm as "confirm"(password as "password": Secret) -> ();
 
     fn logout as "logout"() -> ();
@@ -105,7 +106,8 @@ calls! {
     /// Reads attributes of an object. Returns one result per attribute type, in the order of `attribute_types`.
     fn attributes as "attributes"(object as "object": Handle, attribute_types as "kinds": Vec<AttributeType>) -> AttributeResults;
 
-    /// Returns one page of the results of [`Session::list`].
+    /// Returns one page of the objects that match `template`, with the requested attributes. [`Session::list`] joins
+    /// the pages.
     fn page as "page"(template as "template": Template, attribute_types as "kinds": Vec<AttributeType>, after as "after": Id, limit as "most": usize) -> ObjectPage;
 
     fn modify as "modify"(object as "object": Handle, changes as "changes": Template) -> ();
@@ -119,7 +121,7 @@ calls! {
 
     fn generate_key as "generate_key"(mechanism as "mechanism": &'static Mechanism, template as "template": Template) -> Handle;
 
-    /// Returns the public and the private key.
+    /// Generates a key pair. Returns the handles of the public key and the private key, in that order.
     fn generate_key_pair as "generate_key_pair"(
         mechanism as "mechanism": &'static Mechanism, public as "public": Template, private as "private": Template
     ) -> (Handle, Handle);
@@ -152,32 +154,37 @@ calls! {
     /// Returns the key versions that a change to `key` applies to, including `key` itself.
     fn affected_versions as "meant_versions"(key as "key": Handle) -> Vec<Handle>;
 
-    /// Makes later changes in this session apply only to the specified key version.
+    /// Makes this session's later changes to a key affect only the version that they name, instead of all versions of
+    /// the key.
     fn change_one_version as "change_one_version"() -> ();
 
-    /// Returns the active version that `key` will replace, if `key` is pending.
+    /// If `key` is a pending version (created by a rotation, but not yet active), returns the active version that it
+    /// will replace.
     fn predecessor as "predecessor"(key as "key": Handle) -> Option<Handle>;
 
-    /// Returns the pending version of `key`, if it has one.
+    /// Returns the pending version (created by a rotation, but not yet active) that will replace `key`, if there is
+    /// one.
     fn successor as "successor"(key as "key": Handle) -> Option<Handle>;
 
     /// Returns whether the token has a certificate for a key.
     fn is_certified as "is_certified"(key as "key": Handle) -> bool;
 
-    /// Feature probe: succeeds if the service refuses to finish a rotation with a certificate that is not currently
-    /// valid. Older services lack this call.
+    /// Tests for a feature, and does nothing else. Services that have this call check a certificate's validity period
+    /// before they finish a key rotation. Older services lack both the call and the check.
     fn checks_certificate_dates as "checks_certificate_dates"() -> ();
 
     /// Rotates a key as `strongroom key rotate` does. The token decides whether the new version is pending or active.
     fn rotate_key as "rotate_key"(key as "key": Handle, mode as "mode": RotationMode) -> RotationOutcome, else decide_and_rotate;
 
-    /// Creates an active version, and retires the old one as possibly compromised.
+    /// Rotates a key: creates a new active version, and retires the old version as possibly compromised.
     fn rotate as "rotate"(key as "key": Handle) -> RotatedKey;
 
-    /// As `rotate`, for a key that is not suspected to be compromised.
+    /// Rotates a key that is not suspected to be compromised: creates a new active version, and retires the old
+    /// version.
     fn rotate_routinely as "rotate_routinely"(key as "key": Handle) -> RotatedKey, else Calls::rotate;
 
-    /// Creates a pending version. For a key pair that already has one, returns that version.
+    /// Creates a pending (not yet active) version of a key. If a key pair already has a pending version, returns that
+    /// version.
     fn prepare_rotation as "prepare_rotation"(key as "key": Handle) -> RotatedKey;
 
     /// Activates the pending version of `key`.
@@ -193,8 +200,8 @@ calls! {
 
     fn update as "update"(purpose as "purpose": Purpose, part as "part": Vec<u8>) -> Vec<u8>;
 
-    /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. See
-    /// `Library::authenticate_part`.
+    /// Runs the first pass of a two-pass decryption, which only authenticates the input. `part` is a piece of the
+    /// ciphertext, or the authentication tag if `is_tag` is set. See `Library::authenticate_part`.
     fn check as "check"(part as "part": Vec<u8>, is_tag as "is_tag": bool) -> ();
 
     /// Finishes a multi-part operation, and returns its remaining output.

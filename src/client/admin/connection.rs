@@ -20,7 +20,8 @@ use strongroom_model::config::{Address, RemoteSlot};
 pub enum ConnectError {
     /// Connecting failed with this error from [`Dialer::dial`].
     NoService(io::Error),
-    /// The service closed the connection immediately: this account is not allowed, or there are too many connections.
+    /// The service closed the connection immediately: the client's OS account is not allowed, or there are too many
+    /// connections.
     ConnectionRejected,
     /// The service is too old to support the administration protocol.
     UnsupportedProtocol,
@@ -50,8 +51,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first reachable service of a slot. Every command tries the services in the same order, so it
-    /// sees the previous command's changes. If all fail, returns the error of the first service.
+    /// Connects to the first reachable service of a slot. Every CLI command tries the services in the same order, so
+    /// that each command sees the changes of the previous one. If all services fail, returns the error of the first.
     pub fn open(
         slot: &RemoteSlot,
         check_allocation: AllocationCheck,
@@ -98,7 +99,8 @@ impl Connection {
             },
         )?;
         dial::finish_handshake(&mut stream, address)?;
-        // Failover is not possible after the handshake, so use the long response timeout.
+        // An administration session cannot fail over once it is open, so wait longer before treating the service as
+        // dead.
         stream.set_health_check_timeout(health::HEALTH_CHECK_TIMEOUT);
         Ok(Connection {
             address: address.clone(),

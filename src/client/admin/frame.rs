@@ -1,5 +1,5 @@
-//! Message framing: each message is prefixed with its length as a little-endian `u32`. `ReceiveBuffer::message` reads
-//! such frames.
+//! Message framing: each message is prefixed with its length as a little-endian `u32`. `ReceiveBuffer::read_message`
+//! reads such frames.
 
 /// The maximum message length, in bytes.
 pub(crate) const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;

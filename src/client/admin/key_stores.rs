@@ -12,8 +12,8 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 
-/// Returns the name of the key store for which this key is a valid credential. AWS KMS has a copy of such a key, so only
-/// `strongroom kms rotate-credentials` may replace it.
+/// If `key` is the credential with which AWS KMS authenticates to an external key store, returns that store's name. AWS
+/// KMS has a copy of such a key, so only `strongroom kms rotate-credentials` may replace it.
 pub(super) fn find_store_of_credential(token: &dyn Calls, key: Handle) -> Result<Option<String>> {
     let label = read_text(token, key, CKA_LABEL)?;
     let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
@@ -34,7 +34,7 @@ pub(super) fn find_store_of_credential(token: &dyn Calls, key: Handle) -> Result
     Ok(None)
 }
 
-/// Returns whether a key is listed in one of the user's key stores.
+/// Returns whether AWS KMS can use this key through one of the logged-in user's external key stores (XKS).
 pub(super) fn is_used_by_kms(token: &dyn Calls, key: Handle) -> Result<bool> {
     let series = read_text(token, key, CKA_STRONGROOM_SERIES)?;
     let first_version = if series.is_empty() { read_text(token, key, CKA_UNIQUE_ID)? } else { series };
@@ -46,8 +46,8 @@ pub(super) fn is_used_by_kms(token: &dyn Calls, key: Handle) -> Result<bool> {
     Ok(!find_own_objects(token, entry)?.is_empty())
 }
 
-/// Finds the matching objects that the current user created. Objects from other users are excluded, because they could
-/// publish, share or transfer a look-alike object.
+/// Finds the matching objects that the logged-in user created. Objects that other users created are excluded, because
+/// an attacker could plant a look-alike object by publishing, sharing or transferring it.
 fn find_own_objects(token: &dyn Calls, template: Template) -> Result<Vec<Handle>> {
     let mut own = Vec::new();
     for object in token.find(template)? {
@@ -60,8 +60,9 @@ fn find_own_objects(token: &dyn Calls, template: Template) -> Result<Vec<Handle>
     Ok(own)
 }
 
-/// Infers from the attributes whether the user created an object, for older services. If the service does not record
-/// the previous owner, a transferred object counts as the user's own.
+/// Infers from an object's attributes whether the logged-in user created it. This is the fallback for services that
+/// lack the `is_own` call. If the service does not record previous owners, a transferred object counts as the user's
+/// own.
 fn is_own_by_attributes(token: &dyn Calls, object: Handle) -> Result<bool> {
     let user = token.logged_in()?.map(|user| user.name);
     let previous_owner = read_text(token, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();

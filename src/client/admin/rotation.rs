@@ -33,11 +33,13 @@ pub fn decide_and_rotate(token: &dyn Calls, key: Handle, mode: RotationMode) -> 
         (RotationMode::RetireNow, _) => token.rotate(key),
         (RotationMode::Finish, None) => return Ok(RotationOutcome::NoPendingVersion),
         (RotationMode::Finish, Some(_)) => token.finish_rotation(key),
-        // This is not reported as success, so that a scheduled job that repeats the request notices that nothing was rotated.
+        // A secret key already has a pending version. Report that instead of success, so that a scheduled rotation job
+        // notices that nothing was rotated.
         (RotationMode::Routine { .. }, Some(pending)) if !is_key_pair(token, key)? => {
             return Ok(RotationOutcome::HasPendingVersion { pending: read_display_name(token, pending)? });
         }
-        // The version stays pending even if the token has a certificate for it, because any user can create a certificate.
+        // The key pair's new version stays pending even if the token has a certificate for it. A certificate proves
+        // nothing here, because any user can create one.
         (RotationMode::Routine { .. }, Some(_)) => token.prepare_rotation(key),
         (RotationMode::Routine { is_public_key_in_use }, None) => {
             match needs_pending_version(token, key)?.or(is_public_key_in_use) {
@@ -50,7 +52,8 @@ pub fn decide_and_rotate(token: &dyn Calls, key: Handle, mode: RotationMode) -> 
     report_rotation(token, key, &rotated?, true)
 }
 
-/// Rotates a retired version. The token allows this only for the newest version, and only if the active one was deleted.
+/// Rotates a key starting from one of its retired versions. The token allows this only if the key's active version was
+/// deleted, and `key` is the newest remaining version.
 fn rotate_retired_version(token: &dyn Calls, key: Handle, mode: RotationMode) -> Result<RotationOutcome> {
     let rotated = match mode {
         RotationMode::Routine { .. } => token.rotate_routinely(key),
@@ -63,8 +66,8 @@ fn rotate_retired_version(token: &dyn Calls, key: Handle, mode: RotationMode) ->
     }
 }
 
-/// Returns whether the new version must start as pending, or `None` if the token cannot know. That is the case for a
-/// signing key without a certificate in the token.
+/// Returns whether a rotation must create the key's new version as pending instead of active. Returns `None` if the
+/// user must decide, which is the case for a signing key that has no certificate in the token.
 fn needs_pending_version(token: &dyn Calls, key: Handle) -> Result<Option<bool>> {
     if !is_key_pair(token, key)? {
         // The AWS KMS proxy decrypts with the version that encrypted, so its keys can be rotated at once.
@@ -77,7 +80,8 @@ fn is_key_pair(token: &dyn Calls, key: Handle) -> Result<bool> {
     Ok(read_value(token, key, CKA_CLASS)? == Value::Ulong(CKO_PRIVATE_KEY))
 }
 
-/// Describes both versions after a rotation. `was_active` is false if `old` was already retired before it.
+/// Builds the report of a rotation, which describes the old and the new key version. `was_active` is false if `old` was
+/// already retired before the rotation.
 fn report_rotation(
     token: &dyn Calls,
     old: Handle,
@@ -102,7 +106,7 @@ fn report_rotation(
         is_suspended: read_flag(token, new, CKA_STRONGROOM_SUSPENDED)?,
         replaces_expired_version: old_end_date.is_some_and(|end| end < today)
             && read_end_date(token, new)?.is_none(),
-        // Private keys do not have this attribute.
+        // Private keys have no CKA_TRUSTED attribute, so a read error counts as false.
         was_trusted: read_flag(token, old, CKA_TRUSTED).unwrap_or(false),
     }))
 }

@@ -71,8 +71,9 @@ impl Session {
         self.backend.is_closed()
     }
 
-    /// Returns a key's label. Java's keys have none, so the substitutes are the label of a certificate with the same
-    /// `CKA_ID`, then the `CKA_ID` if it is text, then an empty string.
+    /// Returns a key's name for display, which is normally its label. Keys created by Java have no label. For those,
+    /// tries the label of a certificate with the same `CKA_ID`, then the `CKA_ID` as text, and finally returns an empty
+    /// string.
     pub fn display_name(&self, key: Handle) -> Result<String> {
         read_display_name(&*self.backend, key)
     }

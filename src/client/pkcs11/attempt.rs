@@ -26,13 +26,15 @@ struct RoundTrip {
     check_allocation: AllocationCheck,
     cancellations: usize,
     replay: Replay,
-    /// The slot's generation before anything was sent.
+    /// The value of the slot's `generation` counter before anything was sent. The counter changes when keys may have
+    /// become unusable, for example at a logout.
     generation: u64,
     received: usize,
     code: CK_RV,
     has_trailer: bool,
     status: Option<OperationStatus>,
-    /// The body of the call's response, without the trailer. It is kept only if the operation journal may need it.
+    /// The body of the call's response, without the trailer (appended metadata). It is kept only if the client may have
+    /// to replay the call after a failover, and compare the responses.
     body: Vec<u8>,
     objects: Vec<ReportedObject>,
 }
@@ -82,8 +84,8 @@ impl RoundTrip {
         (call, request): (&Call<'_>, &[u8]),
         deliver: OutputCallback<'_>,
     ) -> Result<()> {
-        /// The length in bytes of the longest response that is kept for the journal. A longer response implies a
-        /// request that is too long to be journaled.
+        /// The maximum length in bytes of a response that the client keeps to verify a later replay. A longer response
+        /// implies a request that is too long to be recorded for replay.
         const MAX_JOURNALED_RESPONSE_LENGTH: usize = 128 << 10;
         if self.replay.error.is_some() {
             return Ok(());
@@ -155,15 +157,16 @@ impl Slot {
         if matches!(code, CKR_OBJECT_HANDLE_INVALID | CKR_KEY_HANDLE_INVALID) && route.needs_objects {
             locked(&self.state).objects.retry_refused_objects(call.application);
         }
-        // `verify_login` itself calls C_GetSessionInfo, so avoid recursion.
+        // The host says that the user is not logged in, so check whether the login has ended. Skip this for
+        // C_GetSessionInfo, because `verify_login` calls that function and would recurse.
         if code == CKR_USER_NOT_LOGGED_IN && call.function != Function::C_GetSessionInfo {
             let _ = self.verify_login(call.session, Some(route.host));
         }
         Ok(code)
     }
 
-    /// Restores the session's state on the host, and writes the requests that precede the call. Returns the server-side
-    /// application and session handle.
+    /// Restores the session's state on the host, and writes the requests that precede the call. Returns the call's
+    /// destination, and the handle of the server-side session.
     fn prepare_session(
         &self,
         call: &Call<'_>,
@@ -173,7 +176,8 @@ impl Slot {
     ) -> AttemptResult<(Destination, u64)> {
         let remote =
             self.prepare_host(number, route.host, route.needs_objects).map_err(|missed| match missed {
-                // Only the preparation was interrupted. The call itself has not been sent.
+                // Only the requests that restore the session were interrupted. The program's call has not been sent, so
+                // it is safe to retry.
                 CallError::OutcomeUnknown(error) => CallError::Unreachable(error),
                 missed => missed,
             })?;
@@ -188,7 +192,8 @@ impl Slot {
         {
             return Err(Error::UserNotLoggedIn.into());
         }
-        // C_SetOperationState goes to the host that saved the state, and moves the session only if it succeeds.
+        // Bind the session to the host that runs its operations. C_SetOperationState is the exception: it goes to the
+        // host that saved the state, and rebinds the session only after it succeeds.
         if call.affects_operations && call.function != Function::C_SetOperationState {
             session.move_to_host(route.host);
         }
@@ -244,8 +249,8 @@ impl Slot {
             &CallResponse { code, message, body: &body, status, generation },
         );
         session.cancel_at_host(stale);
-        // Another thread may have detected in the meantime that the server-side application has ended. The operations
-        // must then be replayed.
+        // Another thread may have found in the meantime that the host has lost this session. In that case, mark the
+        // session's operations to be rebuilt by replaying their requests.
         if session.operations.at_host() != 0
             && session.remote(host).is_none_or(|now| now.application != call.application)
         {

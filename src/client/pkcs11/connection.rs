@@ -27,20 +27,21 @@ use strongroom_model::config::{Address, MAX_HOSTS};
 /// A short timeout, for waiting on a service that may be down.
 const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The connect timeout for a host where the program has no state yet, if failover to another host is possible.
+/// The connect timeout for a host on which the program has no sessions yet. It applies only if failover to another host
+/// is possible.
 const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long a new connection may take after a long outage, once the service has passed a health probe.
+/// The timeout for connecting to a service that has just passed a health probe after a long outage.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If opening an additional connection fails, the pool stops growing for a while. The pause is the duration of the
-/// failed attempt times this factor, clamped to the bounds below.
+/// If opening an additional connection fails, the connection pool stops growing for a while. The pause is the duration
+/// of the failed attempt times this factor, clamped between `MIN_GROWTH_PAUSE` and `MAX_GROWTH_PAUSE`.
 const GROWTH_BACKOFF_FACTOR: u32 = 60;
 const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// Returns the index of the host on which this server-side application exists. Application numbers encode the index as
-/// their remainder modulo `MAX_HOSTS`.
+/// Returns the index of the host that holds `application` (this client's sessions and login on one server). The host
+/// index is the application number modulo `MAX_HOSTS`.
 pub(crate) fn host_index_of(application: u64) -> usize {
     application as usize % MAX_HOSTS
 }
@@ -53,21 +54,24 @@ pub(crate) struct ConnectionPool {
     address: Address,
     check_allocation: AllocationCheck,
     state: Mutex<PoolState>,
-    /// Signalled when a connection is free, an attempt to connect is over, or the application has ended.
+    /// Signalled when a connection becomes free, a connection attempt finishes, or the service loses this client's
+    /// sessions.
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct PoolState {
-    /// The number of the latest application. It is never 0, and is unique across hosts (see [`host_index_of`]). The service
-    /// discards an application when the service exits or the application's last connection closes.
+    /// Identifies the latest application (this client's sessions and login at the service). The number is never 0, and
+    /// is unique across hosts (see [`host_index_of`]). The service discards an application when the service exits or
+    /// the application's last connection closes.
     number: u64,
     application: Option<ApplicationCredential>,
     /// Connections that are not in use.
     idle: Vec<PooledConnection>,
-    /// The number of the application's connections that are in use.
+    /// The number of connections that calls are currently using.
     in_use: usize,
-    /// The network address of the application's host, if it is remote.
+    /// The network address of the machine that holds this client's sessions. `None` for a Unix socket, or while
+    /// disconnected.
     peer: Option<SocketAddr>,
     /// Whether a thread is opening a connection, which can be slow. Meanwhile, other threads wait for the result or for
     /// a free connection.
@@ -80,14 +84,15 @@ struct PoolState {
     has_logged_failure: bool,
     /// The number of failed attempts to reach the service.
     failures: u64,
-    /// The login generation. It is incremented whenever a login ends.
+    /// A counter that is incremented whenever the program's login ends. It identifies connections that belong to an
+    /// earlier login.
     login_generation: u64,
 }
 
 /// The reason why a remote call got no response.
 #[derive(Debug)]
 pub(crate) enum CallError {
-    /// The application had already ended at the service. The call was not executed.
+    /// The service had already discarded the application (this client's sessions and login). The call was not executed.
     ApplicationEnded,
     /// The service is unreachable. Nothing was sent.
     Unreachable(Error),
@@ -108,8 +113,8 @@ impl From<Error> for CallError {
 pub(crate) struct CallOptions {
     /// The call must not be executed twice, so check before sending that the service has not closed the connection.
     pub(crate) at_most_once: bool,
-    /// Whether the call creates a resumable login. A server on a Unix socket keeps that login only while the connection
-    /// that created it stays open.
+    /// Whether the call creates a resumable login (one that the client can restore without the PIN). A server on a Unix
+    /// socket keeps that login only while the connection that created it stays open.
     pub(crate) keeps_login: bool,
     /// Another host is available for failover.
     pub(crate) can_fail_over: bool,
@@ -118,12 +123,13 @@ pub(crate) struct CallOptions {
 /// The result of a successful round trip.
 pub(crate) struct CallOutcome {
     pub application: u64,
-    /// The write token for what the calls changed, or empty if the host sent none.
+    /// The read-your-writes token that identifies the changes made by these calls. Empty if the host sent no token.
     pub(crate) write_token: Vec<u8>,
 }
 
 impl PoolState {
-    /// Forgets the current server-side application, and returns its idle connections.
+    /// Forgets the current application (this client's sessions and login at the service), and returns its idle
+    /// connections.
     fn end(&mut self) -> Vec<PooledConnection> {
         (self.application, self.peer, self.in_use, self.no_growth_until) = (None, None, 0, None);
         std::mem::take(&mut self.idle)
@@ -152,13 +158,13 @@ impl PoolState {
 /// A guard that counts one connection as in use until the guard is dropped, even during a panic.
 struct ConnectionLease<'a> {
     service: &'a ConnectionPool,
-    /// The number of the server-side application that the connection belongs to.
+    /// Identifies the application (this client's sessions and login at the service) that the connection belongs to.
     number: u64,
 }
 
 impl ConnectionLease<'_> {
-    /// Returns the connection to the pool. `keeps_login` says that the connection keeps a resumable login alive (see
-    /// [`CallOptions`]).
+    /// Returns the connection to the connection pool. Set `keeps_login` if the server retains the program's resumable
+    /// login only while this connection is open (see [`CallOptions`]).
     fn release(self, mut connection: PooledConnection, keeps_login: bool) {
         let mut state = locked(&self.service.state);
         if state.is_current(self.number) {
@@ -191,7 +197,7 @@ impl Drop for ConnectionLease<'_> {
     }
 }
 
-/// Clears `PoolState::is_connecting` when it is dropped, even by a panic.
+/// Resets `PoolState::is_connecting` when this guard is dropped, even during a panic.
 struct ConnectingGuard<'a>(&'a ConnectionPool);
 
 impl Drop for ConnectingGuard<'_> {
@@ -202,7 +208,8 @@ impl Drop for ConnectingGuard<'_> {
 }
 
 impl ConnectionPool {
-    /// Creates the pool for the slot's service with index `host`.
+    /// Creates the connection pool for one of the slot's services. `host` is that service's index in the slot's
+    /// configuration.
     pub(crate) fn new(
         dialer: &Arc<Dialer>,
         breaker: &CircuitBreaker,
@@ -224,7 +231,7 @@ impl ConnectionPool {
         &self.address
     }
 
-    /// Whether the service is reached without a network.
+    /// Whether the service is on this machine: its address is a Unix socket, or resolves only to loopback addresses.
     pub(crate) fn is_local(&self) -> bool {
         self.address
             .host()
@@ -260,8 +267,8 @@ impl ConnectionPool {
             self.breaker.record_accepted_connection();
             return true;
         };
-        // Log the failure here. A program that checks for a token first, and finds none, makes no later call that would
-        // log it.
+        // Log the connection failure now. A program that finds no token in the slot usually makes no further call, so
+        // there may be no later chance to log it.
         match error.kind() {
             io::ErrorKind::Other => log::warn!("the service at {address} is not trusted: {error}"),
             _ if has_logged_failure => {}
@@ -281,8 +288,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Returns the timeouts for a new connection. During an outage they are capped at the time left until calls stop
-    /// waiting for the service.
+    /// Returns the timeouts for a new connection. During an outage, calls wait for the service only until a deadline,
+    /// so the timeouts are capped at that deadline.
     fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
         let timeouts = match &self.address {
             Address::Tls(_) if options.can_fail_over && !has_application => {
@@ -305,19 +312,24 @@ impl ConnectionPool {
         }
     }
 
-    /// The network address of the current application's host, if it is remote.
+    /// The network address of the machine that holds this client's sessions. `None` for a Unix socket, or while
+    /// disconnected.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
         locked(&self.state).peer
     }
 
-    /// The number of the current application, if there is one.
+    /// Returns the number that identifies this client's application (its sessions and login at the service), or `None`
+    /// if the client has none there.
     pub(crate) fn current_application(&self) -> Option<u64> {
         let state = locked(&self.state);
         state.application.map(|_| state.number)
     }
 
-    /// Sends `count` requests in the given application, or in the current one if that is `None`. `on_response` receives
-    /// each response, or `HostMemory` if there was no memory for it.
+    /// Sends `count` encoded requests, and passes each response to `on_response`. If a response does not fit into
+    /// memory, the callback receives `HostMemory` instead.
+    ///
+    /// `application` selects the server-side state (sessions and login) that the requests need. `None` accepts the
+    /// current state.
     pub(crate) fn call(
         &self,
         application: Option<u64>,
@@ -343,7 +355,7 @@ impl ConnectionPool {
             self.mark_lost(number);
             let lost = Error::DeviceRemoved
                 .because(format!("the connection to the service at {} was lost: {error}", self.address));
-            // A retry would get the same malformed response.
+            // The response was malformed. Do not retry, because the service would send the same response again.
             if error.kind() == io::ErrorKind::Other {
                 return CallError::Refused(lost);
             }
@@ -355,8 +367,9 @@ impl ConnectionPool {
         Ok(CallOutcome { application: number, write_token })
     }
 
-    /// Sends a read-only request in this application, if a connection is idle. If the service does not respond within
-    /// `timeout`, `on_response` is not called, and the application stays valid.
+    /// Sends a read-only request on an idle connection, or does nothing if no connection is idle. `number` identifies
+    /// the application (this client's sessions and login at the service). If no response arrives within `timeout`,
+    /// `on_response` is not called, and the sessions stay valid.
     pub(crate) fn send_query(
         &self,
         number: u64,
@@ -378,7 +391,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Marks a server-side application and all its sessions as lost.
+    /// Records that the service has lost the application (this client's sessions and login) with this number.
     pub(crate) fn mark_lost(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
@@ -387,8 +400,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Ends the application. Sends `final_request` on the connection that keeps the resumable login, without waiting
-    /// for a response.
+    /// Closes the idle connections and forgets this client's sessions at the service. First sends `final_request` on
+    /// each connection that keeps a resumable login alive, without waiting for a response.
     pub(crate) fn end_application(&self, final_request: &[u8]) {
         let connections = locked(&self.state).end();
         self.changed.notify_all();
@@ -401,7 +414,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes the connections that kept a resumable login alive, after that login has ended.
+    /// After a logout, closes the connections that were held open so that the server would keep the login resumable.
     pub(crate) fn forget_login(&self) {
         let mut state = locked(&self.state);
         state.login_generation += 1;
@@ -409,7 +422,8 @@ impl ConnectionPool {
         let (mut kept, others): (Vec<_>, _) =
             idle.into_iter().partition(|connection| connection.login_generation.is_some());
         state.idle = others;
-        // Closing the last connection would end the application and its sessions, so open a replacement first.
+        // The service discards a client's sessions when its last connection closes, so open a replacement connection
+        // first.
         let Some(application) = state.application.filter(|_| state.idle.is_empty()) else { return };
         let Some(mut last) = kept.pop() else { return };
         let lease = self.create_lease(&mut state);
@@ -432,8 +446,8 @@ impl ConnectionPool {
         ConnectionLease { service: self, number: state.number }
     }
 
-    /// Acquires a connection for one call. The connection belongs to the server-side application `wanted`, or to the
-    /// current application if `wanted` is `None`.
+    /// Acquires a connection for one call. If `wanted` is set, the connection must belong to the application (this
+    /// client's sessions and login at the service) with that number.
     fn connection(
         &self,
         wanted: Option<u64>,
@@ -475,8 +489,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Opens one more connection, without holding the lock. Returns `None` if that fails but the application has other
-    /// connections.
+    /// Opens one more connection, and releases the pool's lock while connecting. Returns `None` if connecting fails
+    /// while other connections to the service are still open.
     fn add_connection(
         &self,
         mut state: MutexGuard<'_, PoolState>,
@@ -533,8 +547,9 @@ impl ConnectionPool {
         Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }
 
-    /// Opens a connection that joins the server-side `application`. If the service does not know that application, it
-    /// creates a new one.
+    /// Opens a connection and presents `application`, the credential for this client's existing sessions and login at
+    /// the service. If the service does not know the credential, it starts with empty state and returns a new
+    /// credential.
     fn connect(
         &self,
         application: ApplicationCredential,

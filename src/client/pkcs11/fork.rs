@@ -1,4 +1,5 @@
-//! Locks the client's process-wide state during a fork, so that the child finds it complete and unlocked.
+//! Locks the client's process-wide state during a `fork`, so that the child process inherits that state in a consistent
+//! form.
 
 use crate::pkcs11::outage;
 use crate::transport::resolver;

@@ -1,4 +1,5 @@
-//! Every request of the protocol, and the one table that says how the client routes and retries it (docs/protocol.md).
+//! Lists every request of the remote PKCS#11 protocol, with a table of how the client routes and retries each
+//! (docs/protocol.md).
 
 use cryptoki_sys::*;
 
@@ -9,7 +10,8 @@ pub type OperationSet = CK_FLAGS;
 /// same time as a C_VerifyInit operation. CKF_VERIFY cancels both.
 pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
 
-/// The operations that process many messages. An error ends only the current message.
+/// The flags of the message-based operations (PKCS#11 3.0), each of which processes many messages. In these operations,
+/// an error ends only the current message.
 pub(crate) const MESSAGE_OPERATIONS: OperationSet =
     CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
 
@@ -17,11 +19,13 @@ pub(crate) const MESSAGE_OPERATIONS: OperationSet =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationStep {
     Init,
-    /// Adds data and has no output, so it can be deferred.
+    /// Adds input and returns no output, as C_SignUpdate does. The client can therefore delay the request, and send it
+    /// with a later call.
     Absorb,
-    /// Changes the operation's state in a way that later calls depend on, and cannot be deferred.
+    /// Changes the operation's state in a way that later calls depend on, as C_EncryptUpdate does. The request must be
+    /// sent immediately.
     Update,
-    /// Processes a whole message, and leaves the operation as it was.
+    /// Processes one complete message of a message-based operation, and leaves the operation's state unchanged.
     Message,
     /// Returns output and ends the operation, unless the call only queries the output length.
     Output,
@@ -34,9 +38,9 @@ pub enum OperationStep {
 pub enum Class {
     /// Executed in the calling process, never by a service.
     Process,
-    /// Changes no object, and needs no login.
+    /// Functions that change no object and need no login.
     Public,
-    /// Reads or uses objects, and changes none.
+    /// Functions that read or use objects without changing them.
     Read,
     /// Creates objects. The request carries an idempotency key.
     Create,
@@ -52,14 +56,16 @@ pub enum Class {
 /// What the client does if a service may have executed a request, and the response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Resends the request. Active operations are first replayed in a new session, so nothing is applied twice.
+    /// Always resends the request. The client first rebuilds the active operations in a new session, so no input is
+    /// processed twice.
     Always,
     /// Resends the request with the same idempotency key.
     WithSameKey,
     /// Resends the request, and treats CKR_OBJECT_HANDLE_INVALID as success, because the first request may have
     /// destroyed the object.
     UnlessGone,
-    /// Resends the request once, if there is another host. A wrong PIN may then count twice.
+    /// Resends the request once, to another host if there is one. A wrong PIN may then count as two failed login
+    /// attempts.
     OnceElsewhere,
     /// Does not resend the request, and returns CKR_DEVICE_ERROR.
     Never,
@@ -177,7 +183,8 @@ functions! {
 }
 
 impl Function {
-    /// Splits a dual-function call into its cipher update and the update of the operation that processes the plaintext.
+    /// Splits a dual-function call such as C_SignEncryptUpdate into its two functions: first the encrypt or decrypt
+    /// update, then the digest, sign or verify update. Returns `None` for other functions.
     pub(crate) const fn dual_function_parts(self) -> Option<[Function; 2]> {
         use Function::*;
         match self {
@@ -195,8 +202,8 @@ impl Function {
         matches!(self.class(), Class::Create | Class::Change | Class::Login)
     }
 
-    /// Returns whether the client must fail this call if the program's login was lost. Running it without the login
-    /// would give a misleading result, such as that a private key does not exist.
+    /// Returns whether the client must fail this call if the program's login has ended unexpectedly. Without the login,
+    /// the host would give a misleading result, for example that a private key does not exist.
     pub(crate) const fn needs_login(self) -> bool {
         match self.class() {
             Class::Read | Class::Create | Class::Change => true,
@@ -205,12 +212,14 @@ impl Function {
         }
     }
 
-    /// Whether a call with these arguments may start, change or end an operation of its session.
+    /// Returns whether a call may start, change or end a cryptographic operation in its session. `words` are the call's
+    /// C arguments as integers.
     pub fn affects_operations(self, words: &[u64]) -> bool {
         matches!(self.class(), Class::Operation(..) | Class::OperationState) || self.is_context_login(words)
     }
 
-    /// Whether a call with these arguments is a context-specific login, for a key with CKA_ALWAYS_AUTHENTICATE.
+    /// Returns whether a call is a context-specific login, as keys with CKA_ALWAYS_AUTHENTICATE require. `words` are
+    /// the call's C arguments as integers.
     pub(crate) fn is_context_login(self, words: &[u64]) -> bool {
         matches!(self, Function::C_Login | Function::C_LoginUser)
             && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC)

@@ -18,8 +18,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// A failed host is skipped for a backoff period: the time that a call wasted on the host times this factor, clamped to
-/// the bounds below.
+/// A failed host is skipped for a backoff period. The period is the time that a call wasted on the host times this
+/// factor, clamped between `MIN_BACKOFF` and `MAX_BACKOFF`.
 const BACKOFF_FACTOR: u32 = 60;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -29,8 +29,8 @@ pub(crate) struct LoadBalancer {
     breaker: CircuitBreaker,
     hosts: Vec<Host>,
     check_allocation: AllocationCheck,
-    /// A random offset that forked children inherit. Together with the process ID it selects the preferred host, so
-    /// that a server's worker processes are spread round-robin over the hosts.
+    /// A random number that is added to the process ID to select the preferred host. Forked children inherit the
+    /// number, so a server's worker processes are spread round-robin over the hosts.
     random_offset: usize,
     preferred_index: usize,
 }
@@ -53,12 +53,13 @@ pub(crate) type MachineId = (usize, Option<std::net::SocketAddr>);
 /// The destination of a request.
 #[derive(Clone, Copy)]
 pub(crate) enum Destination {
-    /// The host with this index. The request uses the client's current server-side application there, or creates one.
+    /// The host with this index. The request uses the client's existing sessions and login on that host, if there are
+    /// any.
     Host(usize),
     Application(u64),
 }
 
-/// Counts a call as in flight at a host until it is dropped.
+/// A guard that counts one call as in flight at a host, until the guard is dropped.
 pub(crate) struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Drop for InFlightGuard<'_> {
@@ -142,7 +143,8 @@ impl LoadBalancer {
             || self.should_wait_for_service() && !self.breaker.has_exceeded_outage_wait()
     }
 
-    /// Whether calls should wait for a service: one has answered before, and the circuit breaker is closed.
+    /// Returns whether calls should wait for an unreachable service. They should if a service of this slot has
+    /// responded before, and the circuit breaker is closed.
     pub(crate) fn should_wait_for_service(&self) -> bool {
         self.has_ever_responded() && !self.breaker.is_open()
     }
@@ -165,8 +167,8 @@ impl LoadBalancer {
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
     }
 
-    /// Returns the hosts that calls may connect to while the circuit breaker is open, or `None` if it is closed. Probes
-    /// the hosts if a probe is due.
+    /// Returns the hosts that calls may connect to while the circuit breaker is open. Returns `None` if the breaker is
+    /// closed, so that all hosts are allowed. Probes the hosts if a probe is due.
     fn reachable(&self) -> Option<HostSet> {
         let timeout = match self.breaker.admit() {
             Admission::All => return None,
@@ -187,8 +189,8 @@ impl LoadBalancer {
         Some(reachable)
     }
 
-    /// Probes the cached addresses of these hosts in parallel, and returns the hosts that respond. If none does, their
-    /// addresses may have changed, so names that are due for a refresh are resolved again.
+    /// Probes the cached IP addresses of these hosts in parallel, and returns the hosts that respond. If no host
+    /// responds, refreshes any stale DNS entries and probes again.
     fn probe(&self, hosts: HostSet, need: LookupUrgency, timeout: Duration) -> HostSet {
         let names = || {
             let chosen = self.services().enumerate().filter(|(host, _)| hosts & 1 << host != 0);
@@ -213,7 +215,8 @@ impl LoadBalancer {
         }
     }
 
-    /// Returns a host that passes a health check now. A failed check does not start an outage.
+    /// Returns the index of a host that passes a health check now. A failed check is not reported to the circuit
+    /// breaker as a new outage.
     pub(crate) fn find_healthy_host(&self) -> Option<usize> {
         let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
             [Address::Unix(path)] => {
@@ -225,13 +228,14 @@ impl LoadBalancer {
         self.in_preference_order().find(|host| hosts & 1 << host != 0)
     }
 
-    /// Whether this application still exists, as far as the client knows.
+    /// Returns whether the host still holds `application` (this client's sessions and login there), as far as the
+    /// client knows.
     pub(crate) fn has_application(&self, application: u64) -> bool {
         self.hosts[host_index_of(application)].service.current_application() == Some(application)
     }
 
-    /// Identifies the machine that runs the current server-side application of this host. The host index is not enough,
-    /// because a host name with several addresses stands for several machines.
+    /// Identifies the machine that currently holds this client's sessions for the configured host with index `host`.
+    /// The index alone is not enough, because a host name can resolve to several machines.
     pub(crate) fn machine(&self, host: usize) -> MachineId {
         (host, self.hosts[host].service.peer())
     }
@@ -307,7 +311,8 @@ impl LoadBalancer {
         *locked(&self.hosts[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
     }
 
-    /// Abandons an application, and puts its host into backoff.
+    /// Gives up the client's sessions and login on one host (identified by `application`), and puts that host into
+    /// backoff.
     pub(crate) fn abandon_application(&self, application: u64, wasted: Duration) {
         self.start_backoff(host_index_of(application), wasted);
         self.hosts[host_index_of(application)].service.mark_lost(application);

@@ -7,13 +7,15 @@ use crate::protocol::IdempotencyKey;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The counter increment per request. A request may create several objects, and each needs its own handle.
+/// The amount by which the idempotency counter grows per request. Object handles are derived from the counter, and one
+/// request may create several objects.
 const COUNTER_STEP: u64 = 256;
 
 /// Generates the idempotency keys of one slot in one process.
 #[derive(Default)]
 pub(crate) struct IdempotencyKeyGenerator {
-    /// `None` if the OS provides no randomness; requests then carry no idempotency key.
+    /// The random seed of the idempotency keys. It is `None` if the OS provides no randomness, and requests then carry
+    /// no key.
     seed: OnceLock<Option<IdempotencySeed>>,
     /// The parent process's counter at the time of the fork. `None` if the parent had not generated a key yet.
     inherited: Option<u64>,
@@ -38,8 +40,8 @@ impl IdempotencyKeyGenerator {
     }
 
     pub(crate) fn next_key(&self) -> Option<IdempotencyKey> {
-        /// The number of consecutive idempotency keys that share a prefix. Records with the same prefix are adjacent in
-        /// the token's file, which speeds up commits.
+        /// The number of consecutive idempotency keys that share a prefix. The server stores objects created with the
+        /// same prefix next to each other in its database, which speeds up commits.
         const KEYS_PER_PREFIX: u64 = 32;
         let IdempotencySeed { prefix, start } = (*self.seed.get_or_init(|| self.new_seed()))?;
         let count = self.count.fetch_add(1, Ordering::Relaxed);

@@ -6,13 +6,14 @@
 
 use crate::pkcs11::function::OperationSet;
 
-/// The maximum size of one operation's journaled requests, in bytes. A longer operation cannot be replayed.
+/// The maximum total size, in bytes, of the requests recorded for one cryptographic operation. An operation that
+/// exceeds it cannot be rebuilt after a failover.
 const MAX_JOURNAL_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Default)]
 pub(crate) struct Journal {
     entries: Vec<JournalEntry>,
-    /// The operations whose journal is incomplete, and which therefore cannot be replayed.
+    /// The operations whose requests were not all recorded, and which therefore cannot be rebuilt after a failover.
     truncated: OperationSet,
 }
 
@@ -20,7 +21,8 @@ pub(crate) struct Journal {
 pub(crate) struct JournalEntry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
-    /// The [`fingerprint`] (a checksum) of the response that the program received. `None` means CKR_OK without output.
+    /// A checksum ([`fingerprint`]) of the response that the program received for this request. `None` means that the
+    /// response was CKR_OK without output.
     pub response: Option<u64>,
     /// Whether the session's current host has executed this request.
     pub is_sent: bool,
@@ -46,7 +48,8 @@ impl Journal {
         self.entries.iter().any(|entry| !entry.is_sent && entry.response.is_none())
     }
 
-    /// Whether another request of this length fits into the operation's journal.
+    /// Returns whether another request of `length` bytes can be recorded for `operation` without exceeding
+    /// `MAX_JOURNAL_BYTES`.
     pub(crate) fn has_capacity(&self, operation: OperationSet, length: usize) -> bool {
         operation & self.truncated == 0 && self.journaled_bytes(operation) + length <= MAX_JOURNAL_BYTES
     }
@@ -75,15 +78,15 @@ impl Journal {
         self.entries.push(JournalEntry { operation, message: message.to_vec(), response, is_sent, total });
     }
 
-    /// Marks these operations as not replayable. Their Init requests are kept, so that [`Journal::rewind`] can make a
-    /// message-based operation replayable again.
+    /// Marks these operations as impossible to replay, and discards their recorded requests except the `C_*Init`
+    /// request. [`Journal::rewind`] needs that request to make a message-based operation replayable again.
     pub(crate) fn truncate(&mut self, operations: OperationSet) {
         self.keep_only_init_request(operations);
         self.truncated |= operations;
     }
 
-    /// Discards everything but the Init request, which is all that a message-based operation needs between two
-    /// messages.
+    /// Discards an operation's recorded requests except its `C_*Init` request. Between two messages, that request alone
+    /// is enough to rebuild a message-based operation.
     pub(crate) fn rewind(&mut self, operation: OperationSet) {
         self.truncated &= !self.keep_only_init_request(operation);
     }
@@ -100,13 +103,13 @@ impl Journal {
         found
     }
 
-    /// Forgets operations that have ended.
+    /// Discards the recorded requests of operations that have ended.
     pub(crate) fn remove(&mut self, operations: OperationSet) {
         self.entries.retain(|entry| entry.operation & operations == 0);
         self.truncated &= !operations;
     }
 
-    /// The entries of these operations, oldest first.
+    /// Returns the recorded requests of the given operations, oldest first.
     pub(crate) fn entries_for(
         &mut self,
         operations: OperationSet,

@@ -22,7 +22,8 @@ use strongroom_base::lock::locked;
 pub(crate) struct Login {
     /// CKU_SO or CKU_USER.
     user_type: CK_USER_TYPE,
-    /// The secret that resumes the login. `None` if the service does not support resumable logins.
+    /// The secret with which the client can restore this login on any host without the PIN. `None` if the service does
+    /// not support that.
     secret: Option<Vec<u8>>,
     /// The sequence number of this login, starting at 1. A PIN change also gets a new number.
     number: u64,
@@ -31,10 +32,10 @@ pub(crate) struct Login {
     check: LoginCheckSchedule,
 }
 
-/// C_GetSessionInfo checks the login at the service if no response has arrived for this long.
+/// C_GetSessionInfo asks the service whether the login is still valid if no host has responded for this long.
 pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval between login checks for a program that keeps making calls. It can be longer, because calls that use a
-/// private key already fail when the login has ended.
+/// How often C_GetSessionInfo asks the service whether the login is still valid, while the program keeps making other
+/// calls. The interval can be long, because calls that use a private key fail anyway once the login has ended.
 const BUSY_LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a login check gets no response, the next check is delayed by the time spent waiting times this factor.
@@ -74,14 +75,15 @@ impl ClientSlotState {
         self.login.as_ref().map(|login| login.user_type)
     }
 
-    /// Returns whether the server-side application has the same login as the program, or both are logged out.
+    /// Returns whether a host has the same login state as the program. `application` identifies this client's state on
+    /// that host.
     pub(crate) fn is_login_in_sync(&mut self, application: u64) -> bool {
         let own = self.login.as_ref().map(|login| login.number);
         self.application(application).and_then(|application| application.login) == own
     }
 
-    /// Ends the login, and removes the private session objects. `is_lost` means that the program did not log out
-    /// itself. In that case, operations that use private keys stay active, so that their next call can report the lost
+    /// Ends the login, and removes the private session objects. Set `is_lost` if the login ended without a C_Logout
+    /// from the program. Operations that use private keys then stay active, so that their next call can report the lost
     /// login.
     fn end_login(&mut self, is_lost: bool) {
         (self.login, self.has_lost_login) = (None, is_lost);
@@ -96,8 +98,8 @@ impl ClientSlotState {
         self.sessions.values_mut().for_each(|session| session.end_operations(session.operations.private()));
     }
 
-    /// Records that an application's login was replaced. The application has dropped the private objects and operations
-    /// of its earlier login.
+    /// Records that a host now has the login with this sequence `number`, or no login. `id` identifies this client's
+    /// state on that host. The host has dropped the private objects and operations of the earlier login.
     fn set_application_login(&mut self, id: u64, number: Option<u64>) {
         let Some(application) = self.application(id) else { return };
         let had_login = std::mem::replace(&mut application.login, number).is_some();
@@ -117,7 +119,7 @@ impl Slot {
         if call.function.is_context_login(&call.request.words) {
             let code = self.call(call, deliver)?;
             if code == CKR_PIN_LOCKED {
-                // A locked PIN logs the user out, so do the same at the other hosts.
+                // This host has locked the PIN and logged the user out. Log the user out on all other hosts too.
                 self.log_out_everywhere(false);
             }
             return Ok(code);
@@ -152,8 +154,8 @@ impl Slot {
         Ok(())
     }
 
-    /// C_SetPIN and C_InitPIN. A PIN change may replace the user's keys, so the login's resumption secret is renewed
-    /// too.
+    /// Implements C_SetPIN and C_InitPIN. A PIN change may replace the user's keys, so the client also fetches a new
+    /// secret for restoring the login on other hosts.
     pub(crate) fn change_pin(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let _login_guard = locked(&self.login_change);
         let login = locked(&self.state).login.as_ref().map(|login| (login.user_type, login.first_number));
@@ -165,8 +167,9 @@ impl Slot {
         }
     }
 
-    /// Makes a call, and requests the resumption secret of the resulting login in the same round trip. `first_number`
-    /// identifies the login that continues, or is `None` for a new login.
+    /// Makes a call that logs in or changes a PIN, and fetches the secret for restoring that login in the same round
+    /// trip. For a PIN change, `first_number` is the sequence number of the original login. For a new login it is
+    /// `None`.
     fn call_and_store_login_secret(
         &self,
         call: &mut Call<'_>,
@@ -206,8 +209,8 @@ impl Slot {
         Ok(CKR_OK)
     }
 
-    /// Resumes the program's current login in an application, if the service accepts it, and ends any other login
-    /// there. The caller must hold the `recovery` lock.
+    /// Makes a host's login state match the program's: ends any outdated login there, then restores the current login.
+    /// `id` identifies this client's state on that host. The caller must hold the `recovery` lock.
     pub(crate) fn sync_login(&self, id: u64) -> AttemptResult<()> {
         let (application, login) = {
             let mut state = locked(&self.state);
@@ -235,7 +238,8 @@ impl Slot {
         let mut state = locked(&self.state);
         match code {
             CKR_OK => state.set_application_login(id, Some(login.number)),
-            // The host is already logged in from before a PIN change, and that login continues under the new PIN.
+            // The host still has the login from before a PIN change. That login remains valid, so just record it as
+            // current.
             CKR_USER_ALREADY_LOGGED_IN => {
                 state.application(id).into_iter().for_each(|remote| remote.login = Some(login.number));
             }
@@ -263,13 +267,14 @@ impl Slot {
         let _recovery = locked(&self.recovery);
         let applications = locked(&self.state).applications;
         for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
-            // Ignore errors: a failure means that the server-side application has ended, and its login with it.
+            // Ignore errors: a failure means that the host has already discarded this client's state, including the
+            // login.
             let _ = self.sync_login(application.id);
         }
         self.hosts.services().for_each(ConnectionPool::forget_login);
     }
 
-    /// C_Logout. Does not wait for unreachable services.
+    /// Implements C_Logout. Does not wait for unreachable services.
     pub(crate) fn log_out(&self) -> Result<CK_RV> {
         let _login_guard = locked(&self.login_change);
         let state = locked(&self.state);
@@ -326,8 +331,8 @@ impl Slot {
                 read(&Response::parse(answer?)?)
             });
         }
-        // No connected host has the login, as after a restart or a fork. Restore it on a healthy host, which shows
-        // whether it is still valid.
+        // No connected host has the program's login, for example after a restart or a fork. Restore the login on a
+        // healthy host to find out whether it is still valid.
         if !connected.as_ref().is_some_and(is_usable)
             && let Some(host) = self.hosts.find_healthy_host()
         {
@@ -346,8 +351,8 @@ impl Slot {
         }
     }
 
-    /// Ends the login with this number because a host no longer has it. Does nothing if another thread has logged in
-    /// again.
+    /// Ends the login with this sequence number on all hosts, after one host has reported that it is no longer valid.
+    /// Does nothing if another thread has logged in again since.
     fn mark_login_lost(&self, number: u64) {
         if locked(&self.state).login.as_ref().is_some_and(|login| login.number == number) {
             self.log_out_everywhere(true);

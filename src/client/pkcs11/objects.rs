@@ -18,11 +18,12 @@ use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 use strongroom_model::config::MAX_HOSTS;
 
-/// How many objects are restored in one round trip. Their responses must fit into the socket's buffer.
+/// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
+/// socket's buffer.
 const RESTORE_BATCH_SIZE: usize = 256;
 
-/// Errors that indicate a temporary problem at the host. The call that needs the objects fails, and the next call
-/// retries.
+/// Errors from restoring a session object that indicate a temporary problem at the host. The current call fails, and
+/// the next call tries the restore again.
 const TRANSIENT_ERRORS: [CK_RV; 5] =
     [CKR_HOST_MEMORY, CKR_DEVICE_MEMORY, CKR_FUNCTION_FAILED, CKR_DEVICE_ERROR, CKR_DEVICE_REMOVED];
 
@@ -39,9 +40,11 @@ pub(crate) struct SessionObjects {
     all: BTreeMap<u64, SessionObject>,
     /// An index of (session, object handle) pairs.
     by_session: BTreeSet<(u64, u64)>,
-    /// For each host, the server-side application that is known to have all session objects, if there is one.
+    /// For each host, the application (this client's state on that host) that is known to hold all the session objects.
+    /// `None` if some objects may be missing there.
     complete: [Option<u64>; MAX_HOSTS],
-    /// Incremented whenever an entry of `complete` may become invalid.
+    /// A change counter. It is incremented whenever a host may have stopped having all session objects, so that a
+    /// concurrent restore can detect the change.
     version: u64,
     /// Whether any host has refused to restore an object.
     has_refused: bool,
@@ -53,7 +56,8 @@ struct SessionObject {
     is_private: bool,
     /// The encoded request that restores the object. `None` if it cannot be restored.
     restore: Option<Arc<[u8]>>,
-    /// The applications that have the object, each with whether its attributes there are up to date.
+    /// The hosts that have a copy of this object. Each pair holds the application number (this client's state on a
+    /// host), and whether that copy's attributes are up to date.
     replicas: Vec<(u64, bool)>,
 }
 
@@ -96,8 +100,8 @@ impl ReportedObject {
                 .map(|object| ReportedObject::from_sealed(object, check_allocation))
                 .collect();
         }
-        // An older service returns no sealed copies. These two calls can be replayed instead: their idempotency key
-        // yields the same handle.
+        // An older service returns no encrypted copy of a new session object. For C_CreateObject and C_CopyObject, keep
+        // the request instead: resending it with the same idempotency key recreates the object with the same handle.
         let words = &call.request.words;
         let (handle, restore) = match call.function {
             Function::C_CreateObject | Function::C_CopyObject => {
@@ -134,8 +138,8 @@ impl SessionObjects {
         self.all.is_empty() || self.complete[host_index_of(application)] == Some(application)
     }
 
-    /// Records an object that was just created or changed in `application`. `session` is the owning session for a new
-    /// object, and `None` for a changed one.
+    /// Records a session object that a call has just created or changed. `application` identifies this client's state
+    /// on the host that ran the call. `session` is the owning session for a new object, and `None` for a changed one.
     fn store(&mut self, application: u64, session: Option<u64>, reported: ReportedObject) {
         let ReportedObject { handle, is_private, restore } = reported;
         let was_complete = self.are_all_restored_in(application);
@@ -175,8 +179,8 @@ impl SessionObjects {
         self.by_session.retain(|(_, handle)| self.all.contains_key(handle));
     }
 
-    /// Records that an application's login has changed, so it may now restore objects that it refused before.
-    /// `has_dropped_private` means that an earlier login ended there, which destroyed the private objects.
+    /// Records that the login has changed on a host, so the host may now accept session objects that it refused before.
+    /// Set `has_dropped_private` if an earlier login ended there, which destroyed that host's private session objects.
     pub(crate) fn record_login_change(&mut self, application: u64, has_dropped_private: bool) {
         for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
             object.replicas.retain(|(other, _)| *other != application);
@@ -185,17 +189,16 @@ impl SessionObjects {
         self.version += 1;
     }
 
-    /// Makes the next call retry the objects that this application refused to restore. Called when a call could not
-    /// find an object. A retry can succeed if the object is a copy of a key that has since been replicated to that
-    /// host.
+    /// Makes the next call try again to restore the session objects that a host refused. A host refuses a copy of a key
+    /// that has not been replicated to it yet, so a later attempt can succeed.
     pub(crate) fn retry_refused_objects(&mut self, application: u64) {
         if self.has_refused {
             self.complete[host_index_of(application)] = None;
         }
     }
 
-    /// Records that an application has restored an object from this request. Returns false if the object was destroyed
-    /// in the meantime.
+    /// Records that a host has restored a session object from the request `message`. Returns false if the program has
+    /// destroyed the object in the meantime.
     fn mark_restored(&mut self, handle: u64, application: u64, message: &Arc<[u8]>) -> bool {
         let Some(object) = self.all.get_mut(&handle) else { return false };
         let is_current = object.restore.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, message));
@@ -205,8 +208,8 @@ impl SessionObjects {
 }
 
 impl ClientSlotState {
-    /// Records the objects that a successful call created or changed. If `has_trailer`, the service has reported all of
-    /// them.
+    /// Records the session objects that a successful call created or changed. `has_trailer` is true if the response
+    /// listed all such objects, which older services do not do.
     pub(crate) fn store_objects(
         &mut self,
         call: &Call<'_>,
@@ -231,7 +234,8 @@ impl ClientSlotState {
 }
 
 impl Slot {
-    /// Forgets a session object that the program has destroyed in one application, and destroys it in the others.
+    /// Handles a session object that the program has destroyed on one host: forgets it, and destroys its copies on the
+    /// other hosts.
     pub(crate) fn forget_object(&self, handle: u64, destroyed_in: u64) {
         let replicas = locked(&self.state).objects.remove(handle).map(|object| object.replicas);
         for (application, _) in replicas.into_iter().flatten().filter(|(other, _)| *other != destroyed_in) {
@@ -244,14 +248,15 @@ impl Slot {
         else {
             return;
         };
-        // Ignore errors: a failure means that the server-side application has ended, and the object with it.
+        // Ignore errors: a failure means that the host has already discarded this client's state, including the object.
         let _ = self.send_request(
             Destination::Application(id),
             &build_request(Function::C_DestroyObject, vec![anchor, handle], 0),
         );
     }
 
-    /// Restores all session objects that an application lacks. The caller must hold the `recovery` lock.
+    /// Restores on a host all session objects that are missing or outdated there. `application` identifies this
+    /// client's state on that host. The caller must hold the `recovery` lock.
     pub(crate) fn restore_objects(&self, application: u64) -> AttemptResult<()> {
         let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
         let version = {
@@ -288,10 +293,10 @@ impl Slot {
         Ok(())
     }
 
-    /// Restores a batch of objects in one round trip.
+    /// Restores a batch of session objects on a host in one round trip.
     ///
-    /// The host may refuse an object, such as the copy of a key that was since destroyed. The client still keeps it,
-    /// because the host may merely run an older release.
+    /// The host may refuse an object, such as the copy of a key that was since destroyed. The client keeps a refused
+    /// object, because the cause may just be that the host runs an older release.
     fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> AttemptResult<()> {
         let mut messages = Writer::default();
         messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.check_allocation)?;
@@ -306,8 +311,8 @@ impl Slot {
             |message| {
                 let response = Response::parse(message?)?;
                 codes.push(response.code);
-                // A response without a trailer means that the service discarded the request as too long. That would
-                // happen again, so it is not a transient error.
+                // The service omits the trailer (appended metadata) when it discards a request as too long. A retry
+                // would fail again, so only errors with a trailer count as transient.
                 if response.trailer.is_some() && TRANSIENT_ERRORS.contains(&response.code) {
                     transient = Some(Error::of(response.code));
                 }

@@ -1,8 +1,8 @@
 //! Implements C_GetOperationState and C_SetOperationState for remote slots. OpenSSL's pkcs11-provider calls them for
 //! each signature.
 //!
-//! A saved state can be restored only in the server-side application that saved it. The client therefore keeps the
-//! journals of the most recent states, so that another application can replay them and save the state again.
+//! A host accepts only the states that it saved itself for this client. The client therefore keeps the requests that
+//! built the most recent states, so that another host can replay them and save an equivalent state.
 
 use crate::pkcs11::connection::host_index_of;
 use crate::pkcs11::function::Function;
@@ -22,7 +22,8 @@ const OPERATION_STATE_BUFFER_SIZE: u64 = 8192;
 
 pub(crate) struct SavedState {
     bytes: Vec<u8>,
-    /// The application that saved the state. `None` if that was in the parent process.
+    /// The application (this client's sessions and login on one host) in which the state was saved. `None` if the
+    /// parent process saved the state before a fork.
     application: Option<u64>,
     operations: Operations,
 }
@@ -83,7 +84,8 @@ impl Slot {
         Ok(code)
     }
 
-    /// Restores a state whose journal the client no longer has, by trying each host until one accepts it.
+    /// Runs C_SetOperationState on each host in turn until one accepts the state. This is the fallback when the client
+    /// no longer knows which host saved the state.
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let mut others =
             self.hosts.services().filter_map(|service| service.current_application()).map(host_index_of);
@@ -96,8 +98,8 @@ impl Slot {
         }
     }
 
-    /// Replays the saved operations in session `number` and saves their state again, on the current host. Returns that
-    /// host and the new state. The session's own operations are preserved.
+    /// Recreates a saved operation state on the current host, by replaying its requests in session `number` and calling
+    /// C_GetOperationState. Returns the host's index and the new state. The session's own operations are preserved.
     fn replay_and_save_state(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
         let (function, capacity) = (Function::C_GetOperationState, OPERATION_STATE_BUFFER_SIZE.to_le_bytes());

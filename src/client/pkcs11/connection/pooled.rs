@@ -1,4 +1,4 @@
-//! One connection of the pool: it sends requests, and reads their responses.
+//! One connection in the client's connection pool. It sends requests to a service, and reads the responses.
 
 use crate::protocol::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
 use crate::transport::incoming::ReceiveBuffer;
@@ -22,7 +22,8 @@ pub(crate) struct PooledConnection {
     pub entry: DescriptorRegistration,
     pub stream: Stream,
     pub incoming: ReceiveBuffer,
-    /// The generation (see `PoolState::login_generation`) of the resumable login that this connection keeps alive.
+    /// Set if this connection is held open so that the server keeps a login resumable. The value is
+    /// `PoolState::login_generation` at the time of that login.
     pub(crate) login_generation: Option<u64>,
     /// Whether a query timed out on this connection. Its late response must be read and discarded
     /// before the next response.
@@ -62,7 +63,8 @@ impl PooledConnection {
         if self.has_abandoned_response { Ok(()) } else { self.read_responses(1, on_response).map(drop) }
     }
 
-    /// Reads `count` responses and passes each to `on_response`. Returns the write token that came with them.
+    /// Reads `count` responses and passes each to `on_response`. Returns the read-your-writes token that the host sent
+    /// with them, or an empty vector if it sent none.
     pub(crate) fn read_responses(
         &mut self,
         count: usize,
@@ -96,7 +98,8 @@ impl PooledConnection {
 impl Drop for PooledConnection {
     fn drop(&mut self) {
         if !self.is_open() {
-            // Leak a reference to the socket, so that a descriptor that is no longer ours is never closed.
+            // The program has closed or reused this file descriptor. Leak a reference to the socket, so that we never
+            // close a descriptor that is no longer ours.
             std::mem::forget(Arc::clone(self.stream.socket()));
         }
     }
