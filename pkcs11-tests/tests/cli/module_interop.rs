@@ -131,7 +131,7 @@ fn data_from_before_a_rotation_decrypts() {
             assert!(output.contains(&format!("\"version\":\"{key}.v{number}\"")), "{output}");
         }
         assert!(!decrypt(key, &present).1.contains("version"));
-        // Naming a specific version disables the fallback to other versions.
+        // When a specific key version is named, `crypto decrypt` does not try the other versions.
         assert!(!decrypt(&format!("{key}.v2"), &versions[0]).0);
     }
 }
@@ -216,7 +216,8 @@ fn session_state(fixture: &Fixture, session: CK_SESSION_HANDLE) -> CK_STATE {
     info.state
 }
 
-/// The user runs in another process, because logging in here would log out the other tests' user.
+/// Deleting a user ends that user's login in a running application. The application is a separate process, because a
+/// second login in this process would disturb the other tests.
 #[test]
 fn a_deleted_user_is_out_of_a_running_program() {
     let fixture = fixture();
@@ -241,7 +242,8 @@ fn a_deleted_user_is_out_of_a_running_program() {
     assert!(program.wait().expect("alice").success(), "alice's subprocess failed; see its output above");
 }
 
-/// Subprocess entry point, not a test: the application that runs as alice.
+/// Subprocess entry point, not a test: simulates an application that stays logged in as the user alice while her
+/// account is deleted.
 #[test]
 #[ignore = "started by a_deleted_user_is_out_of_a_running_program"]
 fn works_as_alice() {
@@ -276,7 +278,8 @@ fn works_as_alice() {
     let mut info = CK_SESSION_INFO::default();
     check(call!(module, C_GetSessionInfo, session, &mut info)).expect("C_GetSessionInfo");
     assert_eq!(info.state, CKS_RW_PUBLIC_SESSION);
-    // Another user can log in without a C_Logout: the program cannot know that one would be needed.
+    // Another user can now log in without C_Logout, because the application cannot know that its previous user was
+    // deleted.
     module.login(session, CKU_USER, PIN).expect("login");
     assert!(key(&[yes(CKA_TOKEN)]).is_ok());
 }
@@ -353,7 +356,8 @@ fn json_error_includes_pkcs11_error_name() {
     assert_eq!(response["pkcs11_error"], "CKR_PIN_INCORRECT", "{response}");
 }
 
-/// Each fsync costs some milliseconds on a real disk, in every command and every short-lived application.
+/// Limits the number of fsync calls per login. Each costs several milliseconds, which every command and short-lived
+/// application pays.
 #[test]
 fn single_login_needs_at_most_six_fsyncs() {
     let (vault, tools) = (CliFixture::new(), tempfile::tempdir().expect("a temporary directory"));

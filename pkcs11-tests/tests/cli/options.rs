@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// The options of every command, which [`CaseChecker::check_global_options`] tries.
+/// The global options, which every command accepts. [`CaseChecker::check_global_options`] tests them.
 const GLOBAL_OPTIONS: [&str; 10] = [
     "--config",
     "--durability",
@@ -80,12 +80,13 @@ fn no_option_is_ignored_and_suggested_commands_parse() {
     assert_no_failures(&failures);
 }
 
-/// Checks one case of `cases.txt`. Every run starts from a copy of the same sandbox.
+/// Checks one CLI test case from `cases.txt`. Each command runs in a fresh copy of the same temporary directory and
+/// token.
 struct CaseChecker<'a> {
     case: &'a Case,
     start: Sandbox,
     failures: Vec<String>,
-    /// The command lines that the runs suggested in their output.
+    /// The `strongroom` command lines that the tested commands suggested in their output.
     advice: BTreeSet<String>,
 }
 
@@ -98,7 +99,8 @@ impl<'a> CaseChecker<'a> {
         CaseChecker { case, start, failures, advice: BTreeSet::new() }
     }
 
-    /// Runs the command on a copy of the starting state. `global` goes before `line`.
+    /// Runs `strongroom GLOBAL LINE` in a fresh copy of the test directory, followed by the optional shell script
+    /// `then`.
     fn run(&mut self, global: &str, line: &str, then: Option<&str>) -> ScriptOutput {
         let command = format!("{} strongroom {global} {line}", self.case.prefix);
         let script = match then {
@@ -125,7 +127,8 @@ impl<'a> CaseChecker<'a> {
             .iter()
             .any(|trial| matches!(trial.expectation, Expectation::Effect | Expectation::OtherFailure))
         {
-            // The baseline must be reproducible, or every option would appear to change the result.
+            // Run the command again without the option under test. If its output varied between runs, every option
+            // would appear to have an effect.
             let again = self.run("", line, then.as_deref());
             let expectation =
                 format!("give the same result twice, and first gave\n{}\n", baseline.normalized());
@@ -175,7 +178,7 @@ impl<'a> CaseChecker<'a> {
     fn check_global_options(&mut self, baseline: &ScriptOutput) {
         let Case { line, prefix, needs, has_no_json, .. } = self.case;
         let mut harmless = String::new();
-        // These runs fail before they change anything, so they can share a copy.
+        // The commands below fail before they change anything, so they can share one copy of the test directory.
         let copy = self.start.copy();
         for (options, is_needed, evidence) in [
             ("--config absent.toml", *needs != Requirement::Nothing, "absent.toml"),

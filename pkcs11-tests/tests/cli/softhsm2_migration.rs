@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 const IV: &str = "00112233445566778899aabbccddeeff";
 
-/// A Strongroom token, with SoftHSM2 tokens to migrate from in the same directory.
+/// Test fixture: a destination Strongroom token and the source SoftHSM2 tokens, all in one directory.
 struct Migration {
     vault: CliFixture,
     library: &'static Path,
@@ -97,7 +97,7 @@ fn keys_and_certificates_are_imported() {
         let write = "--write-object aes --type secrkey --key-type AES:32 --extractable";
         new.pkcs11_tool(&format!("{write} --label {label} --id {id}{more}"));
     }
-    // The length of this key, 20 bytes, is not a multiple of the key wrap block size.
+    // Use a 20-byte key, which is not a multiple of the 8-byte AES key wrap block.
     new.pkcs11_tool("--keygen --key-type GENERIC:20 --label mac --id a5 --extractable --sensitive");
     let before = new.pkcs11_tool("--list-objects");
 

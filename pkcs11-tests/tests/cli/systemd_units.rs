@@ -15,7 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Each command that prints a service unit, and the option that makes it do so.
+/// The commands that can print a systemd service unit, each with the option that prints it.
 const SERVICES: [(&str, &str); 3] =
     [("serve", "--print-unit service"), ("agent", "--print-unit"), ("kms serve", "--print-unit")];
 /// A file name with each character that is special to systemd.
@@ -72,7 +72,7 @@ fn verify_with_systemd(vault: &CliFixture, units: &[(&str, &str)]) {
     assert!(ran.status.success() && warnings.is_empty(), "{warnings}");
 }
 
-/// The options are read from `--help`, so that new ones are covered automatically.
+/// Reads the list of options from `--help`, so that new options are tested automatically.
 #[test]
 fn generated_unit_preserves_or_rejects_every_option() {
     let vault = CliFixture::new();
@@ -233,7 +233,7 @@ fn failed_socket_activation_does_not_hang_clients() {
     let unit = vault.checked_output(&split_args("serve --print-unit service"));
     vault.write("strongroom.toml", "colour = 1");
     vault.write("client.toml", "[[slot]]\nservice = \"unix:socket\"\n");
-    // Like systemd, this keeps the socket open after the service has ended.
+    // Hold the listening socket open after the service exits, as systemd does for socket activation.
     let socket = std::os::unix::net::UnixListener::bind(vault.path("socket")).expect("a socket");
     let activate = ["sh", "-c", r#"LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null"#, "sh"];
     let run = || {
@@ -247,7 +247,8 @@ fn failed_socket_activation_does_not_hang_clients() {
     waiting.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
     assert_eq!(waiting.read(&mut [0]).ok(), Some(0));
 
-    // Each connection starts the service again, and the library must give up instead of reconnecting for ever.
+    // Under socket activation, each connection restarts the failing service. The PKCS#11 module must give up instead of
+    // reconnecting forever.
     let mut tool = Command::new("pkcs11-tool");
     tool.arg("--module").arg(module_path()).arg("-L").env("STRONGROOM_CONFIG", vault.path("client.toml"));
     let mut tool = KillOnDrop(tool.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("pkcs11-tool"));

@@ -68,7 +68,7 @@ fn login_is_limited_to_its_terminal_and_duration() {
     );
 }
 
-/// Shell code that requests the password from the process holding this shell's login, as the CLI does.
+/// Shell code that requests the cached password from the background process of `strongroom login`, as the CLI does.
 const REQUEST_PASSWORD_SCRIPT: &str = r#"
 name=$(grep -o "strongroom-login-$UID-$$-.*" /proc/net/unix)
 ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); connect(S, pack("S a*", AF_UNIX, "\0$ARGV[0]")) or die $!;
@@ -190,7 +190,7 @@ fn tab_completion_lists_only_visible_names() {
     assert!(own.contains(&"secret".into()), "{own:?}");
     let users = lines(shown(&completion_command("strongroom user lock ")));
     assert!(["alice", "bob", "user"].iter().all(|name| users.contains(&(*name).into())), "{users:?}");
-    // A wrong password in the environment is tried once, and never locks its user.
+    // Repeated tab completion tries a wrong password from the environment only once, so it cannot lock the account.
     let wrong = format!(
         "export STRONGROOM_PIN=bob:wrong\n{}",
         format!("{}\n", completion_command("strongroom key info ")).repeat(7)

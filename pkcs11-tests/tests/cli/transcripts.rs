@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// The directory and exported variables in which one page's commands run.
+/// The working directory and exported variables for running the commands of one transcript (a Markdown page of CLI
+/// examples).
 struct PageEnvironment {
     folder: tempfile::TempDir,
     exports: String,
@@ -31,7 +32,7 @@ impl PageEnvironment {
         PageEnvironment { folder: directory, exports: String::new() }
     }
 
-    /// Runs a line, and returns the output of bash and the commands.
+    /// Runs one transcript line in bash. Returns its stdout and stderr, followed by `? N` if the exit code N is not 0.
     fn run(&mut self, line: &str) -> String {
         if line.starts_with("export ") {
             self.exports += &format!("{line}\n");
@@ -63,8 +64,8 @@ impl PageEnvironment {
     }
 }
 
-/// Returns the current output of each command of a page. The result is cached, because many pages have the same
-/// commands in several releases.
+/// Runs the commands of a transcript page, and returns the output of each. Results are cached, because several releases
+/// often have identical pages.
 fn page_outputs(parts: &[PagePart<'_>]) -> Vec<String> {
     type Outputs = Arc<OnceLock<Vec<String>>>;
     static BY_COMMANDS: Mutex<BTreeMap<Vec<String>, Outputs>> = Mutex::new(BTreeMap::new());
@@ -77,7 +78,7 @@ fn page_outputs(parts: &[PagePart<'_>]) -> Vec<String> {
     page_outputs.get_or_init(run).clone()
 }
 
-/// Returns the page with each recorded output replaced by the current one.
+/// Re-runs the commands of a transcript page, and returns the page with the new output in place of the recorded output.
 fn replay_page(text: &str) -> String {
     let parts = parse_page(text);
     let mut outputs = page_outputs(&parts).into_iter();
@@ -93,10 +94,10 @@ enum PagePart<'a> {
     Command(RecordedCommand),
 }
 
-/// A command of a page, with the output that the page shows.
+/// A shell command in a Markdown transcript, with its recorded output.
 struct RecordedCommand {
     line_number: usize,
-    /// The command's lines, as written on the page.
+    /// The command as written in the transcript, including the prompt and any continuation lines.
     source: String,
     /// The command as a single line, without the prompt.
     joined: String,
@@ -192,7 +193,8 @@ fn transcripts_match_the_current_output() {
     }
 }
 
-/// Runs a page of a released build. Returns each difference as `differences.txt` lists it, with details for a failure.
+/// Replays a transcript from an earlier release against the current build. Returns each incompatibility as a pair: its
+/// line for `differences.txt`, and details for the failure message.
 fn find_release_differences(release: &str, path: &Path, redactions: &Redactions) -> Vec<(String, String)> {
     let text = std::fs::read_to_string(path).expect("a page");
     let name = path.file_name().expect("a name").display();

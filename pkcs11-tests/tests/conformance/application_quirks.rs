@@ -230,7 +230,7 @@ fn unsupported_rsa_sizes_return_key_size_range() {
     assert_eq!(at.module.attribute(session, key, CKA_MODULUS).map(|modulus| modulus.len()), Ok(272));
 }
 
-/// OpenSC 0.23 encodes the curve name with a DER length that is too large by one.
+/// OpenSC 0.23 encodes the curve name in CKA_EC_PARAMS with a DER length that is too large by one.
 #[test]
 fn malformed_curve25519_name_from_opensc_is_accepted() {
     let (at, session) = open_fixture_session();

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 use std::sync::OnceLock;
 
-/// A user's session on a token.
+/// A PKCS#11 session in which the normal user is logged in.
 #[derive(Clone, Copy)]
 struct UserSession {
     module: &'static Module,
@@ -64,7 +64,8 @@ fn shared_fixture() -> &'static DefaultsFixture {
         let text: String = text.iter().enumerate().map(|(id, more)| slot(id, more)).collect();
         std::fs::write(&config, text).expect("configuration");
         let library = pkcs11_tests::set_up_softhsm2(directory.path());
-        // SAFETY: every test in this file blocks until this fixture is initialised.
+        // SAFETY: no other test reads the environment concurrently, because every test in this file blocks until this
+        // fixture is initialised.
         unsafe { std::env::set_var("SOFTHSM2_CONF", directory.path().join("softhsm2.conf")) };
         let (ours, theirs) = (load_module(&pkcs11_tests::module_path()), load_module(library));
         ours.initialize(&config).expect("C_Initialize");

@@ -121,8 +121,8 @@ fn check_attributes(
     assert_eq!(found, Ok(vec![object]), "{what} by CKA_UNIQUE_ID");
 }
 
-/// A kind of key pair: its name, the mechanism and attribute that generate it, its type-specific attributes, and its
-/// secret attributes.
+/// A key pair test case: (name, generation mechanism, generation attribute, readable type-specific attributes,
+/// sensitive attributes).
 type KeyPairCase<'a> =
     (&'a str, CK_MECHANISM_TYPE, Attribute, &'a [CK_ATTRIBUTE_TYPE], &'a [CK_ATTRIBUTE_TYPE]);
 

@@ -69,8 +69,8 @@ impl WrapFixture {
         WrapFixture { module, session, wrapping: generate_wrapping_key(module, session, &[]) }
     }
 
-    /// Wraps into a buffer of exactly `capacity` bytes (`None` passes NULL). Also returns the length that the call
-    /// reports.
+    /// Wraps `key` into a buffer of exactly `capacity` bytes (`None` passes NULL). Returns the wrapped key or error,
+    /// and the output length that the call reported.
     fn wrap_into(
         &self,
         parts: &mut AeadParams,
@@ -186,7 +186,7 @@ fn wrap_and_unwrap_round_trip() {
             target,
             run.unwrap(&mut parts, &wrapped, AAD, &aes_key_template()).expect("unwrap"),
         );
-        // Without associated data, and with the private key of a pair.
+        // Wrap an RSA private key, this time without associated data.
         let wrapped = run.wrap_into(&mut parts, pair.private, &[], Some(4096)).0.expect("a private key");
         let rsa = [number(CKA_CLASS, CKO_PRIVATE_KEY), number(CKA_KEY_TYPE, CKK_RSA)];
         let back = run.unwrap(&mut parts, &wrapped, &[], &rsa).expect("unwrap");
@@ -198,7 +198,7 @@ fn wrap_and_unwrap_round_trip() {
     }
 }
 
-/// C_UnwrapKey accepts the same ciphertext with the tag appended.
+/// C_UnwrapKey can unwrap the output of C_WrapKeyAuthenticated if the tag is appended to the ciphertext.
 #[test]
 fn plain_unwrap_accepts_authenticated_wrap_output() {
     let run = WrapFixture::new();
@@ -344,7 +344,8 @@ fn invalid_arguments_are_rejected() {
         call!(module, C_WrapKeyAuthenticated, session, with, by, target, aad, size, place, length)
     };
     assert_eq!(wrap(null_mut(), null_mut(), 0, &mut length), CKR_ARGUMENTS_BAD);
-    // Rejected: C_WrapKey's parameter type, a missing parameter, and mechanisms without associated data.
+    // C_WrapKeyAuthenticated must reject CK_GCM_PARAMS (it needs the message parameters), a missing parameter, and
+    // non-AEAD mechanisms.
     assert_eq!(wrap(&mut mechanism(CKM_AES_GCM), null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);
     let mut none = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(wrap(&mut none, null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);

@@ -113,7 +113,8 @@ impl CipherFixture {
             let step =
                 |out, length: &mut CK_ULONG| check(unsafe { update(self.session, base, size, out, length) });
             step(null_mut(), &mut needed).expect("length query");
-            // The query may return 1 even if there is no output yet.
+            // Test a short buffer only if the length query returned more than 1: the module may report 1 when it has no
+            // output yet.
             if needed > 1 {
                 let mut short = needed - 1;
                 assert_eq!(step(base, &mut short), Err(CKR_BUFFER_TOO_SMALL), "{kind:#x}");
@@ -130,7 +131,7 @@ impl CipherFixture {
         if needed > 1 {
             let mut short = 1;
             assert_eq!(self.finish(encrypt, out.as_mut_ptr(), &mut short), Err(CKR_BUFFER_TOO_SMALL));
-            // Removing the padding may leave less than the queried length (`plaintext_lengths`).
+            // After padding is removed, the required length may be less than the length query reported.
             assert!((2..=needed).contains(&short), "{kind:#x}: {short}");
         }
         let mut length = needed + 1;
@@ -166,7 +167,7 @@ fn results_may_overlap_their_input() {
         }
         let sealed = run.run_separate(true, kind, &plain);
         for (encrypt, input, output) in [(true, &plain, &sealed), (false, &sealed, &plain)] {
-            // This mechanism makes a new IV for each encryption, so results differ.
+            // CloudHSM's AES-GCM generates a new IV for each encryption, so its ciphertexts cannot be compared.
             if encrypt && kind == CLOUDHSM_AES_GCM {
                 continue;
             }
@@ -275,7 +276,7 @@ fn nested_templates_round_trip() {
     let mut one = nested_template_attribute(&mut inner[..1], CKA_WRAP_TEMPLATE);
     assert_eq!((read(&mut one), one.ulValueLen), (CKR_BUFFER_TOO_SMALL, CK_UNAVAILABLE_INFORMATION));
 
-    // A template that contains itself.
+    // A nested template that points to itself must be rejected, not followed forever.
     let mut endless = [CK_ATTRIBUTE { type_: CKA_WRAP_TEMPLATE, pValue: null_mut(), ulValueLen: 24 }];
     endless[0].pValue = endless.as_mut_ptr().cast();
     let code = call!(module, C_CreateObject, session, endless.as_mut_ptr(), 1, &mut 0);
@@ -358,8 +359,8 @@ fn parameters_are_read_and_checked() {
             "{bits} counter bits"
         );
     }
-    // NULL with a non-zero length is rejected. A parameter for a mechanism that takes none is ignored, because
-    // applications leave stale ones there.
+    // A NULL parameter with a non-zero length is rejected. If the mechanism takes no parameter, any parameter is
+    // ignored, because applications often leave a stale one in the struct.
     let null = CK_MECHANISM { mechanism: CKM_AES_CBC, pParameter: null_mut(), ulParameterLen: 16 };
     assert!(matches!(encrypt(null, run.key), CKR_MECHANISM_PARAM_INVALID | CKR_ARGUMENTS_BAD));
     assert_eq!(encrypt(mechanism_with_parameter(CKM_AES_ECB, &mut [0u8; 16]), run.key), CKR_OK);

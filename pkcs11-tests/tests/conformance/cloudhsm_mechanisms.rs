@@ -107,8 +107,8 @@ fn key_wrapping_matches_standard_mechanisms() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// Uses the two parameter layouts from AWS's examples. The first has a label, a context and a length, and uses HMAC
-/// with an AES base key. The second lists its fields in an order that the caller chooses, and uses AES-CMAC.
+/// Tests CloudHSM's SP 800-108 KDF with the two parameter layouts from AWS's examples. One has a fixed label, context
+/// and length, and uses HMAC. The other has caller-ordered fields, and uses AES-CMAC.
 #[test]
 fn derived_keys_match_standard_mechanisms() {
     let (module, session) = (&fixture().module, fixture().open());

@@ -14,7 +14,8 @@ fn run_successfully(command: &mut Command) -> Output {
     ran
 }
 
-/// Runs a scenario of coexist.c with two tokens, a.toml and b.toml. Returns its output.
+/// Runs a scenario of the C test program `coexist.c`, with two token configurations. Returns the program's standard
+/// error.
 fn run_coexistence_scenario(scenario: &str, arguments: &[&OsStr], directory: &Path) -> String {
     for name in ["a", "b"] {
         let text =

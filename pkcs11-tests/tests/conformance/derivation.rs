@@ -85,7 +85,7 @@ fn imported_session_secrets_are_readable_by_default() {
         [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE]
             .map(|kind| module.attribute(session, key, kind) == Ok(vec![CK_TRUE]))
     };
-    // Attributes that request no protection do not make the key sensitive.
+    // None of these templates asks for protection, so the imported key stays readable.
     let open = [&[][..], &[no(CKA_SENSITIVE)], &[yes(CKA_EXTRACTABLE)], &[no(CKA_WRAP_WITH_TRUSTED)]];
     for template in open {
         assert_eq!(protection(create_base_key(session, template)), [false, true, true]);
@@ -209,7 +209,7 @@ fn derive_multiple_keys(
         ulAdditionalDerivedKeys: keys.len() as CK_ULONG,
         pAdditionalDerivedKeys: keys.as_mut_ptr(),
     };
-    // The parameter is leaked, but the lists that it points to are valid only until this function returns.
+    // `with` leaks the parameter struct, but the arrays that the struct points to are freed when this function returns.
     let with = with(CKM_SP800_108_COUNTER_KDF, params);
     fixture().module.derive(session, with, create_base_key(session, &[]), first)
 }
@@ -228,7 +228,8 @@ fn one_call_derives_several_keys_atomically() {
     let first =
         derive_multiple_keys(session, &readable_template(48), &more, &mut handles).expect("three keys");
     let value = |key| module.attribute(session, key, CKA_VALUE).expect("value");
-    // The same key stream, derived in one piece. Its blocks are 32 bytes long.
+    // For comparison, derive the same KDF output as one 160-byte key. Each key above starts at a 32-byte PRF block
+    // boundary.
     let fields = [counter(CK_SP800_108_ITERATION_VARIABLE, 8), byte_array_field(b"label")];
     let with = sp800_108(CKM_SP800_108_COUNTER_KDF, CKM_SHA256_HMAC, &fields, b"");
     let stream =
@@ -330,7 +331,7 @@ fn pbkdf2_accepts_both_parameter_structures() {
     let older = CK_PKCS5_PBKD2_PARAMS2 { ulPasswordLen: std::ptr::from_mut(length) as CK_ULONG, ..params };
     let derived = make(newer).expect("a key");
     assert_eq!(make(with(CKM_PKCS5_PBKD2, older)), Ok(derived));
-    // RFC 6070, the second vector.
+    // Check against the second PBKDF2-HMAC-SHA1 test vector of RFC 6070.
     let sha1 = CK_PKCS5_PBKD2_PARAMS2 { prf: CKP_PKCS5_PBKD2_HMAC_SHA1, iterations: 2, ..params };
     let expected = b"\xea\x6c\x01\x4d\xc7\x2d\x6f\x8c\xcd\x1e\xd9\x2a\xce\x1d\x41\xf0\xd8\xde\x89\x57";
     assert_eq!(make(with(CKM_PKCS5_PBKD2, sha1)), Ok(expected.to_vec()));

@@ -19,7 +19,7 @@ enum DualFunction {
 
 use DualFunction::*;
 
-/// A separate session, with its keys, for each test.
+/// Per-test fixture for the dual-function calls: a session, an AES key and an HMAC key.
 struct DualSession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -160,8 +160,8 @@ fn dual_functions_match_separate_operations() {
                 run.init_operations(dual, mechanism(kind));
                 let mut plain: Vec<u8> =
                     sealed.chunks(part).flat_map(|part| run.update(dual, part).expect("update")).collect();
-                // The final call may return more plaintext (the padded block, or everything that was held back until
-                // the tag was checked). The caller has to pass that to the other operation.
+                // C_DecryptFinal may return more plaintext: the last padded block, or all of it for GCM. The module
+                // does not feed that plaintext to the digest or verify operation; the caller must.
                 let handed = plain.clone();
                 plain.extend(run.end_cipher(dual).expect("final"));
                 assert_eq!(plain, DATA, "{kind:#x} {dual:?} in parts of {part}");
@@ -234,7 +234,8 @@ fn invalid_states_and_arguments_are_rejected() {
     let (place, absent) = (out.as_mut_ptr(), CKR_OPERATION_NOT_INITIALIZED);
     for dual in [DigestEncrypt, SignEncrypt, DecryptDigest, DecryptVerify] {
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: neither");
-        // If only one of the operations is active, the call is rejected and that operation stays active.
+        // If only one of its two operations is active, a dual-function call is rejected, and the active operation
+        // continues.
         run.init_operations(dual, mechanism(CKM_AES_CTR));
         run.end_cipher(dual).expect("end the cipher");
         assert_eq!(run.update(dual, DATA), Err(absent), "{dual:?}: no cipher");
@@ -312,7 +313,7 @@ fn always_authenticate_key_requires_login() {
     };
     begin();
     assert_eq!(run.update(SignEncrypt, DATA), Err(CKR_USER_NOT_LOGGED_IN));
-    // The application may restart the operations, or log in and continue.
+    // After CKR_USER_NOT_LOGGED_IN, the application may either restart both operations, or log in and continue them.
     begin();
     assert_eq!(run.update(SignEncrypt, DATA), Err(CKR_USER_NOT_LOGGED_IN));
     module.login(session, CKU_CONTEXT_SPECIFIC, PIN).expect("context-specific login");

@@ -46,7 +46,7 @@ fn run_aes_gcm(
     Ok(out)
 }
 
-/// Makes a token with `token_ivs` on or off, and logs in the user.
+/// Creates a token and logs in the user. `token_ivs` sets whether the token generates AES-GCM IVs.
 fn create_token_and_log_in(at: &ExclusiveFixture, token_ivs: bool) -> CK_SESSION_HANDLE {
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let text = text.replace("[slot.kdf]", &format!("token_ivs = {token_ivs}\n[slot.kdf]"));
@@ -76,8 +76,8 @@ fn zero_iv_is_replaced_by_a_generated_one() {
     assert_eq!(own, [1; 12]);
 }
 
-/// Without the setting, an all-zero IV is used as given. A caller that passes it twice evidently expects the token to
-/// generate one, so the second use is rejected.
+/// With `token_ivs` (token-generated IVs) off, an all-zero GCM IV is used as given, but only once per key. A second use
+/// is rejected, because the caller evidently expects the token to generate the IV.
 #[test]
 fn zero_iv_is_accepted_once_per_key_by_default() {
     let at = ExclusiveFixture::new();
@@ -96,8 +96,8 @@ fn zero_iv_is_accepted_once_per_key_by_default() {
     }
 }
 
-/// C_WrapKey also generates an IV, with or without the setting. The length query and the actual call pass the same
-/// zeroed buffer.
+/// C_WrapKey with AES-GCM replaces an all-zero IV with a generated one, whatever the `token_ivs` setting. The length
+/// query must not consume the all-zero IV.
 #[test]
 fn key_wrapping_generates_ivs() {
     let at = ExclusiveFixture::new();

@@ -16,7 +16,7 @@ fn read_header() -> String {
     std::fs::read_to_string(include_directory().join("pkcs11.h")).expect("include/pkcs11.h")
 }
 
-/// The functions that the header declares.
+/// Returns the names of the functions that `include/pkcs11.h` declares.
 fn declared_functions() -> BTreeSet<String> {
     let text = read_header();
     let name = |line: &str| line.strip_prefix("CK_RV ").and_then(|l| l.split('(').next()).map(str::to_owned);

@@ -140,10 +140,11 @@ fn assert_all_report_not_initialized(module: &Module) {
     }
 }
 
-/// A session of the logged-in user, with an operation of each kind and a search running in it.
+/// A logged-in session that has every kind of cryptographic operation and an object search active at once.
 struct BusySession<'a> {
     module: &'a Module,
-    /// The session that owns the keys, and keeps the login alive while others are closed.
+    /// A second session that stays open. It owns the session keys, and keeps the user logged in when the session under
+    /// test is closed.
     keeper: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,
     rsa: KeyPairHandles,
@@ -229,8 +230,8 @@ fn call_all_functions(
 ) -> Vec<(&'static str, CK_RV)> {
     let mut codes = Vec::new();
     for (name, run) in &ALL_FUNCTIONS {
-        // C_Finalize(NULL) is valid and would end the sweep. C_Initialize follows a string pointer in its arguments,
-        // which a module cannot validate.
+        // Skip two cases. C_Finalize(NULL) would succeed and end the test. C_Initialize with garbage would dereference
+        // `pReserved`, which no module can validate.
         let skip = match *name {
             "C_Finalize" => filler.byte.is_none(),
             "C_Initialize" => filler.byte.is_some_and(|byte| byte != 0),

@@ -23,7 +23,7 @@ fn runs_kdf(f: impl FnOnce()) -> bool {
     status("VmHWM:") - before > 6 * 1024
 }
 
-/// To list one token, p11tool opens a session, logs in and closes it five times.
+/// Repeated logins must not each run the slow password KDF: p11tool logs in five times just to list one token.
 #[test]
 fn repeated_logins_run_the_kdf_once() {
     let at = ExclusiveFixture::with_token();

@@ -27,7 +27,7 @@ struct MatrixFixture {
     ed: KeyPairHandles,
     ml_dsa: KeyPairHandles,
     slh_dsa: KeyPairHandles,
-    /// Key pairs for agreement and wrapping.
+    /// Key pairs for ECDH key agreement and ECDH-based key wrapping.
     ec_wrapping: KeyPairHandles,
     x448: KeyPairHandles,
     aes: CK_OBJECT_HANDLE,
@@ -140,7 +140,7 @@ impl MatrixFixture {
         self.call_single_part(what, input, null_mut(), &mut length).expect("length query");
         let mut out = vec![0; length as usize];
         if length > 0 {
-            // Because of padding, a plaintext may be shorter than the length query reported (`plaintext_lengths`).
+            // Because of padding, a plaintext may be shorter than the length query reported.
             let min_length = if what == "decrypt" { 1 } else { length };
             let mut short = min_length - 1;
             assert_eq!(
@@ -223,7 +223,7 @@ impl MatrixFixture {
         check(call!(module, C_VerifyFinal, session, signature, length))
     }
 
-    /// Verifies a signature that is given before the data (PKCS#11 3.2).
+    /// Verifies with C_VerifySignatureInit (PKCS#11 3.2), which takes the signature before the data.
     fn verify_signature(
         &self,
         kind: CK_MECHANISM_TYPE,
@@ -400,7 +400,7 @@ impl MatrixFixture {
 }
 
 impl MatrixFixture {
-    /// Checks that the functions which the mechanism does not advertise reject it.
+    /// Checks that every operation whose flag is missing from the mechanism's `flags` rejects that mechanism.
     fn check_unadvertised_functions(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
         let (module, session, key) = (&self.at.module, self.session, self.aes);
         let with = || {
@@ -462,7 +462,7 @@ impl MatrixFixture {
     }
 }
 
-/// Data that the mechanism can encrypt.
+/// Returns a plaintext whose length is valid for the mechanism.
 fn sample_plaintext(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
     match kind {
         CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP => vec![6; 60],

@@ -79,9 +79,9 @@ fn message_encryption_matches_ordinary_encryption() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// A modified ciphertext, tag or nonce is rejected without output. The error ends the current message, but the
-/// operation stays active. This also applies to a message with only associated data, for which a NULL output buffer is
-/// not a length query.
+/// Message decryption rejects a modified ciphertext, tag or nonce, and returns no plaintext. The operation stays active
+/// for the next message. For an empty ciphertext, a NULL output buffer is not a length query, so the tag is still
+/// checked.
 #[test]
 fn forged_messages_are_rejected() {
     let (module, session) = (&fixture().module, fixture().open());
@@ -213,7 +213,7 @@ fn generated_nonces_never_repeat() {
         );
         message_final(true, session).expect("final");
     }
-    // CCM needs exactly as much data as the parameter says.
+    // AES-CCM rejects a message whose length differs from `ulDataLen` in its parameter.
     message_init(true, session, CKM_AES_CCM, module.generate_aes_key(session)).expect("init");
     let mut parts = MessageParams::with_generated_nonce(CKM_AES_CCM, 10);
     assert_eq!(process_message(true, session, &mut parts, &[1; 9], Some(9)).0, Err(CKR_DATA_LEN_RANGE));

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The error that shows that a line parsed. The interactive mode parses a whole line before it rejects `--config` with
-/// this message, so nothing is executed.
+/// The error message that proves a command line parsed. The test adds `--config` to each line; interactive mode rejects
+/// that option only after parsing the whole line, and executes nothing.
 const PARSED_MARKER: &str = "The configuration can only be selected when interactive mode starts";
 
-/// Sample values for the placeholders whose options check their values.
+/// Valid sample values for placeholders such as `DATE` in suggested command lines.
 const PLACEHOLDER_VALUES: [(&str, &str); 6] = [
     ("ADDRESS", "127.0.0.1:1"),
     ("DATE", "2030-01-01"),
@@ -38,7 +38,7 @@ fn split_words(line: &str) -> Vec<&str> {
     words.filter(|word| !matches!(*word, "…" | "...")).map(sample).collect()
 }
 
-/// Whether the words only name a command and perhaps its flags. Then its required arguments may be missing.
+/// Returns whether `words` merely mention a command, perhaps with options. Such a mention may omit required arguments.
 fn is_bare_command_reference(mut words: &[&str]) -> bool {
     while let ["--config" | "--slot", _, rest @ ..] = words {
         words = rest;
@@ -108,11 +108,12 @@ fn command_lines_in_the_source_and_the_help_parse() {
     let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
     let mut lines = BTreeSet::new();
     for line in extract_command_lines(&text) {
-        // A placeholder attached to a word stands for extra options; a leading one stands for the command itself.
+        // Handle `{…}` format placeholders: drop those attached to a word (extra options), and replace the others with
+        // `1`. Then skip lines whose command name was itself a placeholder.
         let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
         lines.extend(Some(line).filter(|line| !line.starts_with('1')));
     }
-    // The help leaves out the program's name where it mentions a command of a group.
+    // Help texts may mention a subcommand without the leading `strongroom`, as in `key list`.
     let mention = Regex::new(r"`(?:strongroom )?([a-z-]+) ([^`]+)`").expect("pattern");
     for found in tree().help.values().flat_map(|help| mention.captures_iter(help)) {
         if tree().help.contains_key(&found[1]) {

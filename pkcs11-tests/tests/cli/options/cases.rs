@@ -8,7 +8,7 @@ pub enum Requirement {
     Nothing,
     Configuration,
     Slot,
-    /// The command needs a slot and a resource that the sandbox lacks, such as etcd. It fails before logging in.
+    /// The command needs a slot and an external resource that the test lacks, such as etcd. It fails before logging in.
     ExternalResource,
     #[default]
     Login,
@@ -27,7 +27,7 @@ pub enum Expectation {
 /// An option to add to a case's command line, with the expected effect.
 #[derive(Clone)]
 pub struct OptionTrial {
-    /// The option, its values, and other options that it needs.
+    /// The command-line text to add: the option under test, its values, and any options that it requires.
     pub words: String,
     pub expectation: Expectation,
 }

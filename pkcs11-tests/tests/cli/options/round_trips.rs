@@ -166,7 +166,7 @@ fn mechanisms_and_error_codes_round_trip() {
     let sandbox = fixture().copy();
     let list = sandbox.json("mechanism list");
     let names = extract_column(&list, "mechanism");
-    // The CLI rebuilds its command definitions for each line, which is slow, so only a sample is tried.
+    // Test only every seventh mechanism, because the CLI rebuilds its argument parser for each command, which is slow.
     for field in ["mechanism", "number"] {
         let values = extract_column(&list, field).into_iter().step_by(7);
         let responses =

@@ -17,7 +17,7 @@ pub struct ScriptOutput {
     pub succeeded: bool,
     pub stdout: String,
     pub stderr: String,
-    /// The names of the files in the sandbox afterwards.
+    /// The names of the files in the test directory after the script has run.
     files: BTreeSet<String>,
 }
 
@@ -49,7 +49,7 @@ impl ScriptOutput {
     }
 }
 
-/// Returns the sandbox from which every case starts. `fixture.sh` sets it up.
+/// Returns the template directory that each test case copies. The script `fixture.sh` creates its token and keys.
 pub fn fixture() -> &'static Sandbox {
     static FIXTURE: OnceLock<Sandbox> = OnceLock::new();
     FIXTURE.get_or_init(|| {
@@ -72,7 +72,8 @@ impl Sandbox {
         copy
     }
 
-    /// Runs a script with the functions of `functions.sh`. In its output the sandbox's path is `~`.
+    /// Runs a bash script in the test directory, with the helpers from `functions.sh`. That directory's path is
+    /// replaced by `~` in the output.
     pub fn run(&self, script: &str) -> ScriptOutput {
         let home = self.0.path().canonicalize().expect("the canonical path");
         let tool = pkcs11_tests::tool_path().canonicalize().expect("the strongroom command: build it first");
@@ -114,7 +115,7 @@ impl Sandbox {
     }
 }
 
-/// Copies a directory recursively, except the token's one-megabyte disk space reserve file.
+/// Copies a directory recursively. Skips `token.db-reserve`, a 1 MB file that only reserves disk space.
 fn copy_directory(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("read the directory").flatten() {
         let (kind, target) = (entry.file_type().expect("file type"), to.join(entry.file_name()));

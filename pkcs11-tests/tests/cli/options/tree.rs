@@ -1,4 +1,4 @@
-//! The command tree, as the built command's `--help` shows it.
+//! Builds the tree of CLI subcommands and their options by parsing the output of `strongroom --help`.
 
 use pkcs11_tests::cli;
 use regex::Regex;
@@ -41,7 +41,8 @@ impl CommandTree {
         if command.is_empty() {
             self.global_options = own;
         } else {
-            // `--role` is not inherited, so a subcommand that lists it defines its own.
+            // Drop the global options. Keep `--role`: subcommands do not inherit it, so one that lists it has its own
+            // option of that name.
             own.retain(|name| name == "--role" || !self.global_options.contains(name));
             if subcommands.is_empty() || !own.is_empty() {
                 self.runnable.insert(command.to_owned(), own);

@@ -16,13 +16,13 @@ use std::sync::LazyLock;
 /// Text with more words than this counts as a sentence, whose wording may change between releases.
 const MAX_WORDS_OF_VALUE: usize = 4;
 
-/// The prefix of the last line of an error message.
+/// The prefix of the remedy line that ends each CLI error message.
 const ADVICE_PREFIX: &str = "What to do: ";
 
 static PKCS11_ERROR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\bCKR_[A-Z_]+").expect("a pattern"));
 
-/// Returns the changes in today's output that would break a script. Each difference quotes only the released output, so
-/// that its text does not depend on today's wording.
+/// Compares a command's output in an earlier release with its current output, and describes each change that would
+/// break a script. The descriptions quote only the old output, so they stay stable when messages are reworded.
 pub fn find_breaking_differences(command: &str, released: &str, today: &str) -> Vec<String> {
     let ((released, old_code), (today, new_code)) = (split_exit_code(released), split_exit_code(today));
     if old_code != new_code {
@@ -83,8 +83,8 @@ fn is_table_header(line: &str) -> bool {
     line.contains("  ") && line.chars().all(|letter| letter.is_ascii_uppercase() || letter == ' ')
 }
 
-/// Returns the cells of a line, except sentences. The sequence number of an audit log entry is dropped, because each
-/// new event shifts it.
+/// Splits an output line into its table cells, omitting cells that are prose. Also omits an audit entry's sequence
+/// number, which changes whenever a release logs more events.
 fn extract_values(line: &str) -> Vec<&str> {
     if parse_json_line(line).is_some() {
         return vec![line];
@@ -125,8 +125,8 @@ fn is_json_compatible(released: &Value, today: &Value) -> bool {
     }
 }
 
-/// Parses the list of known differences. Each paragraph has a reason, in lines that begin with `#`, followed by its
-/// differences.
+/// Parses `differences.txt`, the accepted incompatibilities with earlier releases. Each paragraph has `#` lines that
+/// give a reason, then one difference per line.
 pub fn parse_known_differences(text: &str) -> BTreeSet<String> {
     let mut listed = BTreeSet::new();
     for paragraph in text.split("\n\n") {

@@ -5,7 +5,7 @@ use super::{UserSession, key_template, shared_fixture};
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
 
-/// An attribute that a template may have, and its value in CloudHSM if the template leaves it out.
+/// A boolean attribute, and the value that AWS CloudHSM gives it when a template omits it.
 type AttributeDefault = (CK_ATTRIBUTE_TYPE, bool);
 
 /// CloudHSM's default attribute values for keys of every class.
@@ -16,7 +16,7 @@ const COMMON_DEFAULTS: &[AttributeDefault] = &[
     (CKA_DESTROYABLE, true),
     (CKA_DERIVE, false),
 ];
-/// Defaults of secret and private keys.
+/// AWS CloudHSM's default attribute values for secret and private keys.
 const SENSITIVE_KEY_DEFAULTS: &[AttributeDefault] =
     &[(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, true), (CKA_WRAP_WITH_TRUSTED, false)];
 /// CloudHSM's defaults for generated secret keys. Other secret keys use `IMPORTED_SECRET_DEFAULTS`.

@@ -40,7 +40,8 @@ fn template_values_override_defaults() {
     }
 }
 
-/// A key whose template requests wrapping and unwrapping, or derivation, can be used for it.
+/// Keys created with CKA_WRAP and CKA_UNWRAP, or with CKA_DERIVE, must work for that purpose under every `defaults`
+/// setting (emulation of another token's default attributes).
 #[test]
 fn keys_allow_the_requested_usage() {
     for (defaults, at) in sessions_by_defaults_setting() {
@@ -80,7 +81,8 @@ fn keys_allow_the_requested_usage() {
     }
 }
 
-/// A template that is inconsistent or breaks a key rule gets the same error code under every `defaults` setting.
+/// An inconsistent or insecure template gets the same error code whichever token's default attributes the slot
+/// emulates.
 #[test]
 fn invalid_templates_are_rejected_under_all_defaults() {
     for (defaults, at) in sessions_by_defaults_setting() {

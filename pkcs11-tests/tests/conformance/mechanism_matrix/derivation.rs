@@ -1,5 +1,5 @@
-//! Key derivation checks of the mechanism matrix: the same input gives the same key, a different input gives a
-//! different key, and invalid inputs are rejected.
+//! Key derivation checks that run for every advertised mechanism: the same input gives the same key, a different input
+//! gives a different key, and invalid inputs are rejected.
 
 use super::MatrixFixture;
 use cryptoki_sys::*;

@@ -1,4 +1,4 @@
-//! Key generation checks of the mechanism matrix: secret keys, key pairs and encapsulation.
+//! Checks that run for every advertised key generation, key pair generation and encapsulation mechanism.
 
 use super::MatrixFixture;
 use cryptoki_sys::*;

@@ -1,4 +1,4 @@
-//! IKE key derivation checks of the mechanism matrix: each key must equal an HMAC, or a chain of HMACs.
+//! Checks the IKE key derivation mechanisms by recomputing each derived key with HMAC.
 
 use super::MatrixFixture;
 use cryptoki_sys::*;

@@ -1,5 +1,4 @@
-//! Signature checks of the mechanism matrix: single-part and multi-part signing and verification, and verify-only
-//! mechanisms.
+//! Checks that run for every advertised signature mechanism: single-part and multi-part signing and verification.
 
 use super::MatrixFixture;
 use cryptoki_sys::*;
@@ -48,7 +47,7 @@ impl MatrixFixture {
         self.check_rejections("verify", kind, pair.public, other);
     }
 
-    /// Mechanisms that only verify are tested with published signatures.
+    /// Checks a verify-only mechanism (HSS) against published test vectors.
     pub fn check_verify_only(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         assert_eq!(kind, CKM_HSS, "no test signatures exist for mechanism {kind:#x}");

@@ -1,4 +1,4 @@
-//! TLS 1.2 key derivation checks of the mechanism matrix.
+//! Checks the TLS 1.2 key derivation mechanisms: master secret, key block and exporter.
 
 use super::MatrixFixture;
 use cryptoki_sys::*;
@@ -130,7 +130,8 @@ impl MatrixFixture {
         assert_eq!((code, first), (CKR_OK, whole.map(|whole| whole[..20].to_vec())), "{kind:#x}");
         assert_eq!(pieces.map(|piece| piece.len()), [20, 20, 16, 16], "{kind:#x}");
         assert_eq!(vectors.iter().all(|vector| *vector != [0; 12]), returns_ivs, "{kind:#x}");
-        // Without MAC keys, no handles are returned for them. A key block without any key is rejected.
+        // With a MAC key size of 0, no MAC key handles are returned. A request for neither MAC keys nor cipher keys is
+        // rejected.
         derive([0, 256, 32], out, &aes).expect("keys for AES-GCM");
         // SAFETY: `out` points to a valid output structure.
         let made = unsafe { read(out) };
