@@ -1,5 +1,6 @@
-//! Derives keys by encrypting data (PKCS#11 3.2 §6.44): diversification, as smart cards and payment systems do it. A
-//! base key that may also encrypt would reveal the derived keys: `token/policy/attacks.rs` has a rule about that.
+//! Derives keys by encrypting data (PKCS#11 3.2 §6.44), as used for key diversification in smart cards and payment
+//! systems. If the base key could also encrypt, callers could compute the derived keys, so `token/policy/attacks.rs`
+//! restricts such base keys.
 
 use super::{Key, Mechanism, ParamShape, Params, row};
 use cryptoki_sys::*;

@@ -10,8 +10,8 @@ use strongroom_crypto::{Direction, Hash, Secret};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// A GCM encryption. If the first message is single-part, it is encrypted directly with the key's cached context. A
-/// multi-part message, and every later message, uses `stream`.
+/// A running AES-GCM encryption. A first, single-part message is encrypted directly with the key's cached cipher
+/// context. Multi-part messages, and all messages after a restart, use the streaming context in the field `stream`.
 struct GcmEncryption {
     key: Arc<Key>,
     iv: Iv,
@@ -108,7 +108,8 @@ struct TwoPassDecryption {
     stream: GcmStream,
     /// A second GCM stream that re-encrypts the plaintext to compute the expected tag.
     tag_stream: GcmStream,
-    /// The hashes of the parts from the first pass.
+    /// The SHA-256 hash of each ciphertext part from the first pass, used to check that the second pass receives the
+    /// same parts.
     hashes: Vec<Vec<u8>>,
     /// The number of parts decrypted in the second pass.
     parts_decrypted: usize,
@@ -231,9 +232,9 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
     })
 }
 
-/// Starts GCM on data, as opposed to key wrapping. Programs written for AWS CloudHSM pass an all-zero IV and expect the
-/// token to generate one. Using those zeros for every message would reuse the nonce, so an all-zero IV is accepted at
-/// most once for a key.
+/// Starts AES-GCM for data encryption or decryption (not key wrapping). An all-zero IV is accepted at most once per
+/// key: programs written for AWS CloudHSM pass it with every message, expecting the token to replace it, and would
+/// otherwise reuse the nonce.
 pub(super) fn start_gcm_for_data(
     key: Arc<Key>,
     params: Params,

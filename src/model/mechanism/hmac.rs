@@ -16,7 +16,7 @@ struct HmacOperation {
     key: Arc<Key>,
     hash: Hash,
     length: usize,
-    /// Whether the parameter gives the MAC's length.
+    /// Whether this is a `_HMAC_GENERAL` mechanism, which truncates the MAC to the length given in its parameter.
     truncate: bool,
     /// The HMAC state of a multi-part operation. `None` until the first part arrives.
     parts: Option<Box<Hmac>>,

@@ -1,7 +1,8 @@
 //! IKE key derivation (PKCS#11 3.2 §6.64) for IKEv1 (RFC 2409) and IKEv2 (RFC 7296): SKEYID or SKEYSEED, the keys
-//! derived from it, and the expanded key material. The application splits the key material with
-//! CKM_EXTRACT_KEY_FROM_KEY, which needs the switch `joined_keys`. Without a seed, IKEv1 truncates the base key; if
-//! that key is unreadable, this needs the switch too.
+//! derived from it, and the expanded key material.
+//!
+//! Two uses need the `[slot.allow]` switch `joined_keys`: splitting the key material with CKM_EXTRACT_KEY_FROM_KEY, and
+//! IKEv1 expansion of an unreadable base key without a seed, which only truncates that key.
 
 use super::kdf::{BASE_KEY_TYPES, KEY_SIZE_RANGE};
 use super::params::{Ike, Prf};
@@ -70,8 +71,8 @@ fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Res
     with_prf(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
 }
 
-/// Expands IKEv1 key material (RFC 2409 §5.5 and appendix B). Without a seed, a base key that is long enough is simply
-/// truncated. Otherwise the seedless feedback chain starts from a single zero byte.
+/// Expands IKEv1 key material (RFC 2409 §5.5 and appendix B). If there is no seed and the base key is long enough, the
+/// base key is truncated. If there is no seed and it is too short, the PRF chain starts from a single zero byte.
 fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
     let (ike, seed) = parse_params_and_prf_input(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;

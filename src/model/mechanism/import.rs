@@ -87,8 +87,8 @@ fn validate_key_material(object: &Object, key_type: u64) -> Result<KeyMaterial> 
     }
 }
 
-/// Fails if the length of CKA_HASH_OF_CERTIFICATE does not match its hash algorithm. An unsupported algorithm is
-/// accepted.
+/// Fails if the length of CKA_HASH_OF_CERTIFICATE does not match the algorithm in CKA_NAME_HASH_ALGORITHM. The check is
+/// skipped for an unsupported algorithm.
 fn check_certificate_hash(object: &Object) -> Result<()> {
     let (hash, algorithm) = (object.bytes(CKA_HASH_OF_CERTIFICATE), object.number(CKA_NAME_HASH_ALGORITHM));
     let digest = algorithm.and_then(|id| super::find(id).ok()).and_then(|row| row.digest);
@@ -116,8 +116,8 @@ fn complete_rsa_key(mut parts: RsaParts) -> Result<RsaParts> {
     if supplied.into_iter().any(stray) { Err(Error::AttributeValueInvalid) } else { Ok(whole) }
 }
 
-/// Recovers the public exponent of a key imported without it (the standard requires only n and d). Tries the common
-/// exponents for one that inverts d, and returns `TemplateIncomplete` if none does.
+/// Recovers the public exponent of an RSA private key that was imported without one (PKCS#11 requires only n and d).
+/// Tries each common exponent, and returns `TemplateIncomplete` if none is the inverse of d.
 fn public_exponent(parts: &RsaParts) -> Result<Vec<u8>> {
     const COMMON_EXPONENTS: [&[u8]; 5] = [&[1, 0, 1], &[3], &[17], &[5], &[1, 1]];
     let modulus = &parts.public.modulus;
@@ -138,9 +138,9 @@ fn check_point_matches(material: &KeyMaterial, point: &[u8]) -> Result<()> {
     if material.contains(&own) { Ok(()) } else { Err(Error::AttributeValueInvalid) }
 }
 
-/// Strips the zero padding that CKM_AES_KEY_WRAP appended to reach a multiple of 8. A private key's encoding contains
-/// its length; for a secret key the template may specify it (`declared_length`). Any other trailing bytes are kept, and
-/// make the key invalid.
+/// Strips the zeros that CKM_AES_KEY_WRAP appended to pad a key to a multiple of 8 bytes. The real length comes from
+/// the DER encoding of a private key, or from `declared_length` (from the template) for a secret key. If the trailing
+/// bytes are not such padding, they are kept and make the key invalid.
 pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option<usize>) -> Secret {
     let length = match class {
         CKO_PRIVATE_KEY => Reader::new(&bytes).take_tlv(SEQUENCE).map(<[u8]>::len),
@@ -157,8 +157,8 @@ pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option
     bytes
 }
 
-/// Parses unwrapped or derived bytes into the key material of a class and key type. Returns `WrappedKeyInvalid` if they
-/// are not such a key.
+/// Parses unwrapped or derived bytes into the key material attributes for `class` and `key_type`. Returns
+/// `WrappedKeyInvalid` if the bytes do not encode a key of that type.
 pub fn parse_key_material(class: u64, key_type: u64, bytes: &Secret) -> Result<KeyMaterial> {
     if class == CKO_SECRET_KEY {
         return build_secret_key_attributes(key_type, bytes.clone()).map(KeyMaterial::from);
@@ -311,7 +311,8 @@ pub(super) fn check_supplied_point(
     Ok(material)
 }
 
-/// Returns the (public, private) material of a new key pair on the curve that the public template names.
+/// Splits the attributes of a new elliptic curve key into (public key attributes, private key attributes). The private
+/// key also gets CKA_EC_PARAMS from the public template.
 pub(super) fn split_key_pair_attributes(
     public: &Object,
     mut private: KeyMaterial,
@@ -322,7 +323,8 @@ pub(super) fn split_key_pair_attributes(
     (public_material, private)
 }
 
-/// Returns the error for an unsupported CKA_EC_PARAMS, depending on whether it names a curve at all.
+/// Returns the error for an unsupported CKA_EC_PARAMS: `CurveNotSupported` if it names a curve, otherwise
+/// `DomainParamsInvalid`.
 pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
     let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
         let mut reader = Reader::new(params);

@@ -50,8 +50,8 @@ fn derive_hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<
     }
 }
 
-/// Converts the data parameters to the fields of the KDF mode. The iteration variable must occur exactly once, the
-/// counter and length at most once.
+/// Converts the caller's CK_PRF_DATA_PARAM entries into the PRF input fields of an SP 800-108 KDF. The iteration
+/// variable must occur exactly once. The counter and the output length may each occur at most once.
 fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<Field<'a>>> {
     let one = |field: &'a KdfField| {
         Ok(match field {
@@ -89,7 +89,7 @@ fn derive_sp800_108(
     }
 }
 
-/// Like `sp800_108`, but also accepts AES keys for HMAC.
+/// Like `derive_sp800_108`, but also accepts an AES base key when the PRF is HMAC.
 pub(super) fn derive_sp800_108_with_any_key_type(
     key: &Arc<Key>,
     params: Params,

@@ -29,8 +29,8 @@ pub struct Key {
     nonces: OnceCell<Arc<NonceUsage>>,
 }
 
-/// Attributes that every use of a key needs, cached because searching for them each time cost more than encrypting a
-/// kilobyte.
+/// The attributes that every key operation reads. They are cached because looking them up each time cost more than
+/// encrypting a kilobyte.
 struct CachedAttributes {
     class: u64,
     key_type: Option<u64>,
@@ -63,7 +63,7 @@ enum CachedHmac {
     Sha512T(usize, sha512_t::Hmac),
 }
 
-/// Key material in the form that its implementation works with.
+/// Key material parsed into the key type of the cryptographic library that implements the algorithm.
 enum ParsedKey {
     RsaPrivate(rsa::PrivateKey),
     RsaPublic(rsa::PublicKey),
@@ -98,7 +98,7 @@ pub(super) fn rsa_public(object: &Object) -> RsaPublic {
     RsaPublic { modulus: plain(CKA_MODULUS), public_exponent: plain(CKA_PUBLIC_EXPONENT) }
 }
 
-/// All parts of an RSA private key object, unchecked; those that it lacks are empty.
+/// Reads the components of an RSA private key from an object, without validating them. Missing components are empty.
 pub(super) fn read_rsa_private_components(object: &Object) -> RsaParts {
     let part = |kind| Secret::from(strip_leading_zeros(object.bytes(kind)));
     RsaParts {
@@ -112,8 +112,8 @@ pub(super) fn read_rsa_private_components(object: &Object) -> RsaParts {
     }
 }
 
-/// Returns the curve of an EC object: `CurveNotSupported` for an unsupported curve, `DomainParamsInvalid` if it names
-/// none.
+/// Returns the curve in an EC key's CKA_EC_PARAMS. Fails with `CurveNotSupported` for an unsupported named curve, or
+/// `DomainParamsInvalid` if the parameters are not a curve name or OID.
 pub(super) fn curve(object: &Object) -> Result<Curve> {
     let params = object.bytes(CKA_EC_PARAMS);
     Curve::from_params(params).ok_or_else(|| unknown_curve_error(params))
@@ -147,7 +147,8 @@ impl Key {
         }
     }
 
-    /// Returns the same key with different attributes. Both share the nonce counter.
+    /// Returns a `Key` for `object`, which is this key with changed attributes. The old and new `Key` share one nonce
+    /// counter.
     pub fn with_attributes(&self, object: Object) -> Key {
         Key { nonces: OnceCell::with_value(Arc::clone(self.shared_nonces())), ..Key::new(object) }
     }
@@ -425,8 +426,8 @@ fn parse_key_material(object: &Object) -> Result<ParsedKey> {
     })
 }
 
-/// The bytes that C_WrapKey wraps: CKA_VALUE of a secret key, PKCS#8 of a private one. `KeyNotWrappable` for anything
-/// else. The caller has checked the permissions.
+/// Returns the plaintext that C_WrapKey wraps: CKA_VALUE for a secret key, or PKCS#8 for a private key. Fails with
+/// `KeyNotWrappable` for other objects. The caller must already have checked that the key may be wrapped.
 pub fn encode_for_wrapping(key: &Key) -> Result<Secret> {
     let object = key.object();
     match (object.class(), object.key_type()) {

@@ -32,17 +32,17 @@ pub struct MessageParams {
 
 /// The minimum number of random bits in a generated nonce (SP 800-38D §8.2.2).
 const MIN_RANDOM_BITS: usize = 96;
-/// The minimum number of random bits for CCM, whose nonces can be as short as 7 bytes. A nonce this short must be
-/// entirely random, and the key reaches its nonce limit sooner.
+/// The minimum number of random bits in a generated CCM nonce, which can be as short as 7 bytes. A nonce below 96 bits
+/// must be entirely random, and counts as several nonces against the key's nonce limit.
 const MIN_CCM_RANDOM_BITS: usize = 56;
 
 impl MessageParams {
     /// Generates the random part of the nonce. Unlike a stored counter, random nonces stay unique across threads,
-    /// processes and cluster members, and after restarts, forks and restores. Returns `MechanismParamInvalid` for fewer
-    /// random bits than [`MIN_RANDOM_BITS`] ([`MIN_CCM_RANDOM_BITS`]).
+    /// processes and cluster members, and after restarts, forks and restores. Returns `MechanismParamInvalid` if there
+    /// are fewer random bits than [`MIN_RANDOM_BITS`] (for CCM, [`MIN_CCM_RANDOM_BITS`]).
     ///
-    /// `count` charges nonces against the key's limit. Two fewer random bits halve the number of nonces that are
-    /// unlikely to collide, so a short nonce counts as several.
+    /// The callback `count` charges the nonce against the key's nonce limit. A short nonce collides sooner, so its
+    /// charge doubles for every two random bits below 96.
     pub fn generate_nonce(&mut self, count: impl FnOnce(u64) -> Result<()>) -> Result<()> {
         let Some(fixed) = self.fixed_bits else { return Ok(()) };
         let min_bits = if self.shape == MessageParamsType::Ccm && fixed == 0 {

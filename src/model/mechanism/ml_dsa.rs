@@ -34,7 +34,8 @@ pub(super) fn signing_options(params: Params) -> Result<(bool, Vec<u8>, Option<H
     }
 }
 
-/// The running computation of the message representative; `Finished` once it has been taken.
+/// The incremental hashing of a message into ML-DSA's message representative (μ). The state is `Finished` after μ has
+/// been returned.
 enum MessageHashState {
     Pure(ml_dsa::MuHasher),
     Hashed(PreHash, PreHasher),
@@ -136,7 +137,8 @@ fn verify(key: Arc<Key>, params: Params, hash: Option<PreHash>) -> Result<Box<dy
     Ok(Box::new(VerifyOperation { key, message, context }))
 }
 
-/// Returns the pre-hash that the parameter names, or `MechanismParamInvalid` if there is none.
+/// Converts the hash algorithm from the mechanism parameter into a `PreHash`. Returns `MechanismParamInvalid` if `hash`
+/// is `None`.
 pub(super) fn required_prehash(hash: Option<Hash>) -> Result<PreHash> {
     hash.map(PreHash::Plain).ok_or(Error::MechanismParamInvalid)
 }

@@ -82,16 +82,16 @@ pub(crate) type GenerateKeyFn = fn(Params, &Object) -> Result<Secret>;
 pub(crate) type GenerateKeyPairFn = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
 pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
-/// Like [`Unwrap`], but with implicit rejection: invalid padding yields a synthetic key, always the same one for the
-/// same input. The slice lists the valid lengths of a secret key, and the synthetic key has one of them; an empty slice
-/// allows any.
+/// Like [`Unwrap`], but with implicit rejection: invalid padding yields a deterministic pseudorandom key instead of an
+/// error. The `&[usize]` argument lists the lengths that this substitute key may have; if it is empty, any length is
+/// allowed.
 pub(crate) type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
 /// Derives key bytes from a base key. The last argument is the length of the new key; `None` requests the mechanism's
 /// full output. If one call derives several keys, the result is their concatenation.
 pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
 
-/// Builds two templates for the public key of a private key. The first holds the key material, and the second holds
-/// attributes that the caller's template may override.
+/// A function that builds two templates for the public key that matches a private key: (key material, default
+/// attributes that the caller's template may override).
 pub(crate) type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
 
 /// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
@@ -99,7 +99,8 @@ pub(crate) type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>
 /// Recovers the shared secret from the ciphertext.
 pub(crate) type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 
-/// A row of the mechanism table. It supports the operations that are `Some`, from which its CKF_ flags are computed.
+/// A row of the mechanism table. The mechanism supports each operation whose field is `Some`, and its CKF_ flags are
+/// computed from those fields.
 pub struct Mechanism {
     /// The mechanism's CKM_ constant. `name` holds the name of that constant.
     pub id: u64,
@@ -108,8 +109,8 @@ pub struct Mechanism {
     pub params: ParamShape,
     /// The key types (CKK_…) that the mechanism accepts or generates. Empty for digests.
     pub keys: &'static [u64],
-    /// Smallest and largest key, in the unit that the standard names for the mechanism: bits for RSA and EC, bytes for
-    /// most others (for ML-DSA, SLH-DSA and ML-KEM bytes of the public key). (0, 0) where there is none.
+    /// The minimum and maximum key size, in the unit that PKCS#11 specifies: bits for RSA and EC, and bytes for most
+    /// others. For ML-DSA, SLH-DSA and ML-KEM it is the size of the public key. (0, 0) if no key size applies.
     pub sizes: (u64, u64),
     /// Whether the mechanism is approved under FIPS 140-3, provided that its parameters and keys also pass the checks
     /// in `approval`. Signing a digest that was computed outside the token is not approved.
@@ -135,7 +136,7 @@ pub struct Mechanism {
     pub derive_public_key: Option<DerivePublicKey>,
     pub encapsulate: Option<Encapsulate>,
     pub decapsulate: Option<Decapsulate>,
-    /// The switch that must be on for this mechanism to be available.
+    /// The `[slot.allow]` configuration switch that must be enabled for this mechanism to be available, if any.
     pub needs: Option<AllowSwitch>,
     /// The `[slot.allow]` switch that must be enabled to wrap keys with this mechanism.
     pub wrap_needs: Option<AllowSwitch>,
@@ -143,7 +144,7 @@ pub struct Mechanism {
     pub unwrap_needs: Option<AllowSwitch>,
 }
 
-/// A row with no operations, used as the base of every other row.
+/// A mechanism that supports no operations. Every row of the mechanism table takes its default field values from it.
 pub(crate) const EMPTY_MECHANISM: Mechanism = Mechanism {
     id: 0,
     name: "",
@@ -190,7 +191,7 @@ macro_rules! row {
 }
 use row;
 
-/// Every family, in the order of docs/reference/mechanisms.md.
+/// The mechanism table, as (family name, mechanisms) pairs in the order of docs/reference/mechanisms.md.
 pub(crate) const MECHANISM_FAMILIES: &[(&str, &[Mechanism])] = &[
     ("RSA", rsa::BASIC_MECHANISMS),
     ("RSA with a hash", rsa::HASH_AND_SIGN_MECHANISMS),
@@ -223,15 +224,16 @@ pub(crate) const MECHANISM_FAMILIES: &[(&str, &[Mechanism])] = &[
     ("SHA-512/t", sha512_t::MECHANISMS),
 ];
 
-/// All rows, in table order.
+/// Returns all supported mechanisms, in the order of the mechanism table.
 pub fn all() -> impl Iterator<Item = &'static Mechanism> {
     MECHANISM_FAMILIES.iter().flat_map(|(_, rows)| rows.iter())
 }
 
-/// The upper bound of standard mechanism numbers. Vendor numbers start far above it.
+/// An exclusive upper bound for standard CKM_ values. Vendor-defined values start far above it.
 const STANDARD_ID_LIMIT: usize = 0x4200;
 
-/// All rows, and a table from each standard mechanism number to its row's index plus one (0: no row).
+/// All mechanisms, and a lookup table indexed by standard CKM_ value. Each table entry is the mechanism's position in
+/// the list plus one, or 0 if it is not supported.
 static MECHANISM_INDEX: Lazy<(Vec<&'static Mechanism>, Box<[u16; STANDARD_ID_LIMIT]>)> = Lazy::new(|| {
     let rows: Vec<_> = all().collect();
     let mut indices = Box::new([0; STANDARD_ID_LIMIT]);
@@ -325,9 +327,9 @@ impl Mechanism {
         }
     }
 
-    /// Returns the mechanism that generates a key pair for this public template. Programs for AWS CloudHSM request
-    /// Ed25519 keys with CKM_EC_KEY_PAIR_GEN; an Edwards curve in the template selects CKM_EC_EDWARDS_KEY_PAIR_GEN
-    /// instead.
+    /// Returns the key pair generation mechanism to use for a public key template. This is `self`, except that
+    /// CKM_EC_KEY_PAIR_GEN with an Edwards curve becomes CKM_EC_EDWARDS_KEY_PAIR_GEN, because programs written for AWS
+    /// CloudHSM request Ed25519 keys that way.
     pub fn select_for_key_pair_template(&'static self, public: &Template) -> &'static Mechanism {
         let is_edwards = |(kind, value): &(AttributeType, Value)| {
             *kind == CKA_EC_PARAMS

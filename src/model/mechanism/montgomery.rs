@@ -12,7 +12,7 @@ use strongroom_crypto::{Montgomery, Secret};
 
 const KEY_TYPES: &[u64] = &[CKK_EC_MONTGOMERY];
 
-/// The curve of a Montgomery key's CKA_EC_PARAMS: RFC 8410's OID, or a curve's name.
+/// Returns the curve (X25519 or X448) that a key's CKA_EC_PARAMS specifies, by RFC 8410 OID or by name.
 pub(super) fn curve(object: &Object) -> Result<Montgomery> {
     let params = object.bytes(CKA_EC_PARAMS);
     Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params))

@@ -14,7 +14,8 @@ pub(crate) struct NonceUsage {
 }
 
 impl Key {
-    /// Counts a random nonce for this key: `KeyFunctionNotPermitted` after 2^32 of them.
+    /// Counts one random nonce against this key's limit. Returns `KeyFunctionNotPermitted` once 2^32 nonces have been
+    /// generated.
     pub fn count_nonce(&self) -> Result<()> {
         self.count_nonces(1)
     }
@@ -32,8 +33,8 @@ impl Key {
             .because(format_args!("key {} has reached its limit of 2^32 nonces: rotate it", self.id())))
     }
 
-    /// Permits one encryption with an all-zero IV. Returns `MechanismParamInvalid` the second time, and always for a
-    /// token object, because the first use is only remembered within this process.
+    /// Records that this key is used with an all-zero IV, which is allowed only once. Returns `MechanismParamInvalid`
+    /// on a second use. Always fails for a token object, because other processes would not know about the first use.
     pub(crate) fn claim_zero_iv(&self) -> Result<()> {
         if !self.is_token() && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed) {
             return Ok(());

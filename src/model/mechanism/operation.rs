@@ -1,7 +1,8 @@
-//! The traits through which `session` runs any cryptographic operation, and implementations that most mechanisms share.
+//! The traits through which a session runs any cryptographic operation, and implementations that most mechanisms share.
 //!
-//! `session` queries lengths before bytes are written, so a length query or a short buffer never changes a running
-//! operation. All mechanisms support multi-part input; those that need it in one piece buffer it.
+//! The session asks for the output length before any output is written, so a length query or a buffer that is too small
+//! never changes a running operation. All mechanisms accept multi-part input; those that need it in one piece buffer
+//! it.
 
 use super::Params;
 use strongroom_base::error::{Error, Result};
@@ -13,7 +14,8 @@ use zeroize::Zeroizing;
 
 /// A running encryption, decryption, digest or signing operation.
 pub trait Transform: Send {
-    /// The maximum output of `update` for `input` more bytes (0 for digest and sign).
+    /// Returns the maximum number of bytes that `update` writes for an input of the given length (0 for digests and
+    /// signatures).
     fn update_length(&self, _input: usize) -> usize {
         0
     }
@@ -32,8 +34,9 @@ pub trait Transform: Send {
         let written = self.update(input, out)?;
         Ok(written + self.finish(&mut out[written..])?)
     }
-    /// How many bytes shorter than `one_shot_length` and `finish_length` the output may be once padding is removed. If
-    /// this is not 0, `finish` can be repeated, and so can `one_shot` after `rewind`.
+    /// Returns the maximum number of padding bytes that decryption may remove, by which the real output can be shorter
+    /// than `one_shot_length` or `finish_length`. If it is not 0, `finish` can be called again, and so can `one_shot`
+    /// after `rewind`.
     fn padding(&self) -> usize {
         0
     }
@@ -46,7 +49,7 @@ pub trait Transform: Send {
     fn authenticate_part(&mut self, _part: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
-    /// Verifies the tag, after the last part.
+    /// Verifies the authentication tag at the end of the first pass of a two-pass decryption.
     fn verify_tag(&mut self, _tag: &[u8]) -> Result<()> {
         Err(Error::FunctionNotSupported)
     }
@@ -54,8 +57,8 @@ pub trait Transform: Send {
     fn clear(&mut self) -> bool {
         false
     }
-    /// Restarts the operation after `clear`, with the same key. Returns false, leaving the parameters untouched, if it
-    /// cannot run with them.
+    /// Restarts the operation after `clear`, with the same key and new parameters. Returns false, and leaves the
+    /// parameters unchanged, if the operation cannot be reused with them.
     fn restart(&mut self, _params: &mut Params) -> bool {
         false
     }
@@ -160,7 +163,7 @@ impl<L: Fn(usize) -> usize + Send, W: FnMut(&[u8], &mut [u8]) -> Result<usize> +
     }
 }
 
-/// A verification that takes its data in one piece.
+/// A verifier that buffers multi-part input, for algorithms that need the whole message at once.
 pub(crate) struct BufferedVerifier<W> {
     f: W,
     parts: Zeroizing<Vec<u8>>,
@@ -223,7 +226,7 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThenSign
     }
 }
 
-/// The verification of a signature over a digest.
+/// A hash-then-verify operation: hashes the input, then passes the digest and the signature to `f`.
 pub(crate) struct HashThenVerify<W> {
     context: Context,
     f: W,

@@ -10,7 +10,7 @@ use strongroom_crypto::{Hash, Secret};
 /// The C type of a mechanism's parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParamShape {
-    /// No parameter. Whatever the caller passes in its place is ignored.
+    /// The mechanism takes no parameter. Any parameter that the caller passes is ignored.
     None,
     /// An IV of exactly this many bytes.
     Iv(usize),
@@ -50,7 +50,7 @@ pub enum ParamShape {
     FeedbackKdf,
     /// AWS CloudHSM's own CK_SP800_108_KDF_PARAMS.
     CloudHsmKdf,
-    /// CK_PKCS5_PBKD2_PARAMS2, or CK_PKCS5_PBKD2_PARAMS, which has a pointer to the password's length.
+    /// CK_PKCS5_PBKD2_PARAMS2, or the older CK_PKCS5_PBKD2_PARAMS, which passes the password length by pointer.
     Pbkdf2,
     /// CK_OBJECT_HANDLE of another key.
     KeyHandle,
@@ -90,7 +90,7 @@ pub enum ParamShape {
     HashSignContext,
 }
 
-/// A parameter that owns its bytes.
+/// A mechanism parameter, parsed from its C structure into owned Rust values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Params {
     #[default]
@@ -179,9 +179,10 @@ pub enum Params {
         info: Vec<u8>,
     },
     Kdf(Kdf),
-    /// Data or a key to join to the base key, or the peer's public value for Diffie-Hellman.
+    /// The second operand (data or a key) of a concatenation or XOR derivation, or the peer's public value for
+    /// Diffie-Hellman.
     Other(BytesOrKey),
-    /// An IV, and the data whose ciphertext becomes the key.
+    /// Parameters of CKM_AES_CBC_ENCRYPT_DATA: the IV, and the data that is encrypted to produce the derived key.
     CbcData {
         iv: [u8; 16],
         data: Vec<u8>,
@@ -237,7 +238,7 @@ impl Params {
         keys.then_some(PrfKeyInput { keys_only, is_cipher_mac: !matches!(prf, Prf::Hmac(_)) })
     }
 
-    /// Bits of an authentication tag whose length the caller chooses.
+    /// Returns the length in bits of the AES-GCM or AES-CCM authentication tag, or `None` for other parameters.
     pub fn tag_bits(&self) -> Option<usize> {
         match self {
             Params::Gcm { tag_bits, .. } => Some(*tag_bits),
@@ -330,7 +331,8 @@ pub struct Ike {
     pub prf: Prf,
     pub keys: Vec<BytesOrKey>,
     pub data: Vec<u8>,
-    /// Swaps the roles: `keys` and `data` form the PRF key, and the base key is the PRF input.
+    /// If true, the base key is the PRF input, and the values of `keys` followed by `data` form the PRF key. If false,
+    /// the base key is the PRF key.
     pub data_as_key: bool,
     /// Default attributes of the derived key. If empty, the template must name the key type.
     pub default_template: Template,
@@ -345,7 +347,8 @@ pub struct Kdf {
     pub initial: Vec<u8>,
     /// Templates of the keys that are derived after the first.
     pub additional_keys: Vec<Template>,
-    /// The lengths in bytes of the `additional_keys`. The session fills them in.
+    /// The length in bytes of each key in `additional_keys`. The session computes these from the templates before the
+    /// derivation.
     pub lengths: Vec<usize>,
 }
 
@@ -370,7 +373,8 @@ impl Prf {
 /// A CK_PRF_DATA_PARAM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KdfField {
-    /// The iteration variable: a counter in counter mode, `None` in the others.
+    /// The SP 800-108 iteration variable. It holds the counter's format in counter mode, and `None` in the feedback and
+    /// double-pipeline modes.
     Iteration(Option<IntegerFormat>),
     Counter(IntegerFormat),
     Length {
@@ -418,7 +422,7 @@ impl Iv {
         **self == [0; 12] && !self.generated
     }
 
-    /// Sets the bytes in place, because moving an IV that was just written byte by byte is slow.
+    /// Overwrites the IV with `bytes`. This works in place because building a new `Iv` and then moving it is slower.
     pub fn set(&mut self, bytes: &[u8]) {
         self.generated = false;
         match self.short.get_mut(..bytes.len()) {

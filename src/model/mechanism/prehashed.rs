@@ -1,10 +1,11 @@
-//! Recognises input to a signature that the caller has already hashed, so that the audit log can name the digest.
+//! Extracts the digest from signature input that the caller has already hashed, so that the audit log can record the
+//! digest.
 
 use super::Mechanism;
 use cryptoki_sys::*;
 use strongroom_crypto::Hash;
 
-/// An upper bound for input that [`extract_digest`] recognises, in bytes.
+/// The maximum length, in bytes, of signature input in which [`extract_digest`] can recognise a digest.
 pub const MAX_INPUT_BYTES: usize = 128;
 
 /// Returns the digest in a signature's `input`, which is either a bare digest or a DigestInfo (RFC 8017 §9.2). Returns

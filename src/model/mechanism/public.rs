@@ -11,8 +11,8 @@ use strongroom_crypto::pkcs8;
 const KEY_TYPES: &[u64] =
     &[CKK_RSA, CKK_EC, CKK_EC_EDWARDS, CKK_EC_MONTGOMERY, CKK_DH, CKK_ML_DSA, CKK_SLH_DSA, CKK_ML_KEM];
 
-/// Attributes that a public key takes from its private key, unless the caller's template says otherwise: (public,
-/// private).
+/// The attributes that a derived public key inherits from its private key, as (public key attribute, private key
+/// attribute) pairs. The caller's template can override them.
 const INHERITED_ATTRIBUTES: [(AttributeType, AttributeType); 11] = [
     (CKA_ENCRYPT, CKA_DECRYPT),
     (CKA_VERIFY, CKA_SIGN),

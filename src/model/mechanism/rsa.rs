@@ -81,7 +81,8 @@ fn start_public_operation(
     )))
 }
 
-/// Starts a decryption whose output is at least `overhead` bytes shorter than a block.
+/// Starts an RSA decryption with `f`. The plaintext is at least `overhead` bytes (the minimum padding) shorter than the
+/// modulus.
 fn start_decryption(
     key: Arc<Key>,
     overhead: usize,
@@ -102,7 +103,8 @@ fn start_decryption(
     )))
 }
 
-/// Turns an error about data into the same error about ciphertext.
+/// Maps `DataInvalid` and `DataLenRange` to `EncryptedDataInvalid` and `EncryptedDataLenRange`. Other errors are
+/// unchanged.
 fn to_ciphertext_error(error: Error) -> Error {
     match error {
         Error::DataInvalid => Error::EncryptedDataInvalid,
@@ -193,7 +195,8 @@ fn raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     })
 }
 
-/// Starts a verify-recover operation whose output is at least `overhead` bytes shorter than a block.
+/// Starts an RSA verify-recover operation with `f`. The recovered data is at least `overhead` bytes (the minimum
+/// padding) shorter than the modulus.
 fn start_verify_recover(
     key: Arc<Key>,
     overhead: usize,

@@ -1,6 +1,6 @@
-//! CKM_RSA_AES_KEY_WRAP (PKCS#11 3.2 §6.1.18): wraps a key of any size under an RSA key, as customers do to bring keys
-//! to HSMs and clouds. A new AES key wraps the key (RFC 5649), and RSA-OAEP encrypts the AES key, which comes first in
-//! the result. The mechanism's row is in `rsa`.
+//! CKM_RSA_AES_KEY_WRAP (PKCS#11 3.2 §6.1.18): wraps a key of any size under an RSA key, as is common for importing
+//! keys into HSMs and cloud services. A temporary AES key wraps the target key (RFC 5649), and RSA-OAEP encrypts the
+//! AES key. The output is the encrypted AES key followed by the wrapped key. The mechanism table entry is in `rsa`.
 
 use super::{Key, Params};
 use std::sync::Arc;
