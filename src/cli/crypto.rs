@@ -121,8 +121,8 @@ fn append_to_buffer(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failur
 type FoundKey = (Rc<Session>, u64);
 
 impl OperationOptions {
-    /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. Finding the default requires
-    /// looking up the key, so in that case the key is returned too.
+    /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. The second tuple field is the
+    /// key, if it had to be looked up to find its default mechanism.
     fn choose_mechanism(
         &self,
         context: &mut Context,
@@ -135,7 +135,8 @@ impl OperationOptions {
         Ok((default_mechanism::choose_for_key(&session, key, purpose)?, Some((session, key))))
     }
 
-    /// Finds the key. Verifying needs no login, because public keys are visible to all.
+    /// Finds the key that the command-line options select. Logs in first, except for verification, which can use a
+    /// public key without a login.
     fn key(&self, context: &mut Context, purpose: Purpose) -> Result<FoundKey, Failure> {
         let find = |session: &Session| self.key.find(session, purpose);
         if purpose == Purpose::Verify {
@@ -146,8 +147,8 @@ impl OperationOptions {
         Ok((session, key))
     }
 
-    /// Prepares the operation: opens the input, builds the mechanism parameters, logs in, and finds the key unless it
-    /// is already in `found`.
+    /// Prepares a cryptographic operation: opens the input and builds the mechanism parameters. If `found` is `None`,
+    /// also logs in and looks up the key.
     fn prepare_task(
         &self,
         context: &mut Context,
@@ -203,7 +204,7 @@ impl OperationOptions {
         sink.finish("signature", self.build_json_fields(mechanism, "signature"), remark)
     }
 
-    /// Builds the JSON output, with a null placeholder in the field `name` for the result.
+    /// Builds the fields of the `--json` output. The field called `name` is null; the caller fills it with the result.
     fn build_json_fields(&self, mechanism: &Mechanism, name: &str) -> Json {
         json!({ "key": self.key.to_json(), "mechanism": mechanism.name, name: Json::Null })
     }
@@ -258,8 +259,8 @@ fn verify(
                 "if the key has earlier versions, or uses a non-default mechanism, log in with --user NAME.";
             Err(Failure::from(error).next(next))
         }
-        // Try the other versions of the key. This is impossible for long piped input, which has been consumed and
-        // cannot be read again.
+        // Check whether another version of the rotated key created the signature. Skip this for long piped input, which
+        // cannot be read a second time.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
             for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {

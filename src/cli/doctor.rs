@@ -51,7 +51,7 @@ enum State {
     Wrong,
 }
 
-/// What one check found.
+/// The result of one `strongroom doctor` check.
 #[derive(Clone, Serialize)]
 pub(crate) struct Finding {
     check: String,
@@ -156,8 +156,8 @@ fn probe_write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     written.and(removed)
 }
 
-/// A row of the human-readable table. A warning's remedy gets an extra row below it. Errors are repeated after the
-/// table with their remedies.
+/// A row of the `strongroom doctor` table. A warning takes two rows: the finding and its remedy. An error takes one,
+/// because its remedy is printed after the table.
 #[derive(Serialize)]
 struct TableRow {
     check: String,
@@ -165,7 +165,7 @@ struct TableRow {
     found: String,
 }
 
-/// Renders the table with the state `wrong` in red and the state `look` in yellow. The colours are added after
+/// Renders the findings table with errors (`wrong`) in red and warnings (`look`) in yellow. The colours are added after
 /// rendering, because the table renderer would escape their control characters.
 fn render_coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
     let table = Output::rows("findings", table_lines.iter().collect()).render_text();

@@ -144,8 +144,8 @@ impl Enroll {
         written: &files::WrittenFiles,
     ) -> Output {
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
-        // Collect the options for the suggested next command. Options that the user typed are added to suggested
-        // commands automatically, so only the others are needed here.
+        // Build the `--config` and `--slot` options for the suggested `strongroom serve status` command. Omit options
+        // that the user typed, because the output code adds those to suggested commands automatically.
         let mut options = String::new();
         if self.machine && Config::default_path().as_deref() != Some(file) {
             options += &format!(" --config {}", quoted(file));
@@ -175,8 +175,8 @@ impl Enroll {
     }
 }
 
-/// Returns how many hosts, counted from the start of the enrolment line, must be probed before the line is used,
-/// because no checksum confirms their addresses.
+/// Returns how many of the first host addresses in the enrolment line (the pasted invitation) must be probed, because
+/// the line's checksum does not confirm them.
 ///
 /// A checksum mismatch may be a typo, or a script may have replaced the addresses on purpose. Probing distinguishes the
 /// two cases, because a mistyped address does not respond.
@@ -199,7 +199,7 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     }
 }
 
-/// Redeems the single-use invitation.
+/// Redeems the single-use invitation at one of the hosts, and returns this client's new TLS identity.
 fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
     let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
     let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " It may also have a typo." } else { "" };
@@ -215,8 +215,8 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
     })
 }
 
-/// Updates the pinned host keys to those that every responding host lists as a cluster member. A removed host therefore
-/// cannot keep itself trusted, as long as another host responds.
+/// Replaces the client's pinned TLS host keys with the current cluster members' keys. A key is kept only if every
+/// responding host lists it, so a removed host cannot keep itself trusted while another host responds.
 fn update_pinned_hosts(context: &mut Context) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
@@ -251,8 +251,8 @@ fn update_pinned_hosts(context: &mut Context) -> CommandResult {
     Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Pins host keys that an operator supplied out of band. Renewed keys cannot be fetched from a host, because anyone who
-/// has stolen the old key could impersonate the host and supply their own keys.
+/// Pins TLS host keys that an operator supplied out of band. After a host key is renewed, the new key cannot be fetched
+/// from the host: a thief of the old key could impersonate the host and supply a different one.
 fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
     if !force && !is_accepted_by(slot, path, &hosts)? {
@@ -270,8 +270,8 @@ fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> C
     Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Returns whether a host with one of these keys accepts this client. Pinning another token's keys would lock the
-/// client out.
+/// Returns whether one of the slot's hosts presents one of these TLS keys and accepts this client. This guards against
+/// pinning another token's keys, which would lock the client out.
 fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
     let mut identity = read_client_identity(path)?;
     identity.hosts = hosts.to_vec();
@@ -306,7 +306,8 @@ fn replace_pinned_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, us
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 
-/// Returns the text of these arguments, or of standard input for `-`.
+/// Returns the enrolment line or host key line that the user pasted: the arguments joined by spaces, or standard input
+/// if the only argument is `-`.
 fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
     if arguments != ["-"] {
         return Ok(arguments.join(" "));
@@ -320,7 +321,7 @@ fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
         Err(error) => format!("cannot be read: {error}"),
         Ok(0) => "is empty".into(),
         Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
-        // The line is ASCII, so the encoding of the text around it does not matter.
+        // The enrolment line itself is ASCII, so lossy decoding of the surrounding text is harmless.
         Ok(_) => {
             return Ok(strongroom_base::text::text(&bytes)
                 .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));

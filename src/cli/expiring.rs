@@ -53,9 +53,9 @@ struct ExpiryRow {
 struct ScanResult {
     /// The items, each with its slot ID.
     items: Vec<(u64, ExpiringItem)>,
-    /// The slots whose private objects were not visible.
+    /// The slots that were checked without a login, so that their private objects were not checked.
     without_login: Vec<String>,
-    /// Why a slot could not be checked.
+    /// One error message for each slot that could not be checked.
     errors: Vec<String>,
 }
 
@@ -152,8 +152,8 @@ fn scan(context: &mut Context, now: SystemTime) -> Result<ScanResult, Failure> {
         match checked {
             Ok(true) => {}
             Ok(false) => scan.without_login.push(slot.to_string()),
-            // The slot is unreachable because this client's enrolment has expired. That expiry is already in the list,
-            // so print only a notice.
+            // The slot is unreachable because this client's TLS certificate has expired. The output already lists that
+            // expiry, so print a notice instead of failing.
             Err(failure) if is_locked_out => queue_notice(format!("{}.", failure.message_and_advice().0)),
             Err(failure) if slots.len() == 1 && items.is_empty() => return Err(failure),
             Err(failure) => scan.errors.push(format!("Slot {slot}: {}", failure.to_single_line())),
@@ -184,8 +184,8 @@ fn collect_slot_items(
     Ok(session.logged_in()?.is_some())
 }
 
-/// Adds the keys that have an end date to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of each
-/// retired key.
+/// Adds the keys that have a `CKA_END_DATE` to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of
+/// each key version that was retired by rotation.
 fn collect_expiring_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Result<Vec<Vec<u8>>, Failure> {
     let attributes = [CKA_LABEL, CKA_UNIQUE_ID, CKA_PUBLIC_KEY_INFO, CKA_END_DATE, CKA_STRONGROOM_RETIRED];
     let (mut retired, mut private_keys) = (Vec::new(), HashSet::new());

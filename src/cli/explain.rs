@@ -30,7 +30,7 @@ impl From<Error> for ErrorCodeRow {
     }
 }
 
-/// The code with this name or number.
+/// Returns the PKCS#11 error code with this name or number, or `None` if Strongroom has no such code.
 pub(crate) fn find_error_code(text: &str) -> Option<Error> {
     let number = match text.to_ascii_lowercase().strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16).ok(),
@@ -55,7 +55,7 @@ fn find_error_code_in_text(text: &str) -> Option<Error> {
     let normalized = format!("_{}_", words.join("_").to_ascii_uppercase());
     let is_named = |error: &&Error| {
         let name = error.name().trim_start_matches("CKR_");
-        // The name may be one word, as in Python's PinIncorrect, or several, or have underscores.
+        // Match the error name in any of three spellings: `PinIncorrect`, `PIN incorrect` or `PIN_INCORRECT`.
         let is_word = words.iter().any(|word| plain(&word.to_ascii_uppercase()) == plain(name));
         is_word || name.contains('_') && normalized.contains(&format!("_{name}_"))
     };
@@ -83,7 +83,7 @@ struct RuleRow {
     loosened_by: &'static str,
 }
 
-/// Describes one code, with the rules that may have caused it.
+/// Describes a PKCS#11 error code, and lists the key protection rules that can cause it.
 fn explain_code(error: Error) -> Output {
     let rules = RULES_BY_ERROR.iter().find(|(code, _)| *code == error).map_or(&[][..], |(_, rules)| rules);
     let broken =
@@ -107,7 +107,7 @@ struct ExplanationWithRules {
     rules: Vec<RuleRow>,
 }
 
-/// A row in a list of codes. It omits the remedy to fit a terminal; the output for a single code includes it.
+/// A row in the table of all error codes. It omits the remedy, so that the table fits a terminal.
 #[derive(Serialize)]
 struct SummaryRow {
     name: &'static str,

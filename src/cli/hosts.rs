@@ -8,7 +8,7 @@ use strongroom_client::admin::Session;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
 
-/// The number of timed calls per host. The fastest is reported.
+/// The number of round trips measured for each host. The shortest time is reported.
 const LATENCY_SAMPLES: usize = 5;
 
 /// The status of a host that responded.
@@ -49,7 +49,7 @@ impl HostHealth {
         self.round_trip.as_micros() as f64 / 1000.0
     }
 
-    /// Returns a failure if the host responds but is partitioned from its cluster.
+    /// Returns an error to report if the host is partitioned from its cluster, or `None` if it is healthy.
     pub(crate) fn problem(&self) -> Option<Failure> {
         self.hosts.is_partitioned.then(|| {
             Failure::new(

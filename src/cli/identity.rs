@@ -219,7 +219,7 @@ pub(crate) fn prompt_new_password(
     }
 }
 
-/// The lengths that the passwords of a slot's users may have, in bytes.
+/// Returns the range of password lengths that the slot allows, in bytes.
 #[cfg(unix)]
 pub(crate) fn password_length_range(slot: &SlotConfig) -> RangeInclusive<usize> {
     slot.min_pin_length..=MAX_PIN_LENGTH
@@ -277,7 +277,8 @@ impl IdentityOptions {
         }
     }
 
-    /// Returns the environment variable that supplies the acting user's password, if no option does.
+    /// Returns the name of the environment variable that supplies the login password. Returns `None` if a command-line
+    /// option supplies it, or if the variable is not set.
     fn password_variable_name(&self, role: Role, new_password: bool) -> Option<&'static str> {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some() || self.officer_password_fd.is_some();
@@ -288,7 +289,7 @@ impl IdentityOptions {
         Some(name).filter(|name| !supplied && secret_from_env(name).is_some())
     }
 
-    /// Returns whether an option or variable supplies the acting user's password.
+    /// Returns whether a command-line option or an environment variable supplies the login password.
     pub(crate) fn has_password(&self, needed: Option<Role>, new_password: bool) -> bool {
         let own = !new_password && (self.password_file.is_some() || self.password_fd.is_some());
         let officers = self.officer_password_file.is_some()
@@ -303,19 +304,19 @@ impl IdentityOptions {
         own || of_role || read_default_pin_variable().is_some()
     }
 
-    /// Returns whether the options or environment name a user, or supply the default user's password. The default is a
-    /// crypto user unless a role is specified, so an exported officer password alone does not count.
+    /// Returns whether the options or the environment name a user, or supply the default user's password. The default
+    /// user is a crypto user unless a role is specified, so `STRONGROOM_OFFICER_PASSWORD` alone does not count.
     pub(crate) fn has_credentials(&self) -> bool {
         let role = self.role.map(Role::from).or_else(|| role_of_environment().ok().flatten());
         self.user.is_some() || self.has_password(role.or(Some(Role::User)), false)
     }
 
-    /// The name of the acting user, if an option or `STRONGROOM_PIN` gives one.
+    /// Returns the user name from `--user` or `STRONGROOM_PIN`, or `None` if neither names a user.
     pub(crate) fn explicit_user_name(&self) -> Option<String> {
         self.user.clone().or_else(|| read_default_pin_variable()?.0)
     }
 
-    /// The present password of the user who is logged in.
+    /// Returns the logged-in user's current password, prompting for it if necessary.
     #[cfg(unix)]
     pub(crate) fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
         self.reuse_or_read_password(&person.password, person.login.role, &person.login.name)
@@ -405,7 +406,7 @@ impl IdentityOptions {
 struct Actor {
     name: String,
     role: Role,
-    /// The password, if it came from `STRONGROOM_PIN` or the terminal login.
+    /// The password, if it came from `STRONGROOM_PIN` or was stored by `strongroom login`.
     password: Option<Secret>,
 }
 
@@ -417,8 +418,8 @@ fn default_user(session: &Session, role: Role) -> Result<String, Failure> {
     })
 }
 
-/// Resolves the acting user from the options, the environment or the terminal login, for a command that needs this
-/// role.
+/// Determines which user runs the command, from the options, the environment or the login stored by `strongroom login`.
+/// `needed` is the role that the command requires, if any.
 fn resolve_actor(
     identity: &IdentityOptions,
     session: &Session,
@@ -516,7 +517,8 @@ pub(crate) fn log_in(
     }
     session.login(role, &*name, password.clone()).map_err(|error| match error {
         Error::PinIncorrect if is_terminal_login => {
-            // Discard the stale login, so that it causes only one failed attempt.
+            // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
+            // more failed attempts.
             context.end_terminal_login();
             Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
                 .next("run `strongroom login` with the new password.")
@@ -552,9 +554,10 @@ fn build_locked_officer_error(session: &Session, name: &str) -> Failure {
     ))
 }
 
-/// Builds the error for a wrong password. If no user was named explicitly (`is_named` is false), the error suggests
-/// `--user`: the password may be another user's, and retrying could lock out the default user. `source` is the
-/// environment variable that supplied the password.
+/// Builds the error for a wrong password. `source` is the environment variable that supplied the password, if any.
+///
+/// `is_named` is false if the default user was assumed. The error then suggests `--user`, because the password may be
+/// another user's, and retrying could lock out the default user.
 fn build_wrong_password_error(
     session: &Session,
     (name, role): (&str, Role),

@@ -13,15 +13,16 @@ use std::ffi::OsString;
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
 
-/// A parsed command line: the command's name, and the arguments that were typed. Defaults are not part of it.
+/// A parsed command line: the subcommand's name, and the arguments that the user typed. Default values are not
+/// included.
 #[derive(Clone, Default)]
 pub(crate) struct CommandLine {
-    /// The full name without aliases, such as `key suspend`.
+    /// The full name of the subcommand, with aliases resolved, such as `key suspend`.
     pub(crate) command: String,
-    /// The values of each option by its long name with dashes, and of each positional argument by its id.
+    /// The values of each argument. The key is an option's long name (`--label`) or a positional argument's clap ID.
     arguments: BTreeMap<String, Vec<OsString>>,
-    /// Options that were placed before a subcommand although the subcommand also accepts them, formatted as
-    /// `--name=value`. clap does not pass such options on to the subcommand.
+    /// Options that the user typed before a subcommand that also accepts them, formatted as `--name=value`. They are
+    /// collected because clap does not pass them on to the subcommand.
     pub(crate) misplaced: Vec<OsString>,
 }
 
@@ -106,8 +107,8 @@ struct IgnoredOptionRule {
 
 const KEY_PASSWORD_OPTIONS: &[&str] = &["--key-password-file", "--key-password-fd"];
 
-/// The known cases of options that have no effect. Some rules duplicate a clap `requires` constraint, because clap
-/// stops enforcing that constraint when a conflicting argument is present.
+/// The known cases of command-line options that have no effect. Some rules repeat a clap `requires` constraint, because
+/// clap skips that constraint when a conflicting argument is present.
 const RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["init", "cluster activate"],
@@ -258,8 +259,8 @@ enum OptionStatus {
 
 static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTreeMap::new());
 
-/// Resets the state for a new command and prints the warnings from [`RULES`]. The warnings are printed before the
-/// command runs, because long-running commands such as `serve` never finish.
+/// Resets the ignored-option tracking for a new command, and prints a warning for each matching rule in [`RULES`]. It
+/// warns before the command runs, because daemons such as `serve` never finish.
 pub(crate) fn begin_command(line: &CommandLine) {
     *locked(&OPTION_STATUSES) =
         line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();
@@ -271,8 +272,9 @@ pub(crate) fn begin_command(line: &CommandLine) {
     print_pending_warnings();
 }
 
-/// Records whether an option such as `--aad` had an effect. [`print_pending_warnings`] warns if it was passed and no call marked it as
-/// used, so an option that applies to one of several files causes no warning.
+/// Records whether a command-line option such as `--aad` had an effect. [`print_pending_warnings`] later warns about an
+/// option that was passed but that no call marked as used. An option that affects only one of several files therefore
+/// causes no warning.
 pub(crate) fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
     match locked(&OPTION_STATUSES).get_mut(option) {
         Some(status) if is_used => *status = OptionStatus::Settled,
@@ -281,7 +283,7 @@ pub(crate) fn warn_unless_used(is_used: bool, option: &str, reason: &str) {
     }
 }
 
-/// Writes the pending warnings to standard error.
+/// Prints a warning to standard error for each command-line option that had no effect and has not been reported yet.
 pub(crate) fn print_pending_warnings() {
     for (option, status) in locked(&OPTION_STATUSES).iter_mut() {
         if let OptionStatus::Ignored(reason) = status {

@@ -56,7 +56,8 @@ strongroom crypto sign signing --data \"a contract\" --out contract.sig
 strongroom crypto verify signing --data \"a contract\" --signature-path contract.sig";
 
 impl Init {
-    /// Handles an existing token: returns the output for `--skip-existing`, and fails without that option.
+    /// Checks whether the slot already has a token. Returns `None` if it has none. Otherwise returns a "nothing was
+    /// changed" output with `--skip-existing`, and an error without it.
     fn handle_existing_token(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let token = context.token()?;
         let Some(info) = token.info().ok().filter(|info| !info.serial.is_empty()) else { return Ok(None) };
@@ -149,8 +150,8 @@ impl Run for Init {
     }
 }
 
-/// Returns whether at least one password is typed at a prompt. A script that supplies both is never prompted, even on a
-/// terminal.
+/// Returns whether `init` will prompt for the officer's or the user's password. It is false if a script supplies both,
+/// even on a terminal.
 fn prompts_for_password(identity: &IdentityOptions) -> bool {
     prompt::is_interactive()
         && !(has_user_password(identity) && identity.has_password(Some(Role::Officer), true))
@@ -160,7 +161,7 @@ fn has_user_password(identity: &IdentityOptions) -> bool {
     identity.has_password(Some(Role::User), false) || secret_from_env("STRONGROOM_NEW_PASSWORD").is_some()
 }
 
-/// Prompts for the reset policy. An empty line or end of input selects the default.
+/// Prompts for the password reset policy. An empty line or end of input selects the default, `keeps`.
 fn prompt_reset_policy() -> Result<ResetPolicy, Failure> {
     print_stderr(RESET_POLICY_HELP);
     loop {

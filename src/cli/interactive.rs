@@ -53,7 +53,7 @@ impl Completer for CommandCompleter {
     }
 }
 
-/// The commands, options and values that may come next.
+/// Returns the subcommands, options or values that can follow the text `before` and that start with `prefix`.
 fn list_completion_candidates(root: &clap::Command, before: &str, prefix: &str) -> Vec<Pair> {
     let mut command = root;
     let mut last = None;
@@ -144,8 +144,8 @@ impl Run for Interactive {
             // Failing to save the history is not an error.
             let _ = editor.save_history(path);
         }
-        // Return an error for earlier failed commands only if the input is a script, which depends on the exit code. An
-        // interactive user has already seen each failure.
+        // Exit with an error if any command failed, but only when the commands come from a script. An interactive user
+        // has already seen each failure.
         if any_failed && !prompt::is_interactive() { Err(Failure::reported()) } else { Ok(Output::silent()) }
     }
 }
@@ -157,7 +157,7 @@ fn build_command_tree() -> clap::Command {
     command
 }
 
-/// Runs one line. Returns its exit code, or `None` if it ends the interactive mode.
+/// Runs one command line of the interactive mode. Returns its exit code, or `None` if the line is `exit` or `quit`.
 fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -> Option<ExitCode> {
     let Some(words) = words else {
         return Some(output::print_command_result(
@@ -191,7 +191,8 @@ fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options)
     arguments.execute(context)
 }
 
-/// Merges a line's options with those that `strongroom interactive` was started with. The line's take precedence.
+/// Merges the global options of one command line with those that `strongroom interactive` was started with. The command
+/// line's options take precedence.
 fn merge_options(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
     line.slot = line.slot.or(base.slot);

@@ -24,7 +24,8 @@ pub(crate) struct KeyChoice {
     key_id: Option<Bytes>,
 }
 
-/// Returns the key classes that can perform the operation. Public-key operations exclude private keys.
+/// Returns the key classes that can perform the operation: private or secret for signing and decryption, and public or
+/// secret otherwise.
 fn key_classes(purpose: Purpose) -> [u64; 2] {
     match purpose {
         Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
@@ -41,7 +42,8 @@ fn operation_verb(purpose: Purpose) -> &'static str {
     }
 }
 
-/// Returns the key of this class from the same key pair, if it exists and is visible to the user.
+/// Returns the other key of `key`'s key pair, which has the object class `class`. Returns `None` if that key does not
+/// exist or is not visible to the user.
 pub(crate) fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
     let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
     let Some(Ok(info)) =
@@ -54,8 +56,8 @@ pub(crate) fn find_paired_key(session: &Session, key: u64, class: u64) -> Result
 }
 
 impl KeyChoice {
-    /// Finds the single matching key of a class that can perform the operation. For a public-key operation where only
-    /// the private key matches, returns its public key.
+    /// Finds the one key that matches the command-line options and whose class suits the operation. If a public-key
+    /// operation matches only a private key, returns the corresponding public key.
     pub(crate) fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
         let Some(name) = &self.name else {
             let text = |text: &String| Value::Bytes(text.clone().into_bytes());
@@ -94,7 +96,7 @@ impl KeyChoice {
         }
     }
 
-    /// The key's name for messages.
+    /// Returns the key's label or ID as the user typed it, for use in messages.
     fn display_name(&self) -> String {
         let label = self.name.as_ref().or(self.key_label.as_ref());
         let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));

@@ -28,7 +28,7 @@ pub(crate) struct InputOptions {
 /// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
 const MAX_BUFFERED_INPUT_BYTES: usize = 8 << 20;
 
-/// The remaining input of an operation, after any prefix removed with `take`.
+/// The input of a cryptographic operation, without any prefix (such as an IV) that `take_prefix` has removed.
 pub(crate) struct InputSource {
     from: InputData,
     /// The input's name in error messages.
@@ -39,7 +39,7 @@ enum InputData {
     Memory(Vec<u8>),
     /// A file with the start and end offsets of the input.
     File(File, u64, u64),
-    /// The buffered start of a long pipe, and the pipe itself.
+    /// Piped input that is too long to buffer: the bytes read so far, and the pipe with the rest.
     Pipe(Vec<u8>, File),
 }
 
@@ -127,7 +127,7 @@ impl InputSource {
         Ok((data.len() >= length).then(|| data.drain(..length).collect()))
     }
 
-    /// Returns the entire input if it has at most `limit` bytes.
+    /// Returns the entire input, or `None` if it is longer than `limit` bytes or its length is unknown.
     pub(crate) fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
         if self.length().is_none_or(|length| length > limit as u64) {
             return Ok(None);

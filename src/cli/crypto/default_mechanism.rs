@@ -13,11 +13,11 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 use strongroom_model::object::Value;
 
-/// A mechanism, with the hash that the command applies to its input first, if any.
+/// A PKCS#11 mechanism, and the hash that the CLI must apply to the input first if the mechanism signs only digests.
 #[derive(Clone, Copy)]
 pub(crate) struct MechanismChoice {
     pub(crate) mechanism: &'static Mechanism,
-    /// The hash that the command computes, for a mechanism that signs a digest.
+    /// The hash that the CLI computes before calling the token. `None` if the mechanism takes the data itself.
     pub(crate) hash: Option<Hash>,
 }
 
@@ -42,7 +42,7 @@ impl MechanismChoice {
         Ok(InputSource::from([name, &digest].concat()))
     }
 
-    /// The hash that is signed: the mechanism's own, or the one that the command computes.
+    /// Returns the hash algorithm of the signature, whether the mechanism or the CLI computes the hash.
     pub(crate) fn signed_hash(&self) -> Option<Hash> {
         self.hash.or_else(|| hash_in_mechanism_name(self.mechanism))
     }
@@ -161,7 +161,8 @@ pub(crate) fn choose_for_key(
     })
 }
 
-/// Pairs an explicit mechanism with the hash that the command must compute first, if any.
+/// Returns the mechanism that the user named, paired with the hash that the CLI must compute first if that mechanism
+/// signs only digests.
 pub(crate) fn choose_prehash_for(
     session: &Session,
     key: u64,

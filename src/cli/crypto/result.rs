@@ -14,11 +14,12 @@ const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
 
 pub(crate) struct OutputSink<'a> {
     file: Option<(&'a Path, PendingFile)>,
-    /// Buffered output, or the remainder that did not fill a base64 group.
+    /// Output that has not been printed yet. When base64 is streamed, it starts with the bytes that did not fill a
+    /// 3-byte group.
     buffer: Vec<u8>,
     /// Whether standard output is base64-encoded.
     as_text: bool,
-    /// Whether the whole result is returned in JSON.
+    /// Whether `--json` is set. The result is then buffered completely instead of streamed.
     as_json: bool,
     /// Whether a non-empty file is being overwritten.
     overwrites_file: bool,
@@ -33,7 +34,7 @@ impl<'a> OutputSink<'a> {
     ) -> Result<OutputSink<'a>, Failure> {
         let as_json = context.options.json;
         let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
-        // Plaintexts are printed as they are, signatures and ciphertexts in base64.
+        // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
         let before = out.and_then(|path| path.metadata().ok());
@@ -58,8 +59,8 @@ impl<'a> OutputSink<'a> {
         output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
     }
 
-    /// Completes the output. `name` describes the result and is its key in the JSON `fields`. `remark` is appended to
-    /// the message about the file.
+    /// Finishes writing the result and returns the command's output. `name` is the kind of result, such as `signature`;
+    /// it is also the result's key in the JSON `fields`. `remark` is appended to the message "… was written to FILE".
     pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
         let length = self.length;
         if let Some((path, file)) = self.file {

@@ -14,13 +14,13 @@ pub(crate) enum Format {
     Der,
 }
 
-/// Returns whether this is an ECDSA mechanism, whose signatures have both encodings.
+/// Returns whether this is an ECDSA mechanism. Only ECDSA signatures have both a raw and a DER encoding.
 pub(crate) fn is_ecdsa(mechanism: &Mechanism) -> bool {
     mechanism.sign.is_some() && mechanism.keys == [CKK_EC]
 }
 
-/// Rejects `CKM_ECDSA` input whose length is not that of a hash. The mechanism truncates long input, so the rest of a
-/// file would be unsigned.
+/// Rejects input for `CKM_ECDSA` unless its length is that of a known digest. The mechanism silently truncates longer
+/// input, so most of a file would not be signed.
 pub(crate) fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
         true => Err(Failure::usage(format!(
@@ -33,7 +33,7 @@ pub(crate) fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) ->
 }
 
 impl Format {
-    /// Rejects the DER format for any mechanism other than ECDSA, whose signatures alone have two encodings.
+    /// Rejects `--signature-format der` unless the mechanism is ECDSA. Other signatures have only one encoding.
     pub(crate) fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == Format::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(

@@ -68,7 +68,8 @@ pub(crate) fn build_start_error(session: &Session, key: u64, error: Error) -> Fa
     Failure::from(error).next(next)
 }
 
-/// Re-authenticates for the operation just started, if its key has `CKA_ALWAYS_AUTHENTICATE`.
+/// Logs in again for the operation that was just started (`CKU_CONTEXT_SPECIFIC`), if the key has
+/// `CKA_ALWAYS_AUTHENTICATE`.
 pub(crate) fn reauthenticate(
     context: &mut Context,
     session: &Session,
@@ -149,7 +150,7 @@ impl CryptoTask {
         Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
     }
 
-    /// Signs or encrypts.
+    /// Runs the signing or encryption operation, and passes its output to `emit`.
     pub(crate) fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
         emit(&self.start(context, self.key)?)?;
         Ok(run(&self.session, self.purpose, &mut self.source, emit)?)
@@ -162,8 +163,8 @@ impl CryptoTask {
             && source.length() > Some(session.max_part_length() as u64)
         {
             match decrypt_in_two_passes(session, source, emit) {
-                // An older service does not support two-pass decryption. The operation is still active after this
-                // error, so fall back to a single pass.
+                // An older `strongroom serve` does not support two-pass decryption. The decryption is still active
+                // after this error, so finish it in a single pass.
                 Err(OperationError::Refused(Error::FunctionNotSupported)) => {}
                 done => return done,
             }
@@ -171,8 +172,8 @@ impl CryptoTask {
         run(session, self.purpose, source, emit)
     }
 
-    /// Decrypts with whichever version of the key encrypted the data. Returns that version's name if it is not the
-    /// requested one.
+    /// Decrypts the input, trying the other versions of a rotated key if the requested version fails. Returns the name
+    /// of the version that worked, or `None` if it was the requested version.
     pub(crate) fn decrypt_with_any_version(
         mut self,
         context: &mut Context,
@@ -211,7 +212,7 @@ impl CryptoTask {
             }
             match self.decrypt(emit) {
                 Ok(()) => {
-                    // Discard the errors that the library logged for the other versions.
+                    // Discard the errors that the library logged for the key versions that failed to decrypt.
                     reasons();
                     queue_notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
@@ -230,8 +231,8 @@ impl CryptoTask {
         })
     }
 
-    /// Verifies a signature with a version of the key. The inner result is the verdict; the outer error means that the
-    /// version or input cannot be used.
+    /// Verifies a signature with the key version `key`. `Ok(Ok(()))` means valid, and `Ok(Err(_))` means that the token
+    /// rejected the signature. `Err(_)` means that the key or the input could not be used.
     pub(crate) fn verify(
         &mut self,
         context: &mut Context,

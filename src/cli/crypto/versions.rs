@@ -22,7 +22,7 @@ pub(crate) fn list_other_versions(session: &Session, key: Handle) -> Result<Vec<
     Ok(versions)
 }
 
-/// The label of a version, or its id if it has none.
+/// Returns the label of a key version, or its unique ID if the label is empty.
 pub(crate) fn version_label_or_id(session: &Session, version: Handle) -> Result<String, Failure> {
     let label = read_text_attribute(session, version, CKA_LABEL)?;
     if label.is_empty() { read_text_attribute(session, version, CKA_UNIQUE_ID) } else { Ok(label) }

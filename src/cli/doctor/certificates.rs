@@ -1,5 +1,5 @@
-//! Checks for expired or expiring certificates and clients, and for certificates that programs would pair with the
-//! wrong key.
+//! `doctor` checks for expired or expiring certificates and client enrolments, and for certificates whose `CKA_ID` or
+//! label matches the wrong key.
 
 use super::Finding;
 use crate::certificate::expiry;
@@ -43,8 +43,8 @@ fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding
     Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE_ADVICE))
 }
 
-/// Warns about enrolled clients whose certificates have expired or will expire soon. Invitations are skipped, because
-/// they are valid for only an hour.
+/// Warns about enrolled clients whose TLS certificates have expired or will expire soon. Pending invitations to enrol
+/// are skipped, because they are valid for only an hour.
 pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
     let mut clients = expiry::list_expiring_clients(token).ok()?;
     clients.retain(|client| client.kind == expiry::ExpiringKind::Client);

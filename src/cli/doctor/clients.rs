@@ -19,7 +19,7 @@ fn read_directory(directory: &Path) -> Vec<(PathBuf, String)> {
     entries.filter_map(|entry| Some((entry.path(), std::fs::read_to_string(entry.path()).ok()?))).collect()
 }
 
-/// The paths of Strongroom's modules that a configuration names.
+/// Returns the paths of Strongroom's PKCS#11 module that appear in the text of a program's configuration file.
 fn extract_module_paths(text: &str) -> Vec<PathBuf> {
     let separators = |c: char| c.is_whitespace() || "=\"',;".contains(c);
     let code = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -30,8 +30,8 @@ fn extract_module_paths(text: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Checks whether any of these configuration files refers to the Strongroom module, and whether that module file
-/// exists. `setup_hint` is the setup hint shown if none does.
+/// Checks that one of these configuration files refers to Strongroom's PKCS#11 module, and that the module exists at
+/// that path. If no file refers to it, the finding shows `setup_hint`.
 fn check_module_reference(check: &str, files: Vec<(PathBuf, String)>, setup_hint: &str) -> Finding {
     let mut named = files.into_iter().map(|(path, text)| (path, extract_module_paths(&text)));
     let Some((path, modules)) = named.find(|(_, modules)| !modules.is_empty()) else {

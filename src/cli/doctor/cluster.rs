@@ -46,7 +46,7 @@ fn check_connection(check: String, token: &Token) -> Option<Finding> {
     })
 }
 
-/// Reports warnings that etcd is running out of space.
+/// Returns a warning if the replication process has recorded that etcd is running out of space.
 pub(crate) fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
     let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";

@@ -1,4 +1,5 @@
-//! Warns about enrolled clients that are not restricted to particular users.
+//! `doctor` check for remote clients that were enrolled without `--users`, and can therefore attempt to log in as any
+//! user.
 
 use super::Finding;
 use strongroom_token::Token;

@@ -17,7 +17,7 @@ use strongroom_token::{SealState, Token};
 
 const MODULE_FILE_NAME: &str = "libstrongroom.so";
 
-/// Returns the candidate paths of the module, most likely first.
+/// Returns the paths where the PKCS#11 module `libstrongroom.so` may be installed, most likely first.
 fn module_search_paths() -> Vec<PathBuf> {
     let mut paths: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
     if let Some(folder) = std::env::current_exe().ok().as_deref().and_then(Path::parent) {
@@ -56,7 +56,7 @@ pub(crate) fn check_module_installed() -> Finding {
     }
 }
 
-/// Checks each slot's files and token. `quick` leaves out reading every record.
+/// Checks each slot's files and token. If `quick` is set, skips the integrity check that reads every record.
 pub(crate) fn check_slots(
     context: &mut Context,
     quick: bool,
@@ -121,7 +121,8 @@ fn check_disabled_rules(check: String, slot: &SlotConfig) -> Option<Finding> {
     (!found.is_empty()).then(|| Finding::warning(check, format!("loosened: {found}"), next))
 }
 
-/// Reports settings that change the slot's behaviour in ways visible to programs.
+/// Reports the slot settings `approved_only` (FIPS mode) and `token_ivs` (token-generated AES-GCM IVs), if either is
+/// enabled.
 fn report_slot_mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     let found = match (slot.allow.is_approved_only(), slot.token_ivs) {
         (true, _) => {
@@ -133,8 +134,8 @@ fn report_slot_mode(check: String, slot: &SlotConfig) -> Option<Finding> {
     Some(Finding::ok(check, found))
 }
 
-/// Reports the default attribute values that the slot adds to templates, and the defaults that it skips because a key
-/// protection rule forbids them.
+/// Reports the slot's `defaults` setting, which fills in missing template attributes as another vendor's token would.
+/// Also lists the defaults that are not applied because they would break a key protection rule.
 fn report_template_defaults(name: impl Fn(&str) -> String, slot: &SlotConfig) -> Vec<Finding> {
     let Some(token) = slot.defaults else { return Vec::new() };
     let found = format!(
@@ -194,7 +195,7 @@ fn check_disk_space(check: String, token: &Path) -> Option<Finding> {
     })
 }
 
-/// Returns whether the token is shared with the group of its directory.
+/// Returns whether the token's file is group-writable and has the same group as its directory.
 fn is_group_shared(token: &Path, folder: &Metadata) -> bool {
     std::fs::metadata(token).is_ok_and(|file| file.gid() == folder.gid() && file.mode() & 0o020 != 0)
 }
@@ -215,7 +216,7 @@ fn report_one_host_only(check: String, slot: &SlotConfig) -> Option<Finding> {
     slot.one_host_only.then(|| Finding::ok(check, found))
 }
 
-/// Explains which files make up a copy of the token.
+/// Returns an informational finding that explains which files to copy for a complete copy of the token.
 fn report_copy_advice(check: String, path: &Path) -> Finding {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let found = format!(
@@ -267,7 +268,8 @@ fn check_seal_key(check: String, slot: &SlotConfig) -> Finding {
     }
 }
 
-/// Reports seals that were tampered with, or left over from an interrupted rotation.
+/// Reports seals (wrapped copies of the token's file key) that were tampered with, or left over from an interrupted
+/// seal key rotation.
 fn check_seals(check: String, token: &Token) -> Option<Finding> {
     let all = token.seals().unwrap_or_default();
     let numbers = |state: SealState| {

@@ -30,7 +30,8 @@ fn check_writable(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Returns one finding per error code in the log, with its count and last reason.
+/// Returns one finding for each `CKR_` error code in the log, with the number of occurrences and the last logged
+/// reason.
 fn summarize_errors(text: &str) -> Vec<Finding> {
     let mut seen: BTreeMap<&str, (usize, &str)> = BTreeMap::new();
     for line in text.lines() {

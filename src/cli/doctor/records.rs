@@ -11,7 +11,7 @@ use strongroom_model::object::Value;
 use strongroom_token::audit::format_audit_timestamp;
 use strongroom_token::{Access, Token};
 
-/// Reads every record of the file, as `strongroom verify` does.
+/// Checks the integrity of every record in the token's file, as `strongroom verify` does.
 pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.update(done, all));
@@ -70,8 +70,8 @@ fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Findi
     (count > 0).then(|| Finding::warning(check, found, next))
 }
 
-/// Reports private keys that Java does not list because they have no certificate. The check runs only on tokens in
-/// which Java has generated keys, recognisable by private keys that have no public key object.
+/// Reports private keys that Java's KeyStore does not list because they have no certificate. The check runs only if the
+/// token has private keys without a public key object, which indicates that Java generated them.
 pub(crate) fn check_keys_hidden_from_java(check: String, token: &Token) -> Option<Finding> {
     if token.meets_public_certificates_profile().unwrap_or(true) {
         return None;

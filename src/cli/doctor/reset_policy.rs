@@ -1,10 +1,12 @@
-//! Reports what the token's reset policy allows officers to do.
+//! `doctor` report of the token's password reset policy: who can reset a user's password, and what happens to that
+//! user's keys.
 
 use super::Finding;
 use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;
 
-/// Describes the policy. This is never a warning, because the policy cannot be changed after initialisation.
+/// Describes the token's password reset policy. The finding is never a warning, because the policy cannot be changed
+/// after initialisation.
 pub(crate) fn describe_reset_policy(check: String, token: &Token) -> Option<Finding> {
     let found = match token.reset_policy().ok()? {
         ResetPolicy::Keeps => "keeps: any one officer can give a user a new password, and then use that user's keys".to_owned(),

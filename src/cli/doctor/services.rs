@@ -1,4 +1,5 @@
-//! Checks remote slots: whether this account can reach their service, and what is about to expire.
+//! `doctor` checks for remote slots: whether this account can reach the slot's server, and whether any certificates are
+//! about to expire.
 
 use super::Finding;
 use crate::certificate::expiry;
@@ -13,8 +14,8 @@ pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
     if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
 }
 
-/// Warns if this client's enrolment is about to expire. After expiry the hosts reject the client, which is reported as
-/// an error.
+/// Warns if this client's TLS certificate is about to expire. An expired certificate is reported as an error by the
+/// connection check instead.
 fn check_enrolment_expiry(slot: &RemoteSlot) -> Option<Finding> {
     let found =
         expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot).ok()??], SystemTime::now())?;
@@ -28,7 +29,8 @@ fn check_certificate_expiry(slot: &RemoteSlot, session: &Session) -> Option<Find
     Some(Finding::warning(format!("slot {}: certificates", slot.id), found, expiry::RENEW_CERTIFICATE_ADVICE))
 }
 
-/// Checks each host. An unreachable host is only a warning while another responds, because programs fail over.
+/// Checks that each host of a remote slot responds. An unreachable host is only a warning if another host responds,
+/// because programs fail over.
 fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
     let answers = hosts::probe_all_hosts(slot);
     let responding_host = answers
@@ -67,8 +69,8 @@ fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {
     }
 }
 
-/// Reports isolation breaches: programs that may connect to this host's service and can also write to its tokens'
-/// files.
+/// Reports an error if an account that may connect to `strongroom serve` can also write to the token files directly,
+/// which bypasses the service.
 #[cfg(unix)]
 pub(crate) fn check_isolation(config: &strongroom_model::config::Config) -> Vec<Finding> {
     use strongroom_server::isolation::{self, IsolationViolation};

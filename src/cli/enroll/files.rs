@@ -1,4 +1,5 @@
-//! Writes the files of an enrolment: the client's key, and the slot in the configuration.
+//! Writes the files that make this machine a client of a remote token: its TLS key file, and a `[[slot]]` in the
+//! configuration.
 //!
 //! An invitation is single-use, so [`EnrolmentPlan::prepare`] does everything that can fail before it is redeemed.
 //! Existing keys are never lost.
@@ -15,10 +16,11 @@ use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::{Config, RemoteSlot, read_small};
 use tempfile::NamedTempFile;
 
-/// The disk space reserved for the key file, more than a large cluster needs.
+/// The disk space reserved for the client's identity file. It is enough for the pinned host keys of a large cluster.
 const RESERVED_KEY_FILE_BYTES: usize = 8 << 10;
 
-/// An enrolment that is ready to be written. Dropping it leaves the files as they were.
+/// The prepared file changes of a client enrolment. Dropping the plan without calling `write` leaves the files
+/// unchanged.
 pub(crate) struct EnrolmentPlan {
     file: PathBuf,
     pub(crate) slot: RemoteSlot,
@@ -29,7 +31,7 @@ pub(crate) struct EnrolmentPlan {
 
 enum ConfigChange {
     AddSlot {
-        /// The configuration's present content.
+        /// The content of the configuration file before the slot is added.
         before: Vec<u8>,
         /// Whether the implicit default slot must be written out explicitly. A configuration without slots implies one
         /// local slot, which would disappear when the first `[[slot]]` is added.
@@ -44,7 +46,7 @@ enum ConfigChange {
 /// The files that an enrolment has written.
 pub(crate) struct WrittenFiles {
     pub(crate) key: PathBuf,
-    /// The path of the slot's previous key.
+    /// The path where the slot's previous client key was saved, if the slot was already enrolled.
     pub(crate) previous_key: Option<PathBuf>,
 }
 
@@ -95,7 +97,7 @@ impl EnrolmentPlan {
         let EnrolmentPlan { file, mut slot, mut key, change, _lock } = self;
         match change {
             ConfigChange::ReplaceKey { path, backup } => {
-                // Free the reserved disk space.
+                // Delete the temporary key file, to release the disk space that it reserved for the real key file.
                 drop(key);
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
                 let previous_key =
@@ -127,8 +129,8 @@ impl EnrolmentPlan {
     }
 }
 
-/// Serialises enrolments in one directory, so that they choose different slots. Returns `None` if locking is
-/// unsupported.
+/// Locks the configuration directory, so that concurrent `strongroom enroll` commands choose different slot numbers.
+/// Returns `None` if locking is unsupported.
 fn lock_directory(folder: &Path) -> Option<File> {
     let file = match cfg!(windows) {
         // Windows cannot lock directories.
@@ -274,7 +276,7 @@ fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     }
 }
 
-/// Replaces a key file, which keeps its owner and permissions.
+/// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.
 pub(crate) fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
     let mut draft = PendingFile::new(path).map_err(map_write_error(path))?;
     draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(map_write_error(path))

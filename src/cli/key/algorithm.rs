@@ -7,7 +7,7 @@ use strongroom_model::mechanism;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 
-/// The length of the secret that `key create --type HMAC` makes.
+/// The length in bytes of the key that `key create --type HMAC` generates.
 pub(crate) const HMAC_KEY_BYTES: u64 = 32;
 
 /// Returns the algorithm name of a key with these attributes, such as `RSA-3072`. Returns `None` if there is no name

@@ -52,7 +52,8 @@ pub(crate) fn class(text: &str) -> Result<u64, String> {
     found.map(|(_, class)| *class).ok_or_else(|| "the class must be private, secret or public".into())
 }
 
-/// The attribute with this name: `label`, `wrap-with-trusted`, `CKA_END_DATE`, or a field of `key info`.
+/// Returns the type and value shape of the attribute with this name. Accepts forms such as `label`, `wrap-with-trusted`
+/// and `CKA_END_DATE`, and the field names that `key info` prints.
 fn attribute_by_name(name: &str) -> Result<(AttributeType, AttributeShape), String> {
     let plain = name.to_ascii_uppercase().replace(['-', ' '], "_");
     let plain = match plain.trim_start_matches("CKA_") {
@@ -139,7 +140,7 @@ pub(crate) fn assignment(text: &str) -> Result<AttributeEntry, String> {
     }
 }
 
-/// A filter as in CloudHSM's command: `attr.NAME=VALUE` or `key-reference=ID`.
+/// Parses a key filter in the syntax of the AWS CloudHSM CLI: `attr.NAME=VALUE` or `key-reference=ID`.
 pub(crate) fn parse_filter(text: &str) -> Result<AttributeEntry, String> {
     match text.strip_prefix("key-reference=") {
         Some(id) => Ok((CKA_UNIQUE_ID, Value::Bytes(id.as_bytes().to_vec()))),
@@ -161,16 +162,17 @@ fn parse_curve_filter(term: &str) -> Option<AttributeEntry> {
     curve.filter(|_| names_curve).map(|curve| (CKA_EC_PARAMS, Value::Bytes(curve.oid_der().to_vec())))
 }
 
-/// Decodes a value that is written as hex without the `0x` prefix. This applies only to `CKA_ID` and `CKA_CHECK_VALUE`,
-/// which commands print in that form.
+/// Decodes the value of a `CKA_ID` or `CKA_CHECK_VALUE` that was typed as hex without `0x`, as commands print it.
+/// Returns `None` for other attributes, or if the value is not hex.
 fn decode_unprefixed_hex((kind, value): &AttributeEntry) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(value.bytes()?).ok()?;
     let is_printed_as_hex = matches!(*kind, CKA_ID | CKA_CHECK_VALUE) && !text.is_empty();
     hex(text).ok().filter(|_| is_printed_as_hex).map(|bytes| bytes.0)
 }
 
-/// Converts filter values that were copied from command output to their stored form: a `CKA_ID` or check value in hex
-/// without `0x`, or a label with escape sequences. A value is left unchanged if an object matches it literally.
+/// Converts filter values from their printed form to their stored form, so that users can paste them from command
+/// output. It decodes hex in a `CKA_ID` or check value, and escape sequences in a label. A value that matches an object
+/// literally is left unchanged.
 pub(crate) fn resolve_printed_values(
     session: &Session,
     filter: &[AttributeEntry],
@@ -192,7 +194,7 @@ pub(crate) fn resolve_printed_values(
     Ok(resolved)
 }
 
-/// Formats a value for display.
+/// Formats an attribute value for display.
 pub(crate) fn format_value(value: &Value) -> String {
     match value {
         Value::Bool(flag) => flag.to_string(),
