@@ -1,5 +1,5 @@
-//! The administration API on a token in this process. Used by the CLI when it has the token file, and by the service on
-//! behalf of a client.
+//! Implements the administration API for a token that is open in this process. The CLI uses it when it can open the
+//! token file directly, and the service uses it on behalf of a client.
 
 mod calls;
 
@@ -24,7 +24,8 @@ use strongroom_model::token::{HostsInfo, SlotSettings, User};
 pub struct LocalSession {
     library: &'static Library,
     slot: u64,
-    /// Opened lazily, because an uninitialised token supports `info` but not sessions.
+    /// The PKCS#11 session handle. The session is opened on first use, because an uninitialised token can report its
+    /// details but cannot open sessions.
     session: OnceCell<u64>,
     /// Maximum number of objects in one page of a listing.
     page_size: usize,
@@ -39,7 +40,7 @@ impl LocalSession {
         self.library.token(self.slot)
     }
 
-    /// The session's handle.
+    /// Returns the PKCS#11 session handle, and opens a read-write session on first use.
     pub fn session(&self) -> Result<u64> {
         if let Some(session) = self.session.get() {
             return Ok(*session);
@@ -60,7 +61,8 @@ impl LocalSession {
 
     fn confirm_password(&self, password: &[u8]) -> Result<()> {
         let login = self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
-        // Prefix the user name, so that a colon in the password is not taken for the separator.
+        // A PIN may have the form `NAME:PASSWORD`. Always add the name, so that a colon in the password is not mistaken
+        // for the separator.
         let pin = Secret::from([login.name.as_bytes(), b":", password].concat());
         self.library.login(self.session()?, CKU_CONTEXT_SPECIFIC, None, &pin)
     }
@@ -99,14 +101,14 @@ impl LocalSession {
         Ok(if second.is_none() { first.or(default) } else { default.or(first) })
     }
 
-    /// Calls `create` unless an object matches one of the `absent` templates. Holds the import lock, so that two
-    /// concurrent imports of one file create only one key.
+    /// Calls `create`, unless an existing object matches one of the `absent` templates, in which case it returns
+    /// `None`. A file lock is held meanwhile, so that two concurrent imports of the same key create only one object.
     fn create_unless_exists<T>(
         &self,
         absent: &[Template],
         create: impl FnOnce() -> Result<T>,
     ) -> Result<Option<T>> {
-        // Without a login nothing can be created, so the lock is not needed.
+        // A caller who is not logged in cannot create objects, and so does not need the import lock.
         let needs_lock = !absent.is_empty() && self.current_login()?.is_some();
         let _import_lock = if needs_lock { Some(lock_imports(self.token()?)?) } else { None };
         for template in absent {
@@ -157,7 +159,8 @@ impl LocalSession {
     }
 }
 
-/// Describes this host and the other hosts that have the token.
+/// Returns this host's name, whether it is partitioned from its cluster, and the public signing keys of all cluster
+/// members.
 pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     let own = token.host_identity()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
@@ -168,12 +171,13 @@ pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     })
 }
 
-/// Takes this host's import lock. It is released when the file is dropped or the process exits.
+/// Locks the file that serialises key imports into this token. The lock is released when the returned file is dropped
+/// or the process exits.
 fn lock_imports(token: &Token) -> Result<File> {
     let path = token.path().with_extension("import-lock");
     // Give the lock file the token file's permissions, because every user who may write the token may import into it.
     let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
-    // Fails if the file exists, in which case it is simply opened.
+    // Ignore a failure to create the lock file: it usually exists already, and is opened below.
     let _ = create_file(&path, mode, Some(token.path()));
     let file = OpenOptions::new().write(true).open(&path);
     file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {

@@ -10,9 +10,9 @@ use std::io::BufRead;
 use strongroom_base::error::Result;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 
-/// Maximum number of problems reported.
+/// The maximum number of problems that one audit log verification reports.
 const MAX_REPORTED_FAULTS: usize = 100;
-/// Maximum line length in bytes. A file with longer lines is not a valid export.
+/// The maximum length of a line in an exported audit log, in bytes. A file with longer lines is not a valid export.
 const MAX_LINE_LENGTH: u64 = 1 << 20;
 
 /// Returns the text that a checkpoint signs to attest the log up to `tip`. It has four newline-terminated lines: the
@@ -44,7 +44,7 @@ pub struct AuditChainReport {
     pub tip: AuditTip,
     /// Number of checkpoints with a valid signature.
     pub checkpoints: u64,
-    /// The last sequence number covered by a valid signature; 0 if none is.
+    /// The sequence number of the last audit entry that a valid checkpoint signature covers, or 0 if there is none.
     pub signed: u64,
     /// One message per problem, up to a hundred. Empty if the log is intact.
     pub faults: Vec<String>,
@@ -53,11 +53,14 @@ pub struct AuditChainReport {
 /// Verifies audit lines in order, each against its predecessor.
 pub(crate) struct ChainVerifier {
     key: Option<[u8; 32]>,
-    /// The token that checkpoints must name, once it is known.
+    /// The token ID that every checkpoint signature must cover. `None` until the first checkpoint of a log excerpt
+    /// supplies it.
     token: Option<String>,
-    /// Whether the input is a complete log, which starts at 1 or where it was pruned.
+    /// Whether the input is a whole audit log rather than an excerpt. A whole log starts at entry 1, or at the first
+    /// entry that was not pruned.
     is_complete_log: bool,
-    /// The last pruned sequence number according to the log's pruning entries; 0 if none.
+    /// The highest sequence number that the audit log reports as pruned (deleted after export), or 0 if nothing was
+    /// pruned.
     pruned: u64,
     /// Whether the previous line was unreadable, so that its hash is unknown.
     previous_unreadable: bool,
@@ -65,7 +68,8 @@ pub(crate) struct ChainVerifier {
 }
 
 impl ChainVerifier {
-    /// Creates a verifier for a complete log. `key` is the public signing key, if known.
+    /// Creates a verifier for a whole audit log. `token` is the token ID, and `key` is the Ed25519 public key that
+    /// verifies checkpoints, if known.
     pub(crate) fn for_complete_log(token: String, key: Option<[u8; 32]>) -> ChainVerifier {
         let report = AuditChainReport { first: 1, ..AuditChainReport::default() };
         ChainVerifier {
@@ -118,8 +122,8 @@ impl ChainVerifier {
         };
         match self.expected_sequence() {
             None => self.report.first = entry.sequence,
-            // A pruned log starts with a checkpoint. [`ChainVerifier::finish`] checks that the entries before it were
-            // really pruned.
+            // A pruned audit log starts with a checkpoint entry instead of entry 1. [`ChainVerifier::finish`] later
+            // checks that the log records the pruning of the earlier entries.
             Some(1) if self.is_complete_log && entry.event == Event::Checkpoint.name() => {
                 self.report.first = entry.sequence;
             }
@@ -183,7 +187,8 @@ impl ChainVerifier {
         self.report.signed = sequence;
     }
 
-    /// Returns the findings. `end` is where the log must end, if that is known.
+    /// Finishes the verification and returns the report. `end` is the expected sequence number and hash of the last
+    /// entry, if known.
     pub(crate) fn finish(mut self, end: Option<AuditTip>) -> AuditChainReport {
         let missing = self.report.first.saturating_sub(1);
         if self.is_complete_log && missing > self.pruned {
@@ -229,7 +234,8 @@ pub fn check_export(mut export: impl BufRead, key: [u8; 32]) -> std::io::Result<
         line.clear();
         std::io::Read::take(&mut export, MAX_LINE_LENGTH).read_until(b'\n', &mut line)? > 0
     } {
-        // Tolerate what text tools add in transit: a byte-order mark, CRLF line endings and empty lines.
+        // Tolerate a byte-order mark, CRLF line endings and empty lines, which editors or file transfers may add to an
+        // exported log.
         let entry = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
         if !entry.is_empty() {
             chain.verify_line(entry);

@@ -53,34 +53,38 @@ events! {
     /// C_InitToken (CN_INIT_TOKEN). If it replaced a token, the entry has that token's id and the end of its audit log,
     /// which is deleted with it.
     TokenInitialized = "token-initialized",
-    /// This host got a new identity (AU), because the token file was restored or cloned.
+    /// This host got a new identity, because the token file was restored or cloned. A host's identity corresponds to
+    /// CloudHSM's appliance user (AU).
     ApplianceMade = "appliance-made",
-    /// A login (CN_LOGIN). Recorded for a user's first login in a process and, at a service, for the first from each
-    /// client or account per hour. `via` is `ticket` or `kept-login` if it was resumed without the PIN.
+    /// A user logged in (CN_LOGIN). A process records only each user's first login. A service records the first login
+    /// per hour from each client or operating system account. `via` is `ticket` or `kept-login` if an earlier login was
+    /// resumed without the PIN.
     Login = "login",
     /// A wrong name or password, or a login that is not allowed (CN_LOGIN). `counted` is false if it did not count
     /// towards lockout. Repeated identical failures are aggregated, and `more` counts those without an entry.
     LoginFailed = "login-failed",
     /// A user was locked out, after too many wrong passwords or by an officer. With `only=caller`, the lockout applies
-    /// only to this client or account.
+    /// only to the remote client or operating system account that sent the passwords.
     Locked = "locked",
     /// A logout (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `serve logout` ended all of the
     /// user's logins.
     Logout = "logout",
-    /// The count of a user's further logins and logouts in one process.
+    /// A summary of how often a user logged in and out again in one process. These repeats get no entries of their own.
     LoginsRepeated = "logins-repeated",
     /// A user or officer was created (CN_CREATE_USER, CN_CREATE_CO).
     UserCreated = "user-created",
-    /// A user or officer was deleted (CN_DELETE_USER), and `objects` were destroyed with them.
+    /// A user or officer was deleted (CN_DELETE_USER). `objects` lists the objects that were destroyed as a result.
     UserDeleted = "user-deleted",
     /// A user was renamed.
     UserRenamed = "user-renamed",
-    /// A user changed their own password (CN_CHANGE_PSWD). With `keys=renewed` they got new keys.
+    /// A user changed their own password (CN_CHANGE_PSWD). With `keys=renewed`, the user keys that protect their
+    /// objects were replaced too.
     PasswordChanged = "password-changed",
-    /// Data keys that another host had encrypted for a user's previous keys were re-encrypted for the current ones.
+    /// Object encryption keys (data keys) were re-encrypted for a user's current user key, because another host had
+    /// encrypted them for the user's previous one.
     KeysGathered = "keys-gathered",
-    /// A user's public key did not match their private key: somebody with the seal key had replaced it. It was
-    /// repaired, and nothing was encrypted for the forged key.
+    /// A user's stored public key did not match their private key: somebody with the seal key, which opens the token
+    /// file, had replaced it. The public key was repaired, and nothing was encrypted for the forged key.
     KeysAltered = "keys-altered",
     /// An officer reset a user's password (CN_CHANGE_PSWD). `objects` lists any objects that the reset destroyed.
     PasswordReset = "password-reset",
@@ -98,7 +102,7 @@ events! {
     SealAdded = "seal-added",
     /// A key or passphrase was removed, and can no longer open the token file.
     SealRemoved = "seal-removed",
-    /// The configured seal key or passphrase was replaced by a new one.
+    /// The seal key or passphrase that is configured to open the token file was replaced by a new one.
     SealRotated = "seal-rotated",
     /// C_CreateObject, or an import (CN_CREATE_OBJECT).
     Create = "create",
@@ -132,31 +136,33 @@ events! {
     Wrap = "wrap",
     /// C_DestroyObject (CN_TOMBSTONE_OBJECT).
     Destroy = "destroy",
-    /// A cryptographic operation with a key whose use is audited (CKA_STRONGROOM_AUDIT_USE). For a signature the entry
-    /// has `data_sha256`, and `digest` if the caller hashed the message. For AWS KMS it has `kms_request` and
+    /// A key whose use is audited (CKA_STRONGROOM_AUDIT_USE) was used. For a signature, the entry has `data_sha256`,
+    /// and also `digest` if the caller hashed the message. For a request to the AWS KMS API, it has `kms_request` and
     /// `kms_principal`, as in CloudTrail.
     Use = "use",
     /// The token became the first member of a cluster.
     ClusterFounded = "cluster-founded",
     /// This host joined a cluster, and received the token from it.
     ClusterJoined = "cluster-joined",
-    /// An officer allowed a host to join the cluster, which gives it the root secret.
+    /// An officer allowed a host to join the cluster. The host then receives the cluster's root secret.
     MemberApproved = "member-approved",
-    /// An officer allowed a host to clone the token into a separate cluster, which gives it the root secret.
+    /// An officer allowed a host to copy the token into a separate cluster (a clone). The host then receives this
+    /// cluster's root secret.
     CloneApproved = "clone-approved",
-    /// A clone of another cluster became the first member of a new cluster.
+    /// This token, copied from another cluster, became the first member of a new cluster (a clone).
     ClusterCloned = "cluster-cloned",
-    /// A key or a user was sent to a clone of this cluster.
+    /// A key or a user was sent to a clone: a separate cluster that shares its origin with this one.
     ReplicatedOut = "replicated-out",
-    /// A key or a user was received from a clone of this cluster.
+    /// A key or a user was received from a clone: a separate cluster that shares its origin with this one.
     ReplicatedIn = "replicated-in",
     /// An officer removed a host from the cluster. Its changes are rejected from then on.
     MemberRemoved = "member-removed",
-    /// An officer started a new epoch, which rotates the cluster's keys.
+    /// An officer rotated the cluster's keys, which starts a new epoch (generation of cluster keys).
     EpochRotated = "epoch-rotated",
-    /// This host received the secret of a new epoch.
+    /// This host received the secret of a new epoch (generation of cluster keys).
     EpochBegun = "epoch-begun",
-    /// All records were re-encrypted under the new epoch's keys, and the secrets of earlier epochs were deleted.
+    /// All records were re-encrypted under the newest epoch (generation of cluster keys), and the secrets of earlier
+    /// epochs were deleted.
     EpochEnded = "epoch-ended",
     /// An officer invited a machine to enrol as a client. The entry lists the users that it may log in as.
     ClientInvited = "client-invited",
@@ -179,7 +185,8 @@ events! {
     BackupPruned = "backup-pruned",
     /// Old audit entries were removed after being exported. The entry has the last removed sequence number.
     AuditPruned = "audit-pruned",
-    /// `[slot.allow]` or `approved_only` changed since the last login. The entry lists the rules that are now relaxed.
+    /// The security settings `[slot.allow]` or `approved_only` changed since the last login. The entry lists the key
+    /// protection rules that are now relaxed.
     RulesChanged = "rules-changed",
     /// The token signed all entries before this one.
     Checkpoint = "checkpoint",
@@ -189,19 +196,22 @@ events! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditPrincipal {
     pub name: String,
-    /// Empty if no user has this name.
+    /// The user's ID. Empty if the name matches no user, as in a failed login.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// The role: CO (officer), CU (crypto user) or AU (a host). Empty if the role is unknown.
+    /// The role: CO (crypto officer), CU (crypto user) or AU (appliance user, meaning a host). Empty if the role is
+    /// unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub role: String,
 }
 
-/// The process that caused an entry. In a service, this is the calling client.
+/// The process that caused an audit entry. For an entry that the service writes, this is the client process that sent
+/// the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditProcess {
     pub pid: u32,
-    /// The program's file name, which a program can change. For a remote client, its address.
+    /// The name of the process's executable, which the process can forge. For a remote client, this is the client's
+    /// network address instead.
     pub program: String,
     /// The process's uid. Absent in entries written by earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -218,7 +228,8 @@ pub struct AuditEntry {
     pub sequence: u64,
     /// The time of the event in RFC 3339 format, in UTC with microseconds.
     pub time: String,
-    /// An [`Event::name`], possibly one from a newer version.
+    /// The name of the event type (see [`Event::name`]). It is a string because a newer version may write event types
+    /// that this one does not know.
     pub event: String,
     /// The user who caused the event; `None` if nobody was logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -244,12 +255,13 @@ pub struct PendingAuditEntry {
     user: Option<AuditPrincipal>,
     objects: Vec<String>,
     details: BTreeMap<String, String>,
-    /// Set if an unauthenticated caller can trigger the event repeatedly. Such events are rate-limited, and all events
-    /// with the same subject share one limit.
+    /// The rate-limiting key, set for events that an unauthenticated caller can trigger repeatedly. All events with the
+    /// same key share one rate limit.
     pub(crate) limit_subject: Option<String>,
 }
 
-/// Untrusted text is truncated to this many characters.
+/// The maximum number of characters of untrusted text, such as a user name, in an audit entry. Longer text is
+/// truncated.
 const MAX_TEXT_CHARS: usize = 64;
 
 fn truncate_text(text: &str) -> String {
@@ -301,8 +313,8 @@ pub fn format_audit_timestamp(at: SystemTime) -> String {
 }
 
 thread_local! {
-    /// The client whose request this service thread is handling. Has no destructor, because other libraries may still
-    /// call into this one during thread exit.
+    /// The client whose request this service thread is handling. `ManuallyDrop` avoids a thread-local destructor,
+    /// because other libraries may still call this library during thread exit.
     static CURRENT_CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
     /// The details that [`with_details`] adds to this thread's audit entries. The variable has no destructor, because
     /// other libraries may still call into this library during thread exit.
@@ -312,8 +324,8 @@ thread_local! {
 /// Name and value pairs for an audit entry's details.
 pub(crate) type AuditDetails = Vec<(&'static str, String)>;
 
-/// Runs `f`, adding `details` to every audit entry that this thread writes meanwhile. Nothing is copied unless an entry
-/// is written.
+/// Runs `f`, and adds `details` to every audit entry that this thread writes during `f`. The details are copied only if
+/// an entry is written.
 pub fn with_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
     let swap = |details: &mut AuditDetails| {
         EXTRA_AUDIT_DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
@@ -343,8 +355,8 @@ impl AuditProcess {
         result
     }
 
-    /// Describes a local client from the PID and uid reported by the kernel. PID 0 means a process in another
-    /// container.
+    /// Describes a local client process from the PID and uid that the kernel reports for its socket. A PID of 0 means
+    /// that the process is in another container.
     pub fn of(pid: u32, account: u32) -> AuditProcess {
         let program = match pid {
             0 => "a program elsewhere".to_owned(),
@@ -394,8 +406,8 @@ impl AuditEntry {
         }
     }
 
-    /// Serialises the entry as a line without a newline. Escaping happens before hashing, so exports and syslog can
-    /// pass it on byte for byte.
+    /// Serialises the audit entry as one JSON line, without a newline. The line is escaped before it is hashed, so
+    /// exports and syslog can carry exactly the hashed bytes.
     pub(crate) fn to_json_line(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_string(self)
             .map_err(|e| Error::GeneralError.because(format_args!("cannot serialise an audit entry: {e}")))?;
@@ -413,7 +425,8 @@ impl AuditEntry {
     }
 }
 
-/// The end of a log: the number and hash of its last line. Both are zero for an empty log.
+/// The tip of an audit log's hash chain: the sequence number and hash of the last entry. Both are zero for an empty
+/// log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AuditTip {
     pub sequence: u64,

@@ -5,12 +5,13 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a full socket may block the caller.
+/// The maximum time that sending an audit line may block when the syslog socket's buffer is full.
 const SEND_TIMEOUT: Duration = Duration::from_millis(20);
 /// The syslog priority value: facility `authpriv` (10) and severity `notice` (5).
 const SYSLOG_PRIORITY: u8 = 10 << 3 | 5;
 
-/// Sends lines in order. Stops at the first failure, and logs a warning.
+/// Sends audit log lines to the syslog socket in order. At the first failure, it logs a warning and drops the remaining
+/// lines.
 pub(crate) fn send_audit_lines(socket: &Path, lines: &[Vec<u8>]) {
     let sent = (|| {
         let sender = UnixDatagram::unbound()?;

@@ -13,26 +13,29 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::config::SlotConfig;
 
-/// Owns the tokens that applications share, and creates applications.
+/// Owns the service's tokens, and creates one PKCS#11 application (a separate set of sessions and logins) for each
+/// client.
 pub struct ApplicationHost {
     tokens: Vec<Token>,
-    /// The libraries of all applications. They are never freed, because sessions point to them.
+    /// Every `Library` instance created for a client so far. They are never freed, because sessions point to them.
     all: Mutex<Vec<&'static Library>>,
-    /// Libraries whose application has ended, available for reuse.
+    /// `Library` instances whose client has disconnected, and which can be reused for a new client.
     free: Mutex<Vec<&'static Library>>,
 }
 
-/// One PKCS#11 application. Dropping it ends the application.
+/// The server-side PKCS#11 state of one client: its sessions, logins and handles. Dropping it closes the sessions and
+/// logs out.
 pub struct Application<'a> {
     host: &'a ApplicationHost,
     library: &'static Library,
-    /// Slots that this application may not access. They are put back when the library is reused.
+    /// The slots that were removed from `library` because this client may not access them. They are put back before
+    /// `library` is reused for another client.
     hidden: Vec<&'static Slot>,
 }
 
 impl ApplicationHost {
-    /// Returns `CryptokiAlreadyInitialized` if this process has initialised the global library, which would then
-    /// receive all calls.
+    /// Creates the host with one token for each slot configuration. Returns `CryptokiAlreadyInitialized` if this
+    /// process has called C_Initialize, because the global library would then receive every client's calls.
     pub fn new(slots: Vec<SlotConfig>) -> Result<ApplicationHost> {
         if Library::global().is_open() {
             return Err(Error::CryptokiAlreadyInitialized);
@@ -44,7 +47,7 @@ impl ApplicationHost {
         Ok(ApplicationHost { tokens, all: none(), free: none() })
     }
 
-    /// Ends the logins that match the predicate in all applications, and returns their count.
+    /// Ends every client's logins that match `should_end`, and returns how many were ended.
     pub fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
         let all = self.all.lock().clone();
         all.into_iter().map(|library| library.end_logins(should_end)).sum()
@@ -53,13 +56,14 @@ impl ApplicationHost {
     /// Ends a user's logins in all programs and on all hosts. Returns how many logins were ended in this server
     /// process.
     pub fn log_out(&self, name: &str) -> Result<usize> {
-        // End the logins before storing the logout, so that none of them can be made resumable in between.
+        // End the in-memory logins before storing the logout. Otherwise a client could save its login in between and
+        // resume it later.
         let ended = self.end_logins(&|login| login.name == name);
         for token in &self.tokens {
             let Ok(Some(user)) = token.user(name) else { continue };
             match token.log_out_everywhere(user.id) {
-                // A token without enrolled clients has issued no login tickets, so no login in this server can be
-                // restored. A warning is therefore enough.
+                // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
+                // has issued no login tickets, so no client can resume its login.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(
                     "the logout of {name} cannot be stored ({error}): programs that open the token's file stay logged in"
                 ),
@@ -73,10 +77,10 @@ impl ApplicationHost {
         &self.tokens
     }
 
-    /// Creates an application, not yet initialised.
+    /// Creates the server-side PKCS#11 state for a new client. The client must still call C_Initialize.
     pub fn create_application(&self) -> Result<Application<'_>> {
-        /// The next id for [`Library::lifetime_id`]. It starts far above any fork count, because the global library
-        /// uses the fork count as its id.
+        /// The next value for [`Library::lifetime_id`], which identifies a library instance. Values start at 2^32 to
+        /// avoid colliding with the global library's ID, which is the process's fork count.
         static NEXT_LIFETIME_ID: AtomicU64 = AtomicU64::new(1 << 32);
         let free = self.free.lock().pop();
         let library = match free {
@@ -97,12 +101,12 @@ impl ApplicationHost {
 }
 
 impl Application<'_> {
-    /// The application's sessions and login.
+    /// Returns the `Library` instance that holds this client's sessions and logins.
     pub fn library(&self) -> &'static Library {
         self.library
     }
 
-    /// Runs `f` in the context of this application.
+    /// Runs `f` on behalf of this client: during `f`, `Library::current` returns the client's library instance.
     pub fn run<T>(&self, f: impl FnOnce() -> T) -> T {
         self.library.run(f)
     }
@@ -117,7 +121,7 @@ impl Application<'_> {
         self.library.slots.read().iter().for_each(|slot| slot.token.set_allowed_users(users));
     }
 
-    /// Marks the client as one that also has direct write access to the token files.
+    /// Marks this client as privileged, meaning that it also has direct write access to the token files.
     pub fn mark_privileged(&self) {
         self.library.slots.read().iter().for_each(|slot| slot.token.mark_client_privileged());
     }
@@ -150,8 +154,8 @@ impl Application<'_> {
 
 impl Drop for Application<'_> {
     fn drop(&mut self) {
-        // Reset the library even if the client never called C_Initialize, so that the next application does not inherit
-        // this client's rights.
+        // Reset the library instance even if the client never called C_Initialize. The instance is reused, and the next
+        // client must not inherit this client's privileges.
         self.reset_library();
         {
             let mut slots = self.library.slots.write();

@@ -16,21 +16,24 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
 use zeroize::Zeroizing;
 
-/// Returns whether this use of a key requires an [`AuditedSignature`].
+/// Returns whether the operation is a signature with a private key whose use is audited. Such a signature must go
+/// through [`AuditedSignature`].
 pub(super) fn is_audited_signature(purpose: Purpose, key: &Key) -> bool {
     key.audits_use()
         && key.class() == CKO_PRIVATE_KEY
         && matches!(purpose, Purpose::Sign | Purpose::SignRecover | Purpose::MessageSign)
 }
 
-/// Wraps a signing transform to audit its input. A length query never reaches `finish`, and so writes no entry.
+/// A signing operation that also writes an audit entry with a hash of the signed data. A length query does not finish
+/// the operation, and so writes no entry.
 pub(super) struct AuditedSignature {
     signer: Box<dyn Transform>,
     mechanism: &'static Mechanism,
     token: &'static Token,
     audit_entry: PendingAuditEntry,
     input_hash: Context,
-    /// The input, as long as it is short enough to be a digest.
+    /// A copy of the data to sign, for auditing a digest that the caller computed. It becomes `None` once the data is
+    /// too long to be a digest.
     short_input: Option<Zeroizing<Vec<u8>>>,
 }
 
@@ -57,7 +60,8 @@ impl AuditedSignature {
         }
     }
 
-    /// Writes the entry, and only then copies the signature to the caller's buffer.
+    /// Writes the audit entry, and only then copies the signature to the caller's buffer. Returns the signature's
+    /// length.
     fn audit_and_release_signature(&mut self, signature: &[u8], out: &mut [u8]) -> Result<usize> {
         let mut input_hash = [0; 32];
         self.input_hash.finish(&mut input_hash);
@@ -106,8 +110,8 @@ impl Transform for AuditedSignature {
     }
 }
 
-/// The saved state is the length of the input hash state, that state, and the signer's state. `short_input` is not
-/// needed, because only mechanisms that hash their input can be saved.
+/// Saves and restores an audited signature for C_GetOperationState and C_SetOperationState. The saved bytes are the
+/// length-prefixed state of the audit hash, followed by the signer's state.
 impl Resumable for AuditedSignature {
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
         let hash_state = self.input_hash.save()?;

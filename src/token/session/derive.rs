@@ -56,7 +56,7 @@ fn collect_derived_key_templates(
     })
 }
 
-/// The result of a derivation.
+/// The result of C_DeriveKey: the handles of the new objects, and any non-secret output.
 pub struct DerivedKeys {
     pub handles: Vec<Handle>,
     /// Non-secret output: a protocol version, or initialisation vectors.
@@ -73,8 +73,8 @@ fn derive_public_key(
     template: Template,
 ) -> Result<DerivedKeys> {
     let extract_public = mechanism.derive_public_key.ok_or(Error::MechanismInvalid)?;
-    // Require no usage flag. This also makes extracting the public key an approved operation, even if the key is too
-    // weak to protect new data.
+    // Pass 0 as the required usage flag, because extracting a public key needs none. This also makes the extraction
+    // FIPS-approved, even for a key that is too weak to protect new data.
     let base = session.key_for_use(login, base, &KeyUse::new(mechanism, 0, &Params::None))?;
     if base.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
@@ -99,8 +99,9 @@ fn derive_public_key(
 }
 
 impl Library {
-    /// C_DeriveKey. Returns the new key or data object first, then the keys for any templates in the mechanism
-    /// parameter. If one of those templates is invalid, `offending` is set to its index.
+    /// Implements C_DeriveKey. The first returned handle is the derived key or data object. It is followed by one key
+    /// for each additional template in the mechanism parameter. If an additional template is invalid, `offending` is
+    /// set to its index.
     pub fn derive_key(
         &self,
         session: u64,
@@ -136,7 +137,8 @@ impl Library {
         let mut inputs = Vec::new();
         for input in params.key_handle_inputs_mut() {
             let BytesOrKey::Key(handle) = *input else { continue };
-            // The mechanism parameter was already checked together with the base key, so it is not passed again.
+            // Look up an additional input key. Pass no mechanism parameter, because the parameter was already checked
+            // with the base key.
             let key = look_up(&Params::None, handle)?;
             *input = BytesOrKey::Value(key.value().into());
             inputs.push(key);

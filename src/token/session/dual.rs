@@ -11,7 +11,8 @@ use super::library::Library;
 use super::running::{OperationOutput, SessionOperations};
 use strongroom_base::error::{Error, Result};
 
-/// Feeds plaintext to the digest, signature or verification.
+/// Feeds plaintext to the second half of a dual-function operation: the digest, signature or verification that runs
+/// alongside the cipher.
 fn update_paired_operation(
     operations: &mut SessionOperations,
     companion: Purpose,
@@ -41,7 +42,7 @@ impl Library {
         input: &[u8],
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
-        // Revalidate both keys before either operation advances.
+        // Check that the keys of both operations are still usable before either operation processes any data.
         drop(self.lock_state_and_check_key(session, cipher)?);
         let mut state = self.lock_state_and_check_key(session, companion).inspect_err(|_| {
             let _ = self.stop(session, cipher);

@@ -16,7 +16,8 @@ use strongroom_base::lock::ForkGuard;
 use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 
-/// Guards for every lock on shared state, held by the forking thread across the fork. Dropped in this order.
+/// Guards for every lock on shared state, which the forking thread holds across `fork()`. The fields are declared in
+/// the order in which the locks must be released.
 struct ForkLocks {
     _memory: guarded::ForkGuard,
     _passwords: argon2id::ForkGuard,
@@ -39,7 +40,8 @@ thread_local! {
 }
 
 impl Library {
-    /// Waits until no call is modifying shared state, and closes the token files.
+    /// Prepares for `fork()`: takes every lock on shared state, which waits for running calls, and closes the tokens'
+    /// database connections.
     pub fn before_fork() {
         let library = Library::global();
         let slots = library.slots.write_for_fork();
@@ -54,7 +56,7 @@ impl Library {
         let (copies, locks) = (library_claim::fork_guard(), process_lock::fork_guard());
         let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
         let held = ForkLocks {
-            // The allocator is locked here, so nothing may allocate after this line.
+            // This locks the allocator for secret memory, so nothing may allocate after this line.
             _memory: guarded::fork_guard(),
             _passwords: passwords,
             _claims: copies,
@@ -75,7 +77,8 @@ impl Library {
         drop(FORK_LOCKS.with(|cell| cell.borrow_mut().take()));
     }
 
-    /// Returns the parent's descriptors that the child has yet to close.
+    /// Releases the locks and resets per-process state in the child after `fork()`. Returns the inherited file
+    /// descriptors that the caller must still close.
     pub fn after_fork_in_child() -> Vec<Descriptor> {
         Library::global().sessions.after_fork();
         drop(FORK_LOCKS.with(|cell| cell.borrow_mut().take()));

@@ -19,14 +19,15 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
 
-/// How long after an audit entry the further steps of a multi-part operation need no new entry. Auditing every step
-/// would flood the log.
+/// The minimum interval between audit entries for the steps of one multi-part operation. Auditing every step would
+/// flood the log.
 const AUDIT_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait before retrying an unavailable token. Each attempt reopens its file and logs the failure.
 const UNAVAILABLE_TOKEN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the CKA_ usage flag that a purpose requires, and whether it needs a private or secret key.
+/// Returns the CKA_ usage attribute that a key needs for this kind of operation, and `true` if the operation needs a
+/// private or secret key.
 pub(super) fn key_requirements(purpose: Purpose) -> (u64, bool) {
     match purpose {
         Purpose::Encrypt | Purpose::MessageEncrypt => (CKA_ENCRYPT, false),
@@ -44,8 +45,8 @@ pub(super) fn describe_key_use<'a>(origin: &OperationOrigin, params: &'a Params)
     KeyUse::new(origin.mechanism, key_requirements(origin.purpose).0, params)
 }
 
-/// Looks up an operation's key with the slot's login and passes it to `then`. Stores the token's current generation in
-/// `origin`.
+/// Looks up an operation's key as the logged-in user, and passes it to `then`. Also stores the key cache generation (a
+/// counter of token changes) in `origin`, so that later changes can be detected.
 pub(super) fn look_up_key<T>(
     session: &Session,
     origin: &mut OperationOrigin,
@@ -86,7 +87,8 @@ enum Revalidation {
     TokenUnavailable,
 }
 
-/// Revalidates the key. If its use is audited, records an entry unless the last one still covers this step.
+/// Checks that an active operation may still use its key. If the key's use is audited, also writes an audit entry,
+/// unless `covered` says that another entry accounts for this step.
 fn revalidate_key(
     session: &Session,
     origin: &mut OperationOrigin,
@@ -95,7 +97,8 @@ fn revalidate_key(
 ) -> Result<Revalidation> {
     let key = match look_up_key(session, origin, &Params::None, |key| Ok(Arc::clone(key.key_without_audit())))
     {
-        // An audited key must not be used if its audit entry cannot be written.
+        // The operation may continue while the token is unavailable, but only if no audit entry is due. An audited key
+        // must not be used without its entry.
         Err(error) if is_token_unavailable(error) && (covered || last_entry.is_none()) => {
             return Ok(Revalidation::TokenUnavailable);
         }
@@ -123,9 +126,9 @@ impl Operation {
 }
 
 impl Library {
-    /// Locks a session's state for the next step of an operation. If the key may no longer be used, ends the operation
-    /// and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. If no operation is active, the step itself reports
-    /// that.
+    /// Locks a session's state for the next step of an operation, and checks that the operation's key is still usable.
+    /// If it is not, ends the operation and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. Succeeds if no
+    /// operation is active.
     pub(super) fn lock_state_and_check_key(
         &self,
         session: u64,
@@ -140,7 +143,8 @@ impl Library {
         }
     }
 
-    /// Revalidates the operation's key, and returns the relocked session state.
+    /// Checks that the operation's key is still usable. The session lock is released during the check, so a new guard
+    /// is returned.
     #[cold]
     fn revalidate_state(
         mut state: MutexGuard<'_, SessionState>,
@@ -160,7 +164,7 @@ impl Library {
         drop(state);
         let outcome = revalidate_key(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;
-        // Another thread may have ended the operation meanwhile.
+        // Another thread may have ended the operation while the session lock was released.
         let Some(operation) = state.operations.active_with_origin(&origin) else { return Ok(state) };
         match outcome {
             Ok(Revalidation::Usable { key, recorded }) => {

@@ -47,8 +47,8 @@ fn key_gen_mechanism_attribute(mechanism: &Mechanism) -> (u64, Value) {
     (CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id))
 }
 
-/// Maps a key error to its wrapping-key variant, so that callers can distinguish the wrapping key from the key being
-/// wrapped.
+/// Maps a generic key error to the corresponding CKR_WRAPPING_KEY_ error, so that callers can distinguish the wrapping
+/// key from the key being wrapped.
 pub(super) fn to_wrapping_key_error(error: Error) -> Error {
     match error {
         Error::KeyHandleInvalid => Error::WrappingKeyHandleInvalid,
@@ -67,7 +67,7 @@ fn to_unwrapping_key_error(error: Error) -> Error {
     }
 }
 
-/// Maps a ciphertext error to its wrapped-key variant.
+/// Maps an error about invalid data to CKR_WRAPPED_KEY_INVALID or CKR_WRAPPED_KEY_LEN_RANGE, for unwrapping.
 fn to_wrapped_key_error(error: Error) -> Error {
     match error {
         Error::EncryptedDataInvalid | Error::DataInvalid | Error::AttributeValueInvalid => {
@@ -124,7 +124,8 @@ fn apply_wrapping_pair_defaults(public: &Template, mut private: Template) -> Tem
     private
 }
 
-/// Passes on the object builder if the caller may create such an object.
+/// Returns `builder` unchanged if the caller may create the object that it describes, and otherwise the access control
+/// error.
 pub(super) fn check_may_create(access: Access<'_>, builder: Result<ObjectBuilder>) -> Result<ObjectBuilder> {
     let builder = builder?;
     policy::may_create(access, builder.attributes())?;
@@ -148,8 +149,8 @@ pub(super) fn complete_secret_key(builder: ObjectBuilder, secret: Secret) -> Res
     builder.complete(import::build_secret_key_attributes(key_type, secret)?)
 }
 
-/// Like [`complete_secret_key`], truncating the secret to CKA_VALUE_LEN bytes. ML-KEM's secret has 32 bytes, and both
-/// sides truncate it the same way.
+/// Builds a secret key whose value is `secret` truncated to CKA_VALUE_LEN bytes. ML-KEM's shared secret has 32 bytes,
+/// and encapsulation and decapsulation truncate it in the same way.
 fn complete_truncated_secret_key(builder: ObjectBuilder, mut secret: Secret) -> Result<Object> {
     let requested_length =
         builder.attributes().number(CKA_VALUE_LEN).and_then(|length| usize::try_from(length).ok());
@@ -192,7 +193,7 @@ impl Library {
         session.insert_one(&login, key, &|| build_new_key_audit_entry(Event::Generate, mechanism))
     }
 
-    /// Returns the handles of the public and the private key.
+    /// Implements C_GenerateKeyPair. Returns the handle of the public key, then that of the private key.
     pub fn generate_key_pair(
         &self,
         session: u64,
@@ -294,7 +295,7 @@ impl Library {
         let encapsulate = mechanism.encapsulate.ok_or(Error::MechanismInvalid)?;
         let key_use = KeyUse::new(mechanism, CKA_ENCAPSULATE, &params);
         let public = session.key_for_use(&login, public, &key_use)?;
-        // A template that contradicts the public key's CKA_ENCAPSULATE_TEMPLATE is reported as a wrong key.
+        // If the template conflicts with the public key's CKA_ENCAPSULATE_TEMPLATE, return CKR_KEY_HANDLE_INVALID.
         let template = apply_key_template(&public, CKA_ENCAPSULATE_TEMPLATE, template)
             .map_err(|_| Error::KeyHandleInvalid)?;
         let builder = check_may_create(

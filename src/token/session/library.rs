@@ -18,21 +18,22 @@ use strongroom_model::token::TokenDetails;
 
 pub struct Library {
     open: AtomicBool,
-    /// The fork count ([`SessionTable::fork_count`]) at the last C_Initialize.
+    /// The process's fork count ([`SessionTable::fork_count`]) at the last C_Initialize. If the current count differs,
+    /// this process is a forked child.
     forks_at_initialize: AtomicU64,
-    /// The local slots. The list is empty after C_Finalize, except in a forked child that finalises the library
-    /// inherited from its parent. That child keeps fresh slots with the same configuration for its own C_Initialize.
+    /// The slots whose token files this process opens itself. C_Finalize empties the list. The exception is a forked
+    /// child, which keeps the parent's slot configurations for its own C_Initialize.
     pub(super) slots: RwLock<Vec<&'static Slot>>,
     pub(super) sessions: SessionTable<SessionState>,
-    /// Slots whose tokens are served remotely. Calls for them never reach this module.
+    /// The slots whose tokens are reached through a service. The client crate handles their calls.
     remote: RwLock<Vec<RemoteSlot>>,
     /// Whether any slot uses a background replication thread, which starts with the slot's first session.
     threads: AtomicBool,
     /// Number of C_Finalize calls. C_WaitForSlotEvent returns when this increases, even if the library has been
     /// reinitialised by the time the thread wakes.
     finalized: AtomicU64,
-    /// Used to wake C_WaitForSlotEvent. It needs no lock rank: no other lock is taken while it is held, and a waiting
-    /// thread holds no other lock.
+    /// The mutex for the condition variable that wakes C_WaitForSlotEvent. It is outside the lock order, because no
+    /// thread holds it together with another lock.
     waiting: std::sync::Mutex<()>,
     wake: std::sync::Condvar,
 }
@@ -40,12 +41,13 @@ pub struct Library {
 static LIBRARY: Library = Library::new_uninitialized(0);
 
 thread_local! {
-    /// The application whose call this thread is handling (`application.rs`).
+    /// In the service, the library instance of the client whose call this thread is handling (see `application.rs`).
     static CURRENT_APPLICATION: Cell<Option<&'static Library>> = const { Cell::new(None) };
 }
 
 impl Library {
-    /// Creates an uninitialised library. `first_id` becomes the first part of [`Library::lifetime_id`].
+    /// Creates an uninitialised library instance. `first_id` distinguishes it from other instances in this process (see
+    /// [`Library::lifetime_id`]).
     pub(super) const fn new_uninitialized(first_id: u64) -> Library {
         Library {
             open: AtomicBool::new(false),
@@ -76,8 +78,8 @@ impl Library {
         })
     }
 
-    /// C_Initialize for the CLI, which loads the configuration and sets up logging itself, and is too short-lived to
-    /// need a thread.
+    /// Initialises the library for the CLI, with a configuration that is already loaded. Unlike C_Initialize, it sets
+    /// up no logging and starts no replication threads.
     pub fn initialize_with_config(config: Config) -> Result<()> {
         Self::open(false, false, || Ok(config))
     }
@@ -93,7 +95,7 @@ impl Library {
         if library.is_open() && !library.is_inherited_from_parent() {
             return Err(Error::CryptokiAlreadyInitialized);
         }
-        // The library may have only remote slots.
+        // Check the remote slots too, because a configuration may have no local slots.
         let has_slots = !slots.is_empty() || !library.remote.read().is_empty();
         let fresh: Vec<_> = if inherits && library.is_inherited_from_parent() && has_slots {
             slots.iter().map(|slot| slot.for_forked_child()).collect()
@@ -109,17 +111,17 @@ impl Library {
         library.sessions.clear();
         // A slot is never freed: sessions of other threads may still point to it.
         let fresh = fresh.into_iter().map(|slot| &*Box::leak(Box::new(slot))).collect();
-        // In a forked child these are the parent's slots. If they stayed open, the parent's login and keys would
-        // stay in memory.
+        // Close the old slots. In a forked child they are copies of the parent's, and would otherwise keep the parent's
+        // login and keys in memory.
         std::mem::replace(&mut *slots, fresh).iter().for_each(|slot| slot.close());
         library.forks_at_initialize.store(library.sessions.fork_count(), Ordering::Release);
         library.open.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// C_Finalize: stops the library's threads, wakes C_WaitForSlotEvent, and wipes sessions, keys and cached password
-    /// proofs. A forked child keeps its parent's configuration for its own C_Initialize, because pkcs11-provider calls
-    /// both in each worker.
+    /// Implements C_Finalize: stops the library's threads, wakes C_WaitForSlotEvent, and wipes sessions, keys and
+    /// cached password checks. A forked child keeps its parent's configuration, because pkcs11-provider calls
+    /// C_Finalize and then C_Initialize in each worker process.
     pub fn finalize() -> Result<()> {
         let library = Library::current()?;
         let slots = {
@@ -142,8 +144,8 @@ impl Library {
         Ok(())
     }
 
-    /// Returns the initialised library, or `CryptokiNotInitialized`. In a service, returns that of the application
-    /// whose call this thread is handling.
+    /// Returns the initialised library, or `CryptokiNotInitialized`. In the service, each client has its own library
+    /// instance, and this returns the instance of the client that this thread is serving.
     pub fn current() -> Result<&'static Library> {
         if LIBRARY.is_open() { Ok(&LIBRARY) } else { Library::for_current_application() }
     }
@@ -154,7 +156,7 @@ impl Library {
         library.filter(|library| library.is_open()).ok_or(Error::CryptokiNotInitialized)
     }
 
-    /// Runs `f` with this library as the thread's current application.
+    /// Runs `f`. During `f`, `Library::current` returns this library instance on the calling thread.
     pub(super) fn run<T>(&'static self, f: impl FnOnce() -> T) -> T {
         let before = CURRENT_APPLICATION.replace(Some(self));
         let result = f();
@@ -167,7 +169,8 @@ impl Library {
         LIBRARY.remote.read().clone()
     }
 
-    /// Opens or closes an application's library, keeping its slots.
+    /// Marks a service client's library instance as initialised (`true`) or finalised (`false`). Its slots are kept in
+    /// both cases.
     pub(super) fn set_open(&self, open: bool) {
         self.open.store(open, Ordering::Release);
         if !open {
@@ -194,7 +197,7 @@ impl Library {
         [self.forks_at_initialize.load(Ordering::Acquire), self.finalized.load(Ordering::Acquire)]
     }
 
-    /// Returns whether [`Library::start_replication_thread`] has anything to do for this slot.
+    /// Returns whether this slot's token needs a background replication thread that has not been started yet.
     pub fn needs_replication_thread(&self, slot: u64) -> bool {
         self.threads.load(Ordering::Relaxed)
             && self.slot(slot).is_ok_and(|slot| slot.needs_replication_thread.load(Ordering::Relaxed))
@@ -202,7 +205,8 @@ impl Library {
 
     /// Starts the replication thread for a slot's token, after its first session is opened.
     pub fn start_replication_thread(&self, slot: u64) {
-        // Hold the lock, so that a concurrent C_Finalize either runs first or stops the new thread.
+        // Hold the slot list's lock, so that a concurrent C_Finalize either finishes first or sees and stops the new
+        // thread.
         let slots = self.slots.read();
         for slot in slots.iter().filter(|one| one.id == slot && !self.is_inherited_from_parent()) {
             if slot.needs_replication_thread.swap(false, Ordering::AcqRel) {
@@ -235,7 +239,7 @@ impl Library {
         Ok(self.slot(slot)?.valid_login())
     }
 
-    /// Slot numbers, sorted. Every slot has a token present.
+    /// Returns the IDs of the local slots, sorted. Every slot has a token present.
     pub fn slots(&self) -> Vec<u64> {
         self.slots.read().iter().map(|slot| slot.id).collect()
     }
@@ -245,8 +249,8 @@ impl Library {
         Ok((slot.token.info()?, *slot.counts.read()))
     }
 
-    /// C_WaitForSlotEvent. Returns `NoEvent` immediately unless `block` is set. Otherwise waits for C_Finalize, holding
-    /// no ranked lock, and returns `CryptokiNotInitialized`.
+    /// Implements C_WaitForSlotEvent. No slot event ever occurs, so a non-blocking call returns `NoEvent`. A blocking
+    /// call waits for C_Finalize without blocking other calls, and then returns `CryptokiNotInitialized`.
     pub fn wait_for_slot_event(&self, block: bool) -> Result<u64> {
         if !block {
             return Err(Error::NoEvent);

@@ -43,7 +43,8 @@ fn format_line(level: log::Level, text: &str) -> String {
     format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
 }
 
-/// The configured log file, for the service, which writes to standard error separately.
+/// The log file from the configuration, with its maximum log level. The service writes to it in addition to standard
+/// error.
 pub struct LogFile(LogSink, log::LevelFilter);
 
 impl LogFile {

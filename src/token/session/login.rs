@@ -18,8 +18,8 @@ fn role_for_user_type(user_type: u64) -> Result<Role> {
     }
 }
 
-/// Warns that a wrong PIN without a user name was counted against the default user. Without this warning, another user
-/// who forgets the name prefix could lock out the default user without noticing.
+/// After a failed login whose PIN had no `NAME:` prefix, warns that the attempt counted against the default user.
+/// Otherwise another user who forgets the prefix could unknowingly lock out the default user.
 fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     let config = token.config();
     let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
@@ -52,8 +52,8 @@ impl Library {
         result
     }
 
-    /// Installs the login that `authenticate` returns. The password check is slow, so it runs without blocking other
-    /// callers. The slot's login and sessions may change meanwhile, and are checked again afterwards.
+    /// Calls `authenticate`, and makes its result the slot's login. No lock is held during `authenticate`, because
+    /// password hashing is slow. The slot's login and sessions are therefore checked again afterwards.
     fn authenticate_and_set_login(
         &self,
         session: Session,
@@ -82,7 +82,8 @@ impl Library {
         let mut current = slot.login.write();
         let refused = match &*current {
             Some(existing) => Some(already_logged_in_error(existing)),
-            // Closing the last session logs out, so a login stored after that would have no session.
+            // Fail if the session was closed during the password check. Otherwise the slot could stay logged in with no
+            // open session.
             None if !session.is_open() => Some(Error::SessionHandleInvalid),
             None => read_only().err(),
         };
@@ -95,7 +96,8 @@ impl Library {
         Ok(())
     }
 
-    /// Passes the slot's login to `keep`, which makes it resumable in another service process.
+    /// Calls `keep` with the token and the current login, so that `keep` can save the login for another service process
+    /// to resume. Returns `UserNotLoggedIn` if there is no login.
     pub fn make_login_resumable<T>(
         &self,
         session: u64,
@@ -112,7 +114,7 @@ impl Library {
         self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
     }
 
-    /// Resumes an earlier login, which `authenticate` returns.
+    /// Logs in without a PIN by resuming an earlier login. `authenticate` must verify and return that login.
     pub fn resume_login(
         &self,
         session: u64,
@@ -179,7 +181,8 @@ impl Library {
         let login = slot.login.read().clone();
         let renewed = slot.token.change_password(session.access(&login), old, new, end_logins)?;
         let Some(renewed) = renewed else { return Ok(false) };
-        // Switch the slot's login to the user's new keys, unless another login has replaced it in the meantime.
+        // The password change gave the user new keys, and so a new login. Install that login, unless another thread has
+        // replaced the slot's login in the meantime.
         let mut current = slot.login.write();
         let same = |login: &Arc<Login>| current.as_ref().is_some_and(|existing| Arc::ptr_eq(existing, login));
         if login.as_ref().is_some_and(same) {
@@ -201,7 +204,8 @@ impl Library {
             self.log_out_if(session, |now| std::ptr::eq(now, &*login));
         }
         confirmed?;
-        // If the login changed meanwhile, the verified password does not apply to it.
+        // Fail if another login replaced the slot's login during the password check, because the password was verified
+        // only for the old one.
         let now = session.slot.login.read();
         if !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, &login)) {
             return Err(Error::UserNotLoggedIn);

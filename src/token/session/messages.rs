@@ -14,11 +14,12 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Secret};
 use strongroom_model::mechanism::{Key, MessageParams, MessageParamsType, Params, Transform};
 
-/// Everything needed to start a new message.
+/// The session, key and parameters needed to start the next message of a PKCS#11 message-based operation.
 struct NewMessageContext {
     session: Session,
     origin: OperationOrigin,
-    /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
+    /// The mechanism parameter, which applies to every message that is signed or verified. Encryption and decryption
+    /// take a parameter per message instead.
     params: Params,
     key: Arc<Key>,
 }
@@ -74,7 +75,7 @@ impl NewMessageContext {
     }
 }
 
-/// Maps a decryption failure to the error code that the message functions use.
+/// Maps `EncryptedDataInvalid` to `AeadDecryptFailed`, which is the error that message-based decryption must return.
 fn to_message_error(error: Error) -> Error {
     if error == Error::EncryptedDataInvalid { Error::AeadDecryptFailed } else { error }
 }
@@ -94,7 +95,8 @@ fn reserve_output<'a>(
 }
 
 impl Library {
-    /// Returns the layout of the per-message parameter.
+    /// Returns which parameter structure, such as CK_GCM_MESSAGE_PARAMS, the active message-based operation expects
+    /// with each message.
     pub fn message_parameter_layout(&self, session: u64, purpose: Purpose) -> Result<MessageParamsType> {
         let mut state = self.lock_session_state(session)?;
         let operation = state.operations.active_operation(purpose)?;
@@ -141,7 +143,8 @@ impl Library {
         Ok(())
     }
 
-    /// C_EncryptMessage. `message` receives the nonce and the tag. Returns false after a length query.
+    /// Implements C_EncryptMessage. The nonce and the tag are written to `message`. Returns `true` if the data was
+    /// encrypted, and `false` if the call was only a length query.
     pub fn encrypt_message(
         &self,
         session: u64,
@@ -253,7 +256,7 @@ impl Library {
     }
 
     /// Implements C_EncryptMessageNext. The caller passes `tag` only with the last part, to receive the authentication
-    /// tag. Returns false after a length query.
+    /// tag. Returns `true` if the part was encrypted, and `false` if the call was only a length query.
     pub fn encrypt_next(
         &self,
         session: u64,
@@ -273,7 +276,8 @@ impl Library {
                     return cipher.update(plain, destination).map(Some);
                 };
                 progress.check_tag(tag)?;
-                // Some ciphers buffer all output until the end, while others stream it. The total is the same.
+                // Compute the total output length. It is the same whether the cipher returns output as it goes or
+                // buffers it until the end.
                 let whole = plain.len() + cipher.finish_length();
                 let body = whole.checked_sub(tag.len()).ok_or(Error::MechanismParamInvalid)?;
                 let Some(destination) = reserve_output(output, body, plain)? else { return Ok(None) };

@@ -78,8 +78,8 @@ impl Library {
         session.slot.token.modify(session.access(&login), object, template)
     }
 
-    /// Exports a session object in encrypted form, for the service client that `scope` identifies. See
-    /// [`crate::token::Token::seal_object`].
+    /// Encrypts a session object so that a client of the service can restore it after reconnecting. `scope` identifies
+    /// that client. See [`crate::token::Token::seal_object`].
     pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<SealedObject>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
@@ -90,7 +90,7 @@ impl Library {
         Ok(self.session(session)?.slot.token.private_session_objects())
     }
 
-    /// Imports the output of [`Library::seal_object`] as an object of this session.
+    /// Recreates a session object in this session from the encrypted form that [`Library::seal_object`] returned.
     pub fn restore_object(&self, session: u64, scope: &[u8], object: Handle, sealed: &[u8]) -> Result<()> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
@@ -122,7 +122,8 @@ impl Library {
         Ok(next)
     }
 
-    /// Returns how many handles [`Self::find`] would return, without consuming them.
+    /// Returns how many object handles the next C_FindObjects call with this `limit` would return, without advancing
+    /// the search.
     pub fn count_remaining_results(&self, session: u64, limit: usize) -> Result<usize> {
         let state = self.lock_session_state(session)?;
         let search = state.search.as_ref().ok_or(Error::OperationNotInitialized)?;

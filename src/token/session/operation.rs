@@ -25,7 +25,8 @@ use strongroom_crypto::{Direction, Secret, random};
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
 use strongroom_model::token::Handle;
 
-/// Creates a mechanism's context for a purpose. Returns `MechanismInvalid` if the mechanism does not support it.
+/// Creates the cryptographic state for one kind of operation (`purpose`), such as signing. Returns `MechanismInvalid`
+/// if the mechanism does not support that kind.
 fn create_context(
     purpose: Purpose,
     mechanism: &Mechanism,
@@ -56,7 +57,8 @@ fn create_context(
         Purpose::MessageEncrypt | Purpose::MessageDecrypt => {
             OperationContext::Messages(Box::new(MessageOperation::new(Params::None, key)))
         }
-        // Validate the parameter now, rather than at the first message.
+        // Create and discard a signer, so that an invalid mechanism parameter fails at C_MessageSignInit rather than at
+        // the first message.
         Purpose::MessageSign => {
             mechanism.sign.ok_or(unsupported)?(Arc::clone(&key), params.clone())?;
             OperationContext::Messages(Box::new(MessageOperation::new(params, key)))
@@ -139,7 +141,8 @@ fn finish_into_short_buffer(
     Ok(Some(()))
 }
 
-/// Implements [`Library::generate_iv`] for a token.
+/// Replaces an all-zero AES-GCM IV in `params` with a random IV and returns it, if the token is configured with
+/// `token_ivs`. Otherwise returns `None`.
 pub(super) fn generate_token_iv(token: &Token, params: &mut Params) -> Result<Option<[u8; 12]>> {
     let Params::Gcm { iv, .. } = params else { return Ok(None) };
     if !iv.is_zero() || !token.config().token_ivs {
@@ -163,8 +166,9 @@ fn supports_purpose(purpose: Purpose, mechanism: &Mechanism) -> bool {
 }
 
 impl Library {
-    /// Replaces an IV of 12 zero bytes with a random IV, if the slot is configured with `token_ivs`. Returns `None` if
-    /// the caller's IV is kept. The operation that later uses the generated IV increments the key's nonce counter.
+    /// Replaces an AES-GCM IV of 12 zero bytes with a random IV and returns it, if the slot is configured with
+    /// `token_ivs`. Returns `None` if the caller's IV is kept. The IV counts towards the key's nonce limit only when an
+    /// operation starts with it.
     pub fn generate_iv(&self, session: u64, params: &mut Params) -> Result<Option<[u8; 12]>> {
         if !params.has_zero_iv() {
             return Ok(None);
@@ -189,8 +193,8 @@ impl Library {
             return Err(Error::MechanismInvalid);
         }
         let mut origin = OperationOrigin { purpose, mechanism, key: NO_KEY_HANDLE, generation: 0 };
-        // If the key is the session's cached key, check its FIPS approval now. A cache hit skips the approval check
-        // that follows the key lookup below.
+        // If the session has this key cached, fetch it for the FIPS approval check on the next line. Uncached keys are
+        // checked later, after their lookup.
         let last = key
             .filter(|_| session.tracks_fips_approval())
             .and_then(|key| state.operations.cached_key_for_handle(key));
@@ -214,7 +218,8 @@ impl Library {
                 key
             }
             KeyCacheLookup::Miss => {
-                // Message-based operations audit each message separately.
+                // Audit the key's use now, unless the operation is message-based: those write one audit entry per
+                // message instead.
                 let records = !purpose.is_message_based();
                 loop {
                     // The login lock must be taken before the session lock (see `lock.rs`). The key lookup takes the
@@ -232,8 +237,8 @@ impl Library {
                         Ok(Arc::clone(key.key_without_audit()))
                     })?;
                     state = session.state()?;
-                    // If the generation changed, a concurrent logout may already have ended this session's operations.
-                    // An operation started now would survive that logout, so the loop looks up the key again.
+                    // Accept the key only if the token has not changed since the lookup; otherwise look it up again.
+                    // The change may have been a logout, and an operation started now would outlive it.
                     if origin.generation == token.key_cache_generation() {
                         // A key that is audited or has validity dates is not cached; it is looked up and checked on
                         // every use.
@@ -263,7 +268,7 @@ impl Library {
         Ok(())
     }
 
-    /// C_SessionCancel: ends the operations named by CKF_ flags.
+    /// Implements C_SessionCancel: ends the operations that the CKF_ flags in `flags` select.
     pub fn cancel(&self, session: u64, flags: u64) -> Result<()> {
         let mut state = self.lock_session_state(session)?;
         let flags =
@@ -275,7 +280,8 @@ impl Library {
         Ok(())
     }
 
-    /// Returns the status of a session's operations, which a service reports to its client. A closed session has none.
+    /// Returns which operations are active in a session, so that the service can report them to its client. A closed
+    /// session has no active operations.
     pub fn operation_status(&self, session: u64) -> OperationStatus {
         self.lock_session_state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
@@ -348,9 +354,9 @@ impl Library {
         outcome.map(drop)
     }
 
-    /// First pass of a two-pass decryption: authenticates a part of the ciphertext, or finally its tag. The second
-    /// pass, through [`Library::update`], returns the plaintext. A long ciphertext can thus be verified before release
-    /// without being buffered.
+    /// Runs the first pass of a two-pass authenticated decryption. `part` is a piece of the ciphertext, or the final
+    /// tag if `is_tag` is set. The second pass, through [`Library::update`], returns the plaintext. This verifies a
+    /// long ciphertext before releasing plaintext, without buffering it.
     pub(crate) fn authenticate_part(&self, session: u64, part: &[u8], is_tag: bool) -> Result<()> {
         let outcome = self.run_operation_step(session, Purpose::Decrypt, false, |operation| {
             operation.is_multi_part = true;
@@ -381,8 +387,8 @@ impl Library {
         outcome.map(drop)
     }
 
-    /// C_DigestKey: adds the value of a secret key to the digest. `KeyIndigestible` unless the caller may read that
-    /// value.
+    /// Implements C_DigestKey: adds the value of a secret key to the digest. Returns `KeyIndigestible` if the caller
+    /// may not read that value.
     pub fn digest_key(&self, session: u64, key: Handle) -> Result<()> {
         let session = self.session(session)?;
         let login = session.slot.login.read();

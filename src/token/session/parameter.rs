@@ -3,8 +3,8 @@
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::Params;
 
-/// Encodes a parameter, or returns `None` if it cannot be saved. Called for every keyed operation, so the common case
-/// of no parameter must be free.
+/// Encodes a mechanism parameter for C_GetOperationState, or returns `None` if this kind of parameter cannot be saved.
+/// It runs for every operation with a key, so `Params::None` must not allocate.
 pub(crate) fn encode(params: &Params) -> Option<Box<[u8]>> {
     let number = |hash: &Hash| Hash::ALL.iter().position(|known| known == hash).map(|index| index as u8);
     Some(match params {
@@ -21,7 +21,8 @@ pub(crate) fn encode(params: &Params) -> Option<Box<[u8]>> {
     })
 }
 
-/// Decodes the output of [`encode`].
+/// Decodes a mechanism parameter that [`encode`] wrote into a saved operation state. Returns `None` if the bytes are
+/// malformed.
 pub(crate) fn decode(bytes: &[u8]) -> Option<Params> {
     let hash = |number: u8| Hash::ALL.get(usize::from(number)).copied();
     Some(match bytes {
@@ -55,7 +56,7 @@ mod tests {
         {
             assert_eq!(decode(&encode(&original).unwrap()), Some(original));
         }
-        // A parameter that cannot be saved is rejected, not truncated or guessed.
+        // Encoding fails for a MAC length that does not fit in one byte, and for unsupported kinds of parameter.
         assert_eq!(encode(&Params::MacLength(300)), None);
         assert_eq!(encode(&Params::Iv(vec![1])), None);
         for wrong in [&[0][..], &[1], &[2, 0, 0, 1], &[2, 99, 0, 1, 1], &[9, 9]] {

@@ -15,8 +15,8 @@ use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use strongroom_model::token::Handle;
 
-/// The destination of a result: the caller's buffer, or none for a length query. `length` is set to the bytes written
-/// on `Ok`, or the bytes needed on `BufferTooSmall`.
+/// The output buffer of a PKCS#11 call. `buffer` is `None` if the caller only queries the length. `length` is set to
+/// the number of bytes written, or to the number needed after a length query or `BufferTooSmall`.
 pub struct OperationOutput<'a> {
     pub buffer: Option<&'a mut [u8]>,
     pub length: usize,
@@ -28,8 +28,8 @@ impl OperationOutput<'_> {
         matches!(&self.buffer, Some(buffer) if buffer.len() < needed)
     }
 
-    /// Returns the first `needed` bytes of the buffer, or `None` for a length query. A length query never reports 0,
-    /// because the caller would allocate nothing and pass NULL again, which is another length query.
+    /// Returns the first `needed` bytes of the buffer, or `None` for a length query. A length query reports at least 1
+    /// byte: with 0, the caller might pass a NULL buffer again, which would be another length query.
     pub(super) fn reserve(&mut self, needed: usize) -> Result<Option<&mut [u8]>> {
         self.length = needed;
         match &mut self.buffer {
@@ -45,15 +45,16 @@ impl OperationOutput<'_> {
 pub(super) enum OperationContext {
     Transform(Box<dyn Transform>),
     Verifier(Box<dyn Verifier>),
-    /// Boxed because it is large, and every operation is moved when it begins.
+    /// A PKCS#11 message-based operation. Its state is large, so it is boxed to keep this enum cheap to move.
     Messages(Box<MessageOperation>),
 }
 
 /// The state of a message-based operation, such as one started by C_MessageSignInit.
 pub(super) struct MessageOperation {
-    /// The mechanism parameter for all signatures. Unused for ciphers, where each message has its own.
+    /// The mechanism parameter, which applies to every message that is signed or verified. Encryption and decryption
+    /// take a parameter per message instead.
     pub params: Params,
-    /// The key as of the most recent lookup.
+    /// The operation's key. It is replaced each time the key is revalidated.
     pub key: Arc<Key>,
     /// The multi-part message in progress.
     pub current: Option<OperationContext>,
@@ -101,14 +102,15 @@ impl OperationContext {
 /// The handle value for "no key", like CK_INVALID_HANDLE.
 pub(super) const NO_KEY_HANDLE: Handle = 0;
 
-/// What an operation was started with.
+/// The arguments that an operation was started with: its kind (such as signing), its mechanism and its key.
 #[derive(Clone, Copy)]
 pub(super) struct OperationOrigin {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
     /// The key's handle, or [`NO_KEY_HANDLE`] for a digest.
     pub key: Handle,
-    /// The token's generation when the key was looked up.
+    /// The token's key cache generation (a counter of token changes) when the key was looked up. A different current
+    /// value means that the key may have changed.
     pub(crate) generation: u64,
 }
 
@@ -123,25 +125,26 @@ impl OperationOrigin {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationPhase {
     Active,
-    /// Active, but a new operation with the same purpose may replace it: it was restored by C_SetOperationState, or a
-    /// step was rejected for lack of a context-specific login. The next step makes it `Active`.
+    /// The operation is active, but a new operation of the same kind may replace it. This applies after
+    /// C_SetOperationState restored it, or after a step failed for lack of a context-specific login. The next step
+    /// makes it `Active`.
     Replaceable,
-    /// Finished, and kept so that it can be restarted without being rebuilt.
+    /// The operation has finished. Its state is kept so that the next identical operation can reuse it.
     Idle,
     /// A call is currently updating the operation, or panicked while doing so. The state may be partly updated, so no
     /// other call may use it.
     InStep,
 }
 
-/// When an operation revalidates its key (`key_check.rs`).
+/// How often an active operation checks that it may still use its key (see `key_check.rs`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyRevalidationMode {
     /// The operation has no key.
     Never,
     /// The key is revalidated after this process changes the token. Used for public session keys.
     AfterChange,
-    /// The key is revalidated after the token changes, and whenever this process has not checked the token file for 50
-    /// ms. Used for most keys.
+    /// The key is revalidated after this process changes the token, or if the token file was last checked for changes
+    /// more than 50 ms ago. Most keys use this mode.
     Periodic,
     /// The key is revalidated at every step. Used for keys that have validity dates or whose use is audited.
     EachStep,
@@ -168,7 +171,8 @@ pub(super) struct Operation {
     /// Whether the operation is an `AuditedSignature`. Such a signature writes one audit entry when it finishes, so the
     /// individual steps are not audited.
     pub(crate) audits_at_end: bool,
-    /// When revalidation last found the token unavailable.
+    /// When the token was last found to be unavailable while checking this operation's key. `None` if the last check
+    /// succeeded.
     pub(crate) unavailable_since: Option<Instant>,
     phase: OperationPhase,
     /// Whether an update call was made, which rules out a single-part call.
@@ -178,11 +182,11 @@ pub(super) struct Operation {
     pub(crate) awaits_login: u64,
     /// Whether the key has CKA_ALWAYS_AUTHENTICATE, so that one login allows only one result.
     pub(crate) one_result: bool,
-    /// The key is private, so the operation ends at logout.
+    /// Whether the operation's key is a private object (CKA_PRIVATE), in which case the operation ends at logout.
     pub private: bool,
     /// The signature that [`Purpose::VerifySignature`] verifies.
     pub signature: Vec<u8>,
-    /// The encoded parameter for a saved state; `None` if it cannot be saved.
+    /// The mechanism parameter, encoded for C_GetOperationState. `None` if this kind of parameter cannot be saved.
     pub parameter: Option<Box<[u8]>>,
 }
 
@@ -209,7 +213,8 @@ impl Operation {
         matches!(self.phase, OperationPhase::Active | OperationPhase::Replaceable)
     }
 
-    /// Returns whether the key is in use now. A message-based operation does not use it between messages.
+    /// Returns whether the operation is currently using its key. This is false only for a message-based operation
+    /// between two messages.
     pub(crate) fn uses_key(&self) -> bool {
         !matches!(&self.context, OperationContext::Messages(messages) if messages.current.is_none())
     }
@@ -255,11 +260,11 @@ pub(super) enum KeyCacheLookup {
     /// The cache holds a different key, or the key may have changed.
     Miss,
     Key(Arc<Key>),
-    /// The key was cached with a finished operation, which has been restarted.
+    /// The key was cached, and a finished operation with that key was restarted, so no new operation needs to be built.
     Restarted,
 }
 
-/// The most recently used key. Most sessions use one key in the same way repeatedly.
+/// The key that a session used most recently. It is cached because most sessions use the same key repeatedly.
 struct CachedKey {
     handle: Handle,
     generation: u64,
@@ -268,17 +273,18 @@ struct CachedKey {
 
 #[derive(Default)]
 pub(super) struct SessionOperations {
-    /// The operations, indexed by purpose. The vector stays empty until the first operation, to save memory in programs
-    /// that open many idle sessions. Operations are updated in place, because moving one takes longer than a step of a
-    /// short operation.
+    /// The session's operations, indexed by `Purpose` (encrypt, sign and so on). The vector stays empty until the first
+    /// operation, which saves memory for idle sessions. Operations are updated in place, because moving one is slow.
     by_purpose: Vec<Option<Operation>>,
     /// Counter that orders the operations waiting for a context-specific login.
     login_wait_counter: u64,
-    /// The most recently used key. Every idle operation that has a key uses this key.
+    /// The key that this session used most recently. Finished operations are kept for reuse only if they use this key
+    /// or no key.
     cached_key: Option<CachedKey>,
 }
 
-/// Returns the flag for a purpose, as used in C_SessionCancel and in a service's responses.
+/// Returns the bit flag, such as CKF_SIGN, that identifies a kind of operation in C_SessionCancel and in the service's
+/// responses.
 pub(super) fn purpose_flag(purpose: Purpose) -> OperationSet {
     match purpose {
         Purpose::Encrypt => CKF_ENCRYPT,
@@ -296,7 +302,7 @@ pub(super) fn purpose_flag(purpose: Purpose) -> OperationSet {
     }
 }
 
-/// How many purposes there are.
+/// The number of `Purpose` variants, that is, of kinds of cryptographic operation.
 const PURPOSE_COUNT: usize = Purpose::VerifySignature as usize + 1;
 
 impl SessionOperations {
@@ -344,7 +350,8 @@ impl SessionOperations {
         }
     }
 
-    /// Returns the active operation with this mechanism and key, unless another thread has ended it.
+    /// Returns the active operation that has the kind, mechanism and key in `origin`, or `None` if there is no such
+    /// operation.
     pub(crate) fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
@@ -352,7 +359,8 @@ impl SessionOperations {
             .filter(|operation| operation.is_active() && same(&operation.origin))
     }
 
-    /// Adds a new operation to the session. Returns `OperationActive` in the same cases as [`SessionOperations::check_can_start`].
+    /// Adds a new operation to the session. Returns `OperationActive` if an operation of the same kind is active and
+    /// may not be replaced.
     pub(crate) fn begin(&mut self, operation: Operation) -> Result<()> {
         self.check_can_start(operation.origin.purpose)?;
         self.store_operation(operation);
@@ -395,7 +403,7 @@ impl SessionOperations {
             .for_each(|entry| *entry = None);
     }
 
-    /// Replaces all operations by restored ones.
+    /// Replaces all of the session's operations with those that C_SetOperationState restored.
     pub(crate) fn restore(&mut self, operations: Vec<Operation>) {
         self.by_purpose.clear();
         operations.into_iter().for_each(|operation| {
@@ -403,7 +411,7 @@ impl SessionOperations {
         });
     }
 
-    /// Ends the operation of this purpose, if there is one.
+    /// Ends the session's operation of the given kind (such as signing), if there is one.
     pub(crate) fn end(&mut self, purpose: Purpose) {
         if let Some(entry) = self.by_purpose.get_mut(purpose as usize) {
             *entry = None;
@@ -427,16 +435,16 @@ impl SessionOperations {
         }
     }
 
-    /// Marks the active operation as replaceable: a new operation with the same purpose may take its place. Continuing
-    /// the operation clears the mark.
+    /// Allows a new operation of the same kind to replace the active one, instead of failing with `OperationActive`.
+    /// Continuing the active operation withdraws this permission.
     pub(crate) fn make_replaceable(&mut self, purpose: Purpose) {
         if let Some(operation) = self.operation_for(purpose).filter(|operation| operation.is_active()) {
             operation.phase = OperationPhase::Replaceable;
         }
     }
 
-    /// Rejects a step of an operation that is waiting for a context-specific login. The next such login applies to this
-    /// operation.
+    /// Records that a step failed for lack of a context-specific login. The next such login applies to this operation;
+    /// until then, a new operation may replace it.
     pub(crate) fn reject_until_login(&mut self, purpose: Purpose) {
         self.require_reauthentication(purpose);
         self.make_replaceable(purpose);
@@ -451,7 +459,8 @@ impl SessionOperations {
         }
     }
 
-    /// Caches a key that was just looked up, and drops idle operations that use other keys.
+    /// Caches a key that was just looked up. Finished operations that were kept for reuse with the previous key are
+    /// dropped.
     pub(crate) fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
         self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
         self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
@@ -462,8 +471,8 @@ impl SessionOperations {
         self.cached_key.as_ref().filter(|last| last.handle == handle).map(|last| Arc::clone(&last.key))
     }
 
-    /// Looks up the origin's key in the cache, and if it is still valid, sets the origin's generation. Also restarts
-    /// the idle operation if it has the same origin and accepts the parameters.
+    /// Looks up `origin.key` in the session's key cache, and checks it with `valid`. On a hit, it copies the cached
+    /// key's generation to `origin`, and restarts a matching finished operation if one was kept for reuse.
     pub(crate) fn start_with_cached_key(
         &mut self,
         origin: &mut OperationOrigin,
@@ -485,8 +494,8 @@ impl SessionOperations {
             .map_or(KeyCacheLookup::Miss, |last| KeyCacheLookup::Key(Arc::clone(&last.key)))
     }
 
-    /// Restarts the idle operation if it has the same origin and accepts the parameters. Does not check the key;
-    /// digests, which have none, call this directly.
+    /// Reuses a finished operation that has the same kind, mechanism and key as `origin`. Returns false if there is
+    /// none, or if it cannot restart with `params`. The caller must already have checked the key, if any.
     pub(crate) fn restart_idle_operation(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
         let is_reusable =
             |idle: &&mut Operation| idle.phase == OperationPhase::Idle && idle.origin.is_same_as(origin);
@@ -501,8 +510,8 @@ impl SessionOperations {
         })
     }
 
-    /// Runs one step of an operation, and ends the operation if the life cycle requires it. A panic also ends it, so
-    /// that no call continues from a partly updated state. Get the state from [`super::Library::lock_state_and_check_key`].
+    /// Runs one step of an operation. The operation ends on any error except `BufferTooSmall`, on a panic, or on
+    /// success if `ends` is set. Callers must lock the session with [`super::Library::lock_state_and_check_key`].
     pub(crate) fn step<T>(
         &mut self,
         purpose: Purpose,
@@ -521,7 +530,8 @@ impl SessionOperations {
         operation.phase = OperationPhase::InStep;
         let result = step(operation);
         let continues = match &result {
-            // `None` is the result of a length query: nothing was done.
+            // A length query (`Ok(None)`) or a too-small buffer leaves the operation active, so that the caller can
+            // repeat the call.
             Ok(None) | Err(Error::BufferTooSmall) => true,
             Ok(Some(_)) => !ends,
             Err(_) => false,
@@ -534,8 +544,8 @@ impl SessionOperations {
         result
     }
 
-    /// Keeps a finished operation for reuse, if its mechanism supports restarting. An operation with a key is kept only
-    /// if that key is the session's cached key, from the same token generation.
+    /// Keeps a finished operation for reuse, and returns whether it was kept. Its mechanism must support restarting,
+    /// and its key, if any, must be the session's cached key and unchanged.
     fn keep_for_reuse(&mut self, purpose: Purpose) -> bool {
         let Some(operation) = self.by_purpose.get_mut(purpose as usize).and_then(Option::as_mut) else {
             return false;

@@ -35,17 +35,17 @@ use strongroom_model::mechanism::find;
 use strongroom_model::token::Handle;
 use zeroize::Zeroizing;
 
-/// The maximum length of a saved state, in bytes.
+/// The maximum length of the state that C_GetOperationState returns, in bytes.
 pub const MAX_SAVED_STATE_LENGTH: u64 = 4096;
 
 const NONCE_LENGTH: usize = 12;
 const GCM_TAG_LENGTH: usize = 16;
 
-/// The purposes that can be saved, with their codes in a saved state.
+/// The kinds of operation that C_GetOperationState can save, each with the byte that identifies it in the saved state.
 const SAVEABLE_PURPOSES: [(u8, Purpose); 3] =
     [(1, Purpose::Digest), (2, Purpose::Sign), (3, Purpose::Verify)];
 
-/// One operation of a saved state.
+/// One operation, as parsed from the state that C_GetOperationState returned.
 struct SavedOperation<'a> {
     purpose: Purpose,
     is_multi_part: bool,
@@ -92,7 +92,8 @@ impl Library {
         let saved = parse_saved_operations(&body).ok_or(Error::SavedStateInvalid)?;
         let key = saved.iter().map(|saved| saved.key).find(|key| *key != NO_KEY_HANDLE);
         match (key, authentication_key) {
-            // Some applications pass the same key for both arguments.
+            // No saved operation needs an encryption key, so reject one. Tolerate it if it equals the authentication
+            // key, because some applications pass the same handle twice.
             _ if encryption_key != NO_KEY_HANDLE && encryption_key != authentication_key => {
                 return Err(Error::KeyNotNeeded);
             }
@@ -102,7 +103,7 @@ impl Library {
             (Some(key), provided) if key != provided => return Err(Error::KeyChanged),
             (Some(_), _) => {}
         }
-        // Hold the lock until everything is restored, to exclude a concurrent logout.
+        // Hold the login lock until all operations are restored, to prevent a concurrent logout.
         let login = session.slot.login.read();
         let token = &session.slot.token;
         let mut operations = Vec::new();

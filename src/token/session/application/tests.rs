@@ -14,7 +14,7 @@ use strongroom_model::token::Role;
 const OFFICER_PIN: &[u8] = b"officer-1";
 const USER_PIN: &[u8] = b"pw-user";
 
-/// Creates a host in a temporary directory, with an initialised token and one user.
+/// Creates an `ApplicationHost` in a temporary directory, with an initialised token and one user.
 fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
     let directory = tempfile::tempdir().unwrap();
     let create_initialized_host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
@@ -92,7 +92,7 @@ fn logins_sessions_and_session_objects_are_isolated() {
     log_in(&second, other);
     assert!(find_secret_keys(&second, other).is_empty(), "the same user, and still another's session object");
     assert_eq!(try_start_encryption(&second, other, key).err(), Some(Error::KeyHandleInvalid));
-    // A session handle that only the first application has.
+    // Open another session, whose handle is valid only in the first application.
     let more = open_session(&first);
     assert_eq!(try_start_encryption(&second, more, key).err(), Some(Error::SessionHandleInvalid));
 
@@ -213,7 +213,8 @@ fn application_can_log_in_only_as_permitted_users() {
         "a PIN without a name is the client's own user's"
     );
     assert_eq!(log_in(None, b"pw-web"), Ok(()));
-    // No user was locked out, and the next application is unrestricted again.
+    // The rejected logins did not lock out the user, and the next client does not inherit the restriction to the user
+    // `web`.
     drop(client);
     let next = initialized_application(&host);
     let session = open_session(&next);

@@ -10,7 +10,8 @@ const USER_PIN: &[u8] = b"pw-user";
 
 /// Counts the user's logins and logouts in the audit log, including aggregated ones.
 fn count_audited_logins_and_logouts(token: &Token) -> (u64, u64) {
-    // Repeated logins are counted in memory, and written together with the next entry.
+    // Repeated logins are counted in memory until the next audit entry is written. Log in as the officer and write a
+    // checkpoint to flush the counts.
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).expect("officer");
     let access = Access { login: Some(&officer), write: true, session: 0 };
     token.create_audit_checkpoint(access).expect("checkpoint");
@@ -32,7 +33,8 @@ fn count_audited_logins_and_logouts(token: &Token) -> (u64, u64) {
 #[test]
 fn login_fails_if_state_changes_during_password_check() {
     let directory = tempfile::tempdir().unwrap();
-    // Avoid the global library: application tests run in parallel, and their calls would go to it.
+    // Use a private library instance. Initialising the global one would capture the calls of other tests that run in
+    // parallel.
     let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
     let application = host.create_application().unwrap();
     application.initialize().unwrap();
