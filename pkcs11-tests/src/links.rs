@@ -9,11 +9,12 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
-/// The number of members.
+/// The number of etcd members in the test cluster.
 pub const MEMBER_COUNT: usize = 3;
 const PEER_PORT: u16 = 2380;
 
-/// Returns the peer address that a member advertises.
+/// Returns the peer IP address that an etcd member advertises. The address is unassigned, so traffic to it must go
+/// through the test's proxy.
 pub fn address(member: usize) -> String {
     format!("192.0.2.{}", member + 1)
 }
@@ -23,14 +24,15 @@ pub fn url(member: usize) -> String {
 }
 
 pub struct PeerLinks {
-    /// The port of each member's proxy.
+    /// The port of each etcd member's outgoing HTTP proxy.
     proxies: Vec<u16>,
-    /// Indexed by the connecting member, then by the accepting member.
+    /// The links between etcd members, indexed by the connecting member and then by the accepting member.
     links: Vec<Vec<Arc<FaultyLink>>>,
 }
 
 impl PeerLinks {
-    /// `ports` are the members' real peer listening ports.
+    /// Starts one HTTP proxy for each etcd member. `ports` are the ports on which the members really listen for their
+    /// peers.
     pub fn new(ports: &[u16], traffic: &Arc<KillTrigger>) -> PeerLinks {
         let links = |_| ports.iter().map(|_| Arc::new(FaultyLink::new(traffic))).collect();
         let links: Vec<Vec<Arc<FaultyLink>>> = ports.iter().map(links).collect();
@@ -38,7 +40,8 @@ impl PeerLinks {
         PeerLinks { proxies, links }
     }
 
-    /// The environment that makes a member use its proxy.
+    /// Returns the environment variables that route an etcd member's peer connections through its fault-injecting
+    /// proxy.
     pub fn environment(&self, member: usize) -> [(&'static str, String); 3] {
         let proxy = format!("http://127.0.0.1:{}", self.proxies[member]);
         [("HTTPS_PROXY", proxy.clone()), ("https_proxy", proxy), ("NO_PROXY", String::new())]
@@ -70,7 +73,7 @@ impl PeerLinks {
     }
 }
 
-/// Starts a member's proxy and returns its port.
+/// Starts the HTTP CONNECT proxy for one etcd member's outgoing peer connections, and returns the proxy's port.
 fn proxy(links: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("the listener's address").port();
@@ -94,7 +97,7 @@ fn proxy(links: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
 /// Reads a CONNECT request and returns the member that it targets.
 fn read_connect_target(client: &mut TcpStream) -> Option<usize> {
     let (mut request, mut byte) = (Vec::new(), [0]);
-    // Reads to the request's last byte and no further: what follows is for the other end.
+    // Reads one byte at a time, so as not to consume the tunnelled data that follows the CONNECT request.
     while !request.ends_with(b"\r\n\r\n") {
         client.read_exact(&mut byte).ok()?;
         request.push(byte[0]);

@@ -6,7 +6,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// The length of the handshake message: the version, and an application's id and secret.
+/// The length of the first message on a connection to the service: the protocol version, then the ID and secret that
+/// identify the client process.
 pub const GREETING_LENGTH: usize = 25;
 
 /// Sends a length-prefixed message.
@@ -52,7 +53,8 @@ impl Reader<'_> {
     }
 }
 
-/// A decoded call. Each region of client memory has an address, a length and, if the function reads it, its content.
+/// A decoded PKCS#11 call from the library to the service. `words` are its integer and pointer arguments. `memory`
+/// lists the client's buffers: address, length and, for an input buffer, content.
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub name: String,
@@ -70,7 +72,8 @@ impl Call {
             let content = is_read.then(|| reader.bytes());
             (address, content.as_ref().map_or_else(|| reader.read_count(), Vec::len), content)
         });
-        // Skip the idempotency key and the trailer request, which use pseudo-addresses and are not application memory.
+        // Skips the entries with reserved addresses at the top of the address space. They carry protocol metadata, such
+        // as the idempotency key, and are not the caller's buffers.
         let memory = memory.filter(|(address, ..)| *address < u64::MAX - 47).collect();
         Call { name, words, memory }
     }
@@ -99,7 +102,8 @@ pub fn forward_to(socket: PathBuf) -> impl FnMut(&[u8]) -> Vec<u8> + Send + 'sta
     let mut service = None;
     move |message| {
         if message.len() == GREETING_LENGTH && message[0] == 0x81 {
-            // Connect before dropping the previous connection, whose closing would end the application.
+            // Opens the new connection before dropping the old one. The service discards a client's sessions when its
+            // last connection closes.
             let next = UnixStream::connect(&socket).expect("the service");
             (&next).write_all(message).expect("a greeting");
             let response = greeting(&next).expect("a greeting");

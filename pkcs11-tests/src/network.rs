@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Returns an address that no other test uses. Its port is below the ephemeral range, so it is still free after a
-/// restart.
+/// Returns a loopback address and port that no other test uses. The port is below the ephemeral range, so it is still
+/// free when a service restarts.
 pub fn address() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let (count, process) = (COUNT.fetch_add(1, Ordering::Relaxed), std::process::id());
@@ -66,7 +66,7 @@ impl Host {
         self.run_serve_command(&["status"])["clients"].as_array().expect("rows").clone()
     }
 
-    /// Returns the number of calls served over its current connections.
+    /// Returns the number of PKCS#11 calls that the host has served on its currently open connections.
     pub fn calls(&self) -> u64 {
         self.connections().iter().filter_map(|row| row["calls"].as_u64()).sum()
     }
@@ -107,7 +107,7 @@ impl RecordingProxy {
         proxy
     }
 
-    /// All bytes that passed, in both directions.
+    /// Returns all bytes that the proxy has received, in both directions.
     pub fn captured(&self) -> Vec<u8> {
         self.state.lock().expect("lock the capture state").captured.clone()
     }
@@ -133,8 +133,8 @@ fn forward(mut from: TcpStream, mut to: TcpStream, number: usize, state: Arc<Mut
     });
 }
 
-/// Returns the enrolment string for a new client of the token in `config`. `extra_arguments` holds extra arguments for `serve
-/// enroll`.
+/// Runs `serve enroll` for a new remote client of the token in `config`, and returns the enrolment string that the
+/// client needs to connect. `extra_arguments` are appended to the command.
 pub fn create_enrolment_string(
     config: &Path,
     name: &str,
@@ -148,7 +148,8 @@ pub fn create_enrolment_string(
     line["line"].as_str().expect("a line").to_owned()
 }
 
-/// Enrols a client of these hosts, invited by the first one. Returns the client's configuration path.
+/// Enrols a new remote client of these hosts, with an enrolment string from the first host. Returns the path of the
+/// client's configuration.
 pub fn enroll(hosts: &[&Host], name: &str, extra_arguments: &[&str]) -> PathBuf {
     let addresses: Vec<&str> = hosts.iter().map(|host| &*host.address).collect();
     let config = hosts[0].config.with_file_name(name).join("config.toml");

@@ -1,4 +1,5 @@
-//! A valid parameter for each mechanism. A mechanism that is missing here fails the suite `mechanism_matrix`.
+//! Builds a valid sample parameter for each PKCS#11 mechanism. The `mechanism_matrix` tests fail if the module offers a
+//! mechanism that is missing here.
 
 use crate::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_EDDSA, CLOUDHSM_KDF, CLOUDHSM_ML_DSA_PAIR, CLOUDHSM_WRAP_NO_PAD,
@@ -24,7 +25,8 @@ pub fn buffer_size_at(address: usize) -> Option<usize> {
     BUFFER_SIZES.lock().expect("never poisoned").get(&address).copied()
 }
 
-/// A mechanism with a parameter that lives as long as the process.
+/// Builds a `CK_MECHANISM` with this parameter. The parameter is leaked, so its pointer stays valid until the process
+/// exits.
 pub fn with<T: 'static>(kind: CK_MECHANISM_TYPE, parameter: T) -> CK_MECHANISM {
     let parameter: &'static T = Box::leak(Box::new(parameter));
     register_buffer(from_ref(parameter).addr(), size_of::<T>());
@@ -42,7 +44,7 @@ fn without_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
 /// ML-DSA over an externally computed message representative, mu (`include/strongroom.h`).
 pub const ML_DSA_MU: CK_MECHANISM_TYPE = CKM_VENDOR_DEFINED | 0x5352_0001;
 
-/// CCM for `length` bytes of data.
+/// Builds an AES-CCM mechanism for `length` bytes of data.
 pub fn ccm(length: usize) -> CK_MECHANISM {
     with(
         CKM_AES_CCM,
@@ -57,7 +59,8 @@ pub fn ccm(length: usize) -> CK_MECHANISM {
     )
 }
 
-/// A valid parameter for any mechanism, also for derivations that need a key or a peer.
+/// Builds any mechanism with a valid sample parameter, including the derivations whose parameter holds a key handle or
+/// a peer's public value.
 pub fn any_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     match kind {
         CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(kind, CKD_SHA256_KDF, b"info", P256_GENERATOR),
@@ -65,7 +68,7 @@ pub fn any_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
             with_string_data(kind, b"some data")
         }
         CKM_CONCATENATE_BASE_AND_KEY | CKM_EXTRACT_KEY_FROM_KEY => with(kind, 9 as CK_ULONG),
-        // The peer's value is 2^8, which is in every group.
+        // The peer's Diffie-Hellman public value is 2^8, which is valid in every group.
         CKM_DH_PKCS_DERIVE => {
             let mut value = [0u8; 256];
             value[254] = 1;
@@ -171,7 +174,8 @@ pub fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
                 ulTagBits: 128,
             },
         ),
-        // The length is that of the data that the suite `mechanism_matrix` encrypts. Key wrapping ignores it.
+        // CCM needs the data length in advance, and the `mechanism_matrix` tests encrypt 1003 bytes. Key wrapping
+        // ignores the length.
         CKM_AES_CCM => ccm(1003),
         CKM_CHACHA20_POLY1305 => with(
             kind,
@@ -374,7 +378,7 @@ fn needs_no_parameter(kind: CK_MECHANISM_TYPE) -> bool {
     )
 }
 
-/// An invalid parameter for every mechanism: three bytes.
+/// Builds a mechanism with a three-byte parameter, a length that no mechanism accepts.
 pub fn with_invalid_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: b"xyz".as_ptr().cast_mut().cast(), ulParameterLen: 3 }
 }

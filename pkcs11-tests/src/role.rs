@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// Returns the arguments that make this test program run the ignored test `name`. The name is relative to the running
-/// top-level module, unless it starts with `crate::`.
+/// Returns the libtest arguments that run only the `#[ignore]`d test `name`, which serves as a subprocess's main
+/// function. The name is relative to the running top-level module, unless it starts with `crate::`.
 pub fn arguments(name: &str) -> [String; 5] {
     let path = match (name.strip_prefix("crate::"), crate::isolation::running_module()) {
         (None, Some(module)) => format!("{module}::{name}"),
@@ -28,8 +28,8 @@ pub struct Role {
     responses: BufReader<ChildStdout>,
 }
 
-/// The subprocess's main loop, called by the ignored test. Reports that it is ready, then handles requests until stdin
-/// closes.
+/// The main loop of a helper subprocess. Prints `ready`, then passes each line of stdin to `handler` and prints the
+/// result, until stdin closes.
 pub fn serve_requests(mut handler: impl FnMut(&str, &str) -> String) {
     println!("ready");
     for line in std::io::stdin().lines() {
@@ -40,7 +40,7 @@ pub fn serve_requests(mut handler: impl FnMut(&str, &str) -> String) {
 }
 
 impl Role {
-    /// Starts the ignored test `name`, which calls [`serve_requests`].
+    /// Starts a helper subprocess that runs the `#[ignore]`d test `name`. That test must call [`serve_requests`].
     pub fn start(config: &Path, name: &str) -> Role {
         Role::start_with(config, name, &[])
     }
@@ -102,8 +102,8 @@ impl Role {
 
 impl Drop for Role {
     fn drop(&mut self) {
-        // Kills the subprocess, because during a normal exit it would report a broken pipe for its last lines of
-        // output.
+        // Kills the subprocess instead of letting it exit, because it would otherwise report a broken pipe when it
+        // prints its last lines.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

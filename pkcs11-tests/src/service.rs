@@ -13,7 +13,8 @@ pub fn is_requested() -> bool {
     std::env::var_os("THROUGH_SERVICE").is_some()
 }
 
-/// Starts a program without capabilities, so that root is subject to the same checks as any other account.
+/// Builds a command that runs `program` without Linux capabilities, so that root is subject to the same permission
+/// checks as any other account.
 pub fn unprivileged_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     // SAFETY: only reads the user's id.
     let is_root = unsafe { libc::geteuid() } == 0;
@@ -23,7 +24,7 @@ pub fn unprivileged_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
-/// Returns whether an [`unprivileged_command`] process of the same account can open the memory of the process with this id.
+/// Returns whether an unprivileged process of the same OS account can open `/proc/PID/mem` for the given process.
 pub fn is_memory_readable(process: u32) -> bool {
     let mut shell = unprivileged_command("sh");
     shell.args(["-c", &format!("exec 3</proc/{process}/mem")]).stderr(Stdio::null());
@@ -72,7 +73,7 @@ fn wait_for_port(address: &str) {
     crate::wait::wait_until("the service listens", || std::net::TcpStream::connect(address).is_ok());
 }
 
-/// Where the service with this configuration listens.
+/// Returns the path of the Unix socket on which the service with this configuration listens.
 pub fn socket(config: &Path) -> PathBuf {
     config.with_file_name("socket")
 }

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Returns the first step at which this run injects a fault, and the stride to the next. The first step changes daily,
-/// so that all steps are covered over time. The environment variable `STEPS` fixes it to a number, or selects `all`
-/// steps (`ci/soak`).
+/// Returns which file operations get a fault in this run, as the first operation's number and the stride. The first
+/// number changes daily, so that all operations are covered over time. The environment variable `STEPS` overrides it
+/// with a number, or with `all` for every operation (`ci/soak`).
 pub fn first_step_and_stride(stride: usize) -> (usize, usize) {
     let day = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs() as usize / 86_400;
     match std::env::var("STEPS").as_deref() {
@@ -18,7 +18,8 @@ pub fn first_step_and_stride(stride: usize) -> (usize, usize) {
     }
 }
 
-/// Selects the faults for this run: every third one, or as set by `STEPS`.
+/// Returns the faults to inject in this run: every third one by default, or those that the environment variable `STEPS`
+/// selects.
 pub fn select_faults<T>(faults: impl IntoIterator<Item = T>) -> Vec<T> {
     let (first, stride) = first_step_and_stride(3);
     faults.into_iter().skip(first - 1).step_by(stride).collect()
@@ -43,8 +44,8 @@ pub fn build_preload_library(directory: &Path, name: &str) -> PathBuf {
     preloaded
 }
 
-/// Returns the environment that makes a process count its file operations in a directory, and inject the fault `mode`
-/// at `step`.
+/// Returns the environment variables that preload the fault injection library into a process. The library counts file
+/// operations in `directory`, and injects the fault `mode` at operation number `step`.
 pub fn environment(library: &Path, directory: &Path, mode: &str, step: usize) -> Vec<(String, String)> {
     let text = |path: &Path| path.to_str().expect("path").to_owned();
     let value = |name: &str, value: String| (name.to_owned(), value);
@@ -74,7 +75,7 @@ pub fn arm(mode: &str, step: i64) {
     unsafe { arm(mode.as_ptr(), step) };
 }
 
-/// Stops counting. Returns how many steps there were.
+/// Stops fault injection, and returns the number of file operations counted since `arm`.
 pub fn disarm() -> i64 {
     let disarm: unsafe extern "C" fn() -> libc::c_long = lookup_function("steps_disarm");
     // SAFETY: the function's type matches its declaration in `c/steps.c`.

@@ -43,8 +43,8 @@ pub fn master_secret_mechanism(
     }
 }
 
-/// Builds a mechanism that derives a key block. The sizes are those of a MAC key, a cipher key and an IV, in bits. The
-/// module writes the key handles and the IVs to `out`.
+/// Builds a mechanism that derives a TLS key block. The array holds the sizes of the MAC key, the cipher key and the
+/// IV, in bits. The module writes the key handles and the IVs to `out`.
 pub fn key_block_mechanism(
     kind: CK_MECHANISM_TYPE,
     (client, server): (&[u8; 32], &[u8; 32]),

@@ -1,8 +1,8 @@
-//! Published vectors that several tests read (`vectors/README.md`).
+//! Loads the published cryptographic test vectors that several tests share. `vectors/README.md` lists their sources.
 
 use serde_json::Value;
 
-/// Bytes from hexadecimal digits.
+/// Decodes a hexadecimal string.
 pub fn hex(text: &str) -> Vec<u8> {
     let digit = |digit: u8| (digit as char).to_digit(16).expect("a hexadecimal digit") as u8;
     text.as_bytes().chunks(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()

@@ -10,9 +10,9 @@ use crate::seeded_rng::SeededRng;
 /// The versions of a key that a command applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionSelector {
-    /// The command names the key.
+    /// All versions: the command is given the key's name.
     All,
-    /// The command names this version, or passes `--only`.
+    /// One version: the command is given that version's label, or the option `--only`.
     One(u32),
 }
 
@@ -38,7 +38,7 @@ pub enum Command {
     BackUp,
     /// Restores a key from the last backup. The key is identified by one of its versions.
     Restore(VersionId),
-    /// Copies a key from the first token to its clone.
+    /// Copies a key from the first token to its clone (a separate token restored from the first one's backup).
     Replicate(Key),
     NextDay,
     /// Partitions the two hosts of a cluster. `Heal` ends the partition.
@@ -46,7 +46,7 @@ pub enum Command {
     Heal,
 }
 
-/// A command, and the slot of its token.
+/// One step of a test sequence: the slot of the token, and the command to run on it.
 pub type Step = (Slot, Command);
 
 /// Maps key versions and days to command-line arguments. Labels change with each rotation; ids never do.
@@ -62,7 +62,8 @@ impl Command {
         possible_commands(model, slot).iter().any(|kind| kind.contains(self))
     }
 
-    /// Returns whether the command changes only a key's restrictions.
+    /// Returns whether the command only restricts a key or lifts a restriction: unshare, suspend, resume, set the
+    /// validity dates, or delete.
     fn is_restriction(&self) -> bool {
         matches!(
             self,
@@ -74,8 +75,8 @@ impl Command {
         )
     }
 
-    /// Returns whether the token may also reject the command. A retired version's validity cannot be extended, and
-    /// replication cannot overwrite a key that has since changed in the clone.
+    /// Returns whether the test must accept a rejection of this command as well as success. There are two such cases:
+    /// extending a retired version's validity, and replicating over a key that has changed in the destination token.
     pub fn may_be_rejected(&self, token: &Token) -> bool {
         match self {
             Command::SetValidity(named, ..) => {
@@ -152,7 +153,7 @@ impl Command {
 }
 
 impl KeyTarget {
-    /// Returns the version that the command names: the active one if it applies to all versions.
+    /// Returns the key version to name on the command line. For a command on all versions, that is the active version.
     fn version(self, token: &Token) -> VersionId {
         let number = match self.which {
             VersionSelector::One(number) => Some(number),
@@ -171,7 +172,7 @@ pub fn random_step(rng: &mut SeededRng, model: &Model) -> Step {
     (*slot, kind[rng.next_below(kind.len())])
 }
 
-/// Returns whether cluster tests may use the command. They run on the real clock and take no backups.
+/// Returns whether cluster tests may use the command. They cannot change the date, and do not back up or restore.
 fn is_allowed_in_cluster(command: &Command) -> bool {
     !matches!(command, Command::BackUp | Command::Restore(_) | Command::NextDay)
 }
@@ -251,11 +252,13 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
         vec![if model.relation == TokenRelation::Connected { Command::Partition } else { Command::Heal }],
     ];
     let is_left = |command: &Command| match (slot, model.relation) {
-        // A clone receives keys and grants only from the first token.
+        // The cloned token only runs commands that restrict keys. New keys and sharing reach it by replication from the
+        // first token.
         (1, TokenRelation::Clones) => command.is_restriction(),
         (_, TokenRelation::Clones) => *command != Command::Heal,
         (1, TokenRelation::Partitioned) => command.is_restriction(),
-        // A grant on one host may lose a conflict with a change on the other. Only restrictions always survive.
+        // During a partition, new keys and new sharing are excluded: conflict resolution may discard them, whereas
+        // restrictions always survive.
         (_, TokenRelation::Partitioned) => {
             !matches!(command, Command::Create(_) | Command::Share(..)) && is_allowed_in_cluster(command)
         }

@@ -43,7 +43,7 @@ impl std::fmt::Display for ModelMismatch {
     }
 }
 
-/// What users could do with a token after a command, and what failed.
+/// The operations that succeeded and those that failed when users probed a token after a command.
 #[derive(Default)]
 struct ObservedAccess {
     can: BTreeSet<AccessFact>,
@@ -70,7 +70,8 @@ struct ObservedKeys {
 }
 
 impl<S: TestEnvironment> ModelDriver<S> {
-    /// Starts one process for each user. `role` names the ignored test that runs a user's main loop.
+    /// Starts one process for each user. `role` is the name of the `#[ignore]`d test that serves as such a process's
+    /// main function.
     pub fn new(mut site: S, role: &str) -> ModelDriver<S> {
         let (config, environment) = (site.begin(), site.users_environment());
         let users = USERS.map(|_| Role::start_with(&config, role, &environment)).into();
@@ -136,7 +137,8 @@ impl<S: TestEnvironment> ModelDriver<S> {
         }
     }
 
-    /// Probes what each user can do. `data` holds the ciphertexts from before the last command.
+    /// Probes what each user can do with the token in `slot`. `data` holds the ciphertexts created before the last
+    /// command, which the users try to decrypt.
     fn observe(
         &mut self,
         slot: Slot,
@@ -186,7 +188,7 @@ fn json_string(value: &Value) -> &str {
 }
 
 impl ObservedKeys {
-    /// Records the id and label of a version that a user found.
+    /// Records the id and label of a key version that a user's object search returned.
     fn record_version(
         &mut self,
         slot: Slot,
@@ -252,7 +254,7 @@ impl ObservedAccess {
     }
 }
 
-/// Supplies the names of versions in commands. In a printed script, ids are shell variables.
+/// Supplies the labels, ids and dates for command lines. In the reproduction script, shell variables stand for the ids.
 struct CommandNames<'a, S> {
     known: &'a ObservedKeys,
     site: &'a S,

@@ -18,7 +18,7 @@ pub const PASSWORD_VARIABLES: [(&str, &str); 5] = [
     ("STRONGROOM_NEW_PASSWORD", "12345678"),
 ];
 
-/// Environment variables.
+/// A list of environment variables, as pairs of name and value.
 pub type EnvironmentVariables = Vec<(String, String)>;
 
 pub trait TestEnvironment {
@@ -27,7 +27,8 @@ pub trait TestEnvironment {
     /// The working directory for commands.
     fn directory(&self) -> PathBuf;
     fn tokens(&self) -> usize;
-    /// Performs an event that is not a CLI command, and returns the shell line that represents it.
+    /// Performs a simulated event, such as a new day or a network partition. Returns the line that represents it in the
+    /// reproduction script.
     fn perform_event(&mut self, command: &Command, today: Day) -> String;
     /// Formats a day as a date, such as 2030-01-02.
     fn date(&self, day: Day) -> String;
@@ -41,8 +42,8 @@ pub trait TestEnvironment {
     fn setup(&self, has_dates: bool) -> Vec<String>;
 }
 
-/// Template tokens with the users alice, bob and eve, copied for each sequence. The second token is a clone of the
-/// first.
+/// Prepared tokens with the users alice, bob and eve. Each test sequence runs on a fresh copy of them. The second
+/// token, if any, is restored from a backup of the first.
 pub struct TemplateTokens {
     directory: tempfile::TempDir,
     tokens: usize,
@@ -60,7 +61,7 @@ pub struct TokenCopies<'a> {
     uses_service: bool,
 }
 
-/// Each sequence starts at noon, so that real elapsed time never crosses midnight.
+/// The simulated start time of each test sequence. It is noon, so that the date does not change while a sequence runs.
 const FIRST_NOON: &str = "2030-01-01T12:00:00Z";
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -154,7 +155,7 @@ impl TemplateTokens {
 }
 
 impl TokenCopies<'_> {
-    /// The file from which the users' processes read the clock offset.
+    /// Returns the path of the file from which libfaketime reads the clock offset in the users' processes.
     fn clock(&self) -> PathBuf {
         self.directory.path().join("clock")
     }

@@ -14,18 +14,20 @@ pub const USERS: [User; 3] = ["alice", "bob", "eve"];
 
 /// A key's name, which resolves to its active version.
 pub type Key = &'static str;
-/// An AES key. A new version becomes active immediately.
+/// The name of the test's AES key. When it is rotated, the new version becomes active immediately.
 pub const SECRET_KEY_NAME: Key = "orders";
-/// A signing key pair. A new version is pending at first, because the public key must be distributed.
+/// The name of the test's signing key pair. When it is rotated, the new version is pending at first, so that its public
+/// key can be distributed.
 pub const SIGNING_KEY_NAME: Key = "web";
 
 /// Identifies a key version by the key's name and the version number.
 pub type VersionId = (Key, u32);
 
-/// A day, counted from the first one of the test.
+/// A day number. Day 0 is the first day of the test.
 pub type Day = i32;
 
-/// A slot index. Each slot has a separate token: another host of a cluster, or a clone.
+/// A slot index. Each slot has a separate token, which is either another host of the same cluster or a copy restored
+/// from a backup.
 pub type Slot = usize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +44,8 @@ pub enum VersionState {
     Active,
     /// The version is named `KEY.next`, and is not active yet.
     Pending,
-    /// Superseded by a newer version. A key pair still signs until the end of the day `signs_until`, if set.
+    /// The version has been superseded by a newer one. If `signs_until` is set, a retired key pair can still sign until
+    /// the end of that day.
     Retired { signs_until: Option<Day> },
 }
 
@@ -73,7 +76,7 @@ pub struct Token {
 /// An observable statement about what a user can do or find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessFact {
-    /// The key's name resolves to this version.
+    /// The user finds this key version when searching for the key's name.
     Finds(User, VersionId),
     CanUse(User, KeyUse, VersionId),
     /// An operation that the user started before the last command can continue.
@@ -115,7 +118,7 @@ pub struct Model {
     pub today: Day,
     pub tokens: Vec<Token>,
     pub relation: TokenRelation,
-    /// The versions that have encrypted data.
+    /// The key versions with which some data has been encrypted.
     pub data: BTreeSet<VersionId>,
     disabled_rules: Vec<Rule>,
 }
@@ -127,7 +130,7 @@ impl Model {
         Model { today: 0, tokens, relation, data: BTreeSet::new(), disabled_rules: disabled_rules.to_vec() }
     }
 
-    /// Whether a user may use a version today.
+    /// Returns whether the user is allowed to use this key version for this purpose on the current simulated day.
     pub fn may(&self, slot: Slot, user: User, what: KeyUse, id: VersionId) -> bool {
         let token = &self.tokens[slot];
         let begins = token.statements.first_day(id).is_none_or(|first| first <= self.today);
@@ -185,7 +188,7 @@ impl Model {
                     _ => {}
                 });
             }
-            // The key stays shared with the same users.
+            // A transfer changes only the owner: the key stays shared with the same other users.
             Command::Transfer(key, to) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreTransferred);
                 self.tokens[slot].update_versions(key.key, scope, |version| {
@@ -220,7 +223,8 @@ impl Model {
         }
     }
 
-    /// Returns the versions that a command applies to: all versions of the key, or one.
+    /// Returns the versions of a key that a command applies to. `all` is the rule that extends the command to all
+    /// versions; if a test has disabled it, only the active version is affected.
     fn scope(&self, slot: Slot, key: Key, which: VersionSelector, all: Rule) -> Scope {
         let at = |state| self.tokens[slot].version_in_state(key, state);
         match (which, at(VersionState::Pending)) {
@@ -263,8 +267,8 @@ impl Model {
         }
     }
 
-    /// Activates the pending version for all users of the old one. Applications that still use the old certificate can
-    /// sign until the end of the next day.
+    /// Activates the key's pending version, and shares it with all users of the old version. The old version can still
+    /// sign until the end of the next day, for applications that still use the old certificate.
     fn finish_rotation(&mut self, slot: Slot, key: Key) {
         let (tomorrow, token) = (self.today + 1, &mut self.tokens[slot]);
         let [old, new] = [VersionState::Active, VersionState::Pending]
@@ -318,7 +322,7 @@ impl Model {
                 {
                     VersionState::Retired { signs_until: signs_until.and(then) }
                 }
-                // A key pair that was not yet retired in the backup can only verify.
+                // If a retired key pair is restored from a backup taken before its retirement, it can no longer sign.
                 (VersionState::Retired { .. }, _) if earlier => VersionState::Retired { signs_until: None },
                 _ if earlier => now.state,
                 (_, then) => then,
@@ -372,7 +376,8 @@ impl Model {
         }
     }
 
-    /// Ends a step: every permitted user encrypts data and starts operations.
+    /// Updates the model at the end of a step, to match the probes: each user encrypts data and starts operations with
+    /// every key version that they may use.
     pub fn settle(&mut self) {
         for slot in 0..self.tokens.len() {
             let ids = self.tokens[slot].versions.keys();
@@ -417,7 +422,7 @@ impl Model {
 }
 
 impl Version {
-    /// Applies a version copied by `key replicate`, which also replaces a deleted one.
+    /// Updates this version from a copy sent by `key replicate`. If this version was deleted, the copy replaces it.
     fn apply_replicated(&mut self, other: &Version) {
         if self.deleted {
             *self = other.clone();
@@ -460,7 +465,7 @@ impl Token {
         !version.deleted && (version.owner == user || is_shared)
     }
 
-    /// Returns the number of the key's active or pending version.
+    /// Returns the number of the key's undeleted version that is in `state` (active or pending), if there is one.
     pub fn version_in_state(&self, key: Key, state: VersionState) -> Option<u32> {
         let found = self.versions.iter().find(|(id, one)| id.0 == key && one.state == state && !one.deleted);
         found.map(|(id, _)| id.1)

@@ -1,5 +1,5 @@
-//! The model's rules that a test can disable, one for each kind of bug. Each is listed with the shortest sequence after
-//! which a token that breaks the rule disagrees with the model.
+//! The rules of the reference model. A test can disable each rule to simulate one kind of bug. Each rule comes with the
+//! shortest command sequence that exposes that bug.
 
 use super::commands::{Command, Command::*, KeyTarget, Step, VersionSelector};
 use super::model::{Key, SECRET_KEY_NAME, SIGNING_KEY_NAME};
@@ -9,7 +9,8 @@ use super::model::{Key, SECRET_KEY_NAME, SIGNING_KEY_NAME};
 pub enum Rule {
     /// An operation in progress fails once its user is no longer allowed to start it.
     OperationsEnd,
-    /// A command that names a key applies to all of its versions.
+    /// Sharing a key by its name shares all of its versions. The following `AllAre…` rules state the same for other
+    /// commands.
     AllAreShared,
     AllAreUnshared,
     AllAreSuspended,
@@ -19,22 +20,24 @@ pub enum Rule {
     AllAreDeleted,
     /// A command that names a key also applies to its pending version.
     PendingVersionIsIncluded,
-    /// A new version inherits the old one's restrictions.
+    /// When a suspended key is rotated, the new version is suspended too. The next two rules state the same for the
+    /// validity dates.
     RotationKeepsSuspension,
     RotationKeepsFirstDay,
     RotationKeepsLastDay,
-    /// A retired key pair signs until the end of the next day, regardless of later validity dates.
+    /// A retired key pair stops signing at the end of the day after its retirement, even if a later validity date is
+    /// set.
     RetiredPairStopsSigning,
     /// After `--retire-now`, no earlier version signs.
     CompromisedVersionsCannotSign,
     /// A retired version that is restored from a backup stays retired.
     RestoredVersionStaysRetired,
-    /// A restored version keeps its latest restrictions.
+    /// Restoring a key version from a backup does not restore access that was revoked after the backup.
     RestoreKeepsUnshared,
     RestoreKeepsSuspension,
-    /// `key replicate` takes all versions of a key to a clone.
+    /// `key replicate` copies all versions of a key to the cloned token.
     ClonesGetAllVersions,
-    /// Restrictions set in the clone survive `key replicate`.
+    /// Restrictions set on a key in the cloned token are not overwritten by `key replicate`.
     ClonesKeepRestrictions,
     /// After a partition heals, both hosts keep the restrictions set on either side.
     HostsKeepRestrictions,

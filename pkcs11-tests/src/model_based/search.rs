@@ -76,8 +76,8 @@ pub fn search<S: TestEnvironment + Send>(drivers: Vec<ModelDriver<S>>, model: &M
     try_seeds(drivers, count, |driver, seed| seed_matches_model(driver, seed, model));
 }
 
-/// Tries `count` seeds, with one thread for each worker. Panics unless all pass. The environment variable `PROMISES`
-/// multiplies the count, and `PROMISES_SEED` sets the first seed.
+/// Runs `passes` for `count` random seeds, with one thread for each element of `states`. Panics if any seed fails. The
+/// environment variable `PROMISES` multiplies the count, and `PROMISES_SEED` sets the first seed.
 pub(super) fn try_seeds<P: Send>(states: Vec<P>, count: u64, passes: impl Fn(&mut P, u64) -> bool + Sync) {
     let (first, count) = (env_setting("PROMISES_SEED", 1), count * env_setting("PROMISES", 1));
     let (next, broken) = (AtomicU64::new(first), AtomicU64::new(0));
@@ -94,7 +94,8 @@ pub(super) fn try_seeds<P: Send>(states: Vec<P>, count: u64, passes: impl Fn(&mu
     assert_eq!(broken.into_inner(), 0, "some of the {count} sequences violate an invariant");
 }
 
-/// Returns whether disabling a rule changes the model's prediction after the last step of a sequence.
+/// Returns whether two models, one complete and one with a rule disabled, predict different access after the last step
+/// of a sequence.
 pub fn differ(steps: &[Step], [mut right, mut wrong]: [Model; 2]) -> bool {
     let mut differ = false;
     for (slot, command) in steps {

@@ -1,6 +1,8 @@
-//! Models a key's restrictions as statements with causal history. A new statement supersedes those known on the host
-//! where it was made. If partitioned hosts make conflicting statements, both remain and the stricter one wins, until a
-//! host that knows both makes a new one.
+//! Models how a key's restrictions (suspension, validity dates, unsharing) merge between hosts. Each change of a
+//! restriction is a "statement", which supersedes the statements that its host already knew.
+//!
+//! If partitioned hosts make conflicting statements, both are kept and the stricter one applies. A later statement by a
+//! host that knows both resolves the conflict.
 
 use super::model::{Day, Key, Slot, USERS, User, VersionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +15,7 @@ pub enum Restriction {
     LastDay(Option<Day>),
 }
 
-/// The versions that a statement applies to, including those created or restored later.
+/// The key versions that a restriction applies to, including versions that are created or restored later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     All,
@@ -21,7 +23,8 @@ pub enum Scope {
     AllBut(u32),
 }
 
-/// Identifies a statement by its slot and the number of statements known there at the time.
+/// Identifies a statement (one change of a key's restrictions) by the slot where it was made, and by how many
+/// statements that slot knew then.
 type StatementId = (Slot, usize);
 
 #[derive(Clone, Debug)]
@@ -29,11 +32,11 @@ struct Statement {
     key: Key,
     scope: Scope,
     about: Restriction,
-    /// All statements that the token knew when this one was made.
+    /// The earlier restriction changes that the token knew when this one was made. This one supersedes them.
     predecessors: BTreeSet<StatementId>,
 }
 
-/// The statements that a token knows.
+/// All changes of key restrictions that one token knows, whether made there or received from another token.
 #[derive(Clone, Debug)]
 pub struct Statements {
     slot: Slot,
@@ -60,7 +63,7 @@ impl Statements {
         self.known.insert((self.slot, predecessors.len()), Statement { key, scope, about, predecessors });
     }
 
-    /// Returns the statements about a version that have not been superseded.
+    /// Returns the restrictions on a key version that match `is_about`, and that no later change has superseded.
     fn current_restrictions(
         &self,
         id: VersionId,
@@ -116,8 +119,8 @@ impl Statements {
         output.into_iter().chain(shares).for_each(|about| self.record(key, Scope::One(new), about));
     }
 
-    /// Gives a newly activated version the stricter of its own and the old version's restrictions, including those set
-    /// on the old version alone.
+    /// Tightens the restrictions of a newly activated key version. For each kind of restriction, it gets the stricter
+    /// of its own value and that of the version it replaces.
     pub fn replace(&mut self, key: Key, old: u32, new: u32, today: Day) {
         let (old, new) = ((key, old), (key, new));
         let suspended = self.is_suspended(old) && !self.is_suspended(new);
@@ -140,7 +143,7 @@ impl Statements {
         }
     }
 
-    /// Merges another token's statements about the selected keys.
+    /// Merges the restriction changes that another token knows, for the keys that `is_about` selects.
     pub fn merge(&mut self, other: &Statements, is_about: impl Fn(Key) -> bool) {
         let received = other.known.iter().filter(|(_, one)| is_about(one.key));
         self.known.extend(received.map(|(name, one)| (*name, one.clone())));

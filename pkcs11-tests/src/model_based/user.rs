@@ -1,6 +1,6 @@
-//! Probes a user's access after each command: tries every key that the user has ever found, on all ciphertexts, and in
-//! operations started before the command. Each user runs in a separate process, because a process has only one login
-//! per token.
+//! Probes what a user can do after each command of the model-based test. The probe tries every key that the user has
+//! ever found, decrypts all ciphertexts, and continues the operations started before the command. Each user runs in a
+//! separate process, because a process has only one login per token.
 
 use super::model::KeyUse;
 use crate::keys::{no, number, template, yes};
@@ -19,10 +19,11 @@ const PLAINTEXT: [u8; 16] = *b"an order of 2030";
 /// A cryptographic operation that is started before a command and continued after it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Operation {
-    /// Each probe continues the same multi-part operation.
+    /// A multi-part encryption that stays active across commands. Each probe passes it one more block.
     EncryptInParts,
     DecryptInParts,
-    /// These finish when they return a result, and are then restarted.
+    /// A single-part decryption. Like the two signing operations, it ends when it returns its result, and is then
+    /// started again.
     Decrypt,
     Sign,
     SignInParts,
@@ -66,7 +67,7 @@ impl Operation {
                 Operation::SignInParts => {
                     call!(module, C_SignUpdate, session, data.as_mut_ptr(), 16) == CKR_OK
                 }
-                // A user may be able to copy a key that is not usable yet.
+                // Copying can succeed even if the key is not valid yet, so check that the copy can encrypt.
                 Operation::EncryptWithCopy => self.resume(module, begun).0,
                 _ => true,
             }
@@ -177,13 +178,15 @@ impl UserSession {
         json!({ "found": found, "makes": makes, "opens": opens, "went_on": went_on })
     }
 
-    /// Continues all active operations. Returns `[id, whether it encrypts or signs, whether it succeeded]` for each.
+    /// Continues all active operations. Returns a JSON array for each: the key's ID, whether the operation encrypts or
+    /// signs, and whether it succeeded.
     fn resume(&mut self, module: &Module) -> Vec<Value> {
         let mut went_on = Vec::new();
         for ((id, operation), begun) in self.operations.iter_mut().filter(|(_, begun)| begun.is_active) {
             let (does, is_active) = operation.resume(module, begun);
             begun.is_active = is_active;
-            // A copy may expire before its source key, because it keeps the end date from when it was created.
+            // A failure of a session copy is not reported. The copy keeps the end date that its source key had at the
+            // time of copying, so it may expire first.
             if does || *operation != Operation::EncryptWithCopy {
                 went_on.push(json!([id, operation.what() == KeyUse::EncryptOrSign, does]));
             }

@@ -18,14 +18,14 @@ use pkcs11_tests::wait::poll_until_some;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-/// Subprocess entry point for a user.
+/// The main function of a subprocess that acts as one token user. Not a test itself.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_user() {
     user::run_user_process();
 }
 
-/// Subprocess entry point for an idle application.
+/// The main function of a subprocess that logs in and then stays idle. Not a test itself.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_program() {
@@ -37,8 +37,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// An upper bound on the duration of one sequence.
 const MAX_SEQUENCE_DURATION: Duration = Duration::from_secs(90);
 
-/// Two hosts of a three-host cluster, as slots 0 and 1. The second has durability `local`, so its users can keep
-/// writing during a partition.
+/// Two hosts of a three-host cluster, configured as slots 0 and 1. The second host has durability `local` (writes do
+/// not wait for etcd), so its users can keep writing during a partition.
 struct HostPair {
     hosts: TestCluster,
     first_day: SystemTime,
@@ -158,8 +158,8 @@ impl TestEnvironment for HostPair {
     }
 }
 
-/// Checks that an idle application on the second host is logged out when the first host locks and then unlocks its
-/// user. This must hold even if the second host is partitioned and never sees the locked state.
+/// Checks that locking a user on one host ends that user's idle login on another host, even if the user is unlocked
+/// again at once. This must also hold if the other host is partitioned and never sees the locked state.
 fn check_user_lock_ends_idle_logins(pair: &mut HostPair) {
     let config = pair.begin();
     let mut idle = Program::start(&config, "role_program");
@@ -182,7 +182,7 @@ fn check_user_lock_ends_idle_logins(pair: &mut HostPair) {
 
 #[test]
 fn key_changes_take_effect_on_all_hosts() {
-    // Both parts share one cluster, which takes long to start.
+    // The account lock check and the model-based search share one cluster, because a cluster is slow to start.
     let mut pair = HostPair::new();
     check_user_lock_ends_idle_logins(&mut pair);
     let mut fixture = ModelDriver::new(pair, "role_user");

@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 #[test]
 fn token_file_is_self_contained_after_the_agent_stops() {
     let mut hosts = TestCluster::new();
-    // Finalize the module, so that only the agents keep the token files open.
+    // Finalize the module, so that only the replication agents keep the token files open.
     assert_eq!(call!(hosts.module, C_Finalize, null_mut()), 0);
     let names = ["one", "two", "three", "four"];
     for name in names {

@@ -1,6 +1,8 @@
-//! Tests of backups and clones of a three-host cluster. A merged backup replicates to all hosts. Destroyed records stay
-//! destroyed unless an officer restores them by name. Clones use another etcd, and receive keys and users from the
-//! cluster. The tests share one cluster (`support/shared.rs`), so each must use unique names.
+//! Tests backups of a three-host cluster, and clones (independent clusters that start with a copy of its keys).
+//!
+//! A backup that is merged on one host replicates to all hosts. Destroyed records stay destroyed unless an officer
+//! restores them by name. A clone uses another etcd, and receives later keys and users only on request. The tests share
+//! one cluster (`support/shared.rs`), so each must use unique names.
 
 use crate::support::shared::hosts;
 use crate::support::{A, B, C, TestCluster};
@@ -65,8 +67,9 @@ fn assert_presence_on_all_hosts(hosts: &TestCluster, label: &str, is_present: bo
     }
 }
 
-/// Creates a backup, and then destroys the key `doomed` and deletes the user `name`, with whom the key `kept` was
-/// shared. Returns the backup's path and the id of the destroyed key.
+/// Creates a backup and then makes it out of date. Before the backup, the key `kept` is shared with the user `name`.
+/// After the backup, the key `doomed` is destroyed and that user is deleted. Returns the backup's path and the ID of
+/// the destroyed key.
 fn create_stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2]) -> (PathBuf, String) {
     let user = hosts.user(A);
     hosts.generate_pair(user, kept);
@@ -86,7 +89,7 @@ fn create_stale_backup(hosts: &TestCluster, name: &str, [kept, doomed]: [&str; 2
 fn stale_backup_does_not_resurrect_destroyed_records() {
     let hosts = &*hosts();
     let (stale, id) = create_stale_backup(hosts, "bob", ["stays", "gone"]);
-    // An officer has to choose --merge or --new-cluster. A user cannot merge.
+    // Restoring into a cluster requires `--merge` or `--new-cluster`, and only an officer may merge.
     assert_fails(&mut restore_command(hosts, A, &stale, &["--force"]), &["--merge", "--new-cluster"]);
     for more in [&["--only-user", "bob"][..], &["--only-key", &id]] {
         assert_fails(&mut restore_command(hosts, A, &stale, more), &["--merge", "--new-cluster"]);
@@ -230,7 +233,8 @@ fn clone_has_all_keys_and_later_ones_replicate_on_request() {
     check_replication_to_clone(hosts, &remote);
 }
 
-/// Creates a clone, which requests approval like a joining host but does not become a member. Returns its agent.
+/// Runs `cluster clone`, which copies the token into a new, independent cluster. An officer approves the request as for
+/// a joining host. Returns the new cluster's replication agent.
 fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
     hosts.generate_pair(hosts.user(A), "of-a");
     hosts.generate_pair(hosts.user(C), "of-c");
@@ -298,7 +302,7 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     assert_eq!(done["data"]["replicated"], 2, "expected the private and the public key");
     remote.assert_can_sign(0, "later");
     assert_eq!(parse_json(&run_ok(&mut owner("later")))["data"]["same"], 2);
-    // A key cannot be replicated before the users who share it, and only an officer can replicate a user.
+    // A shared key can be replicated only after the users with whom it is shared. Only an officer can replicate a user.
     hosts.strongroom(A, &["user", "create", "carol", "--role", "CU"], "carol-9876");
     hosts.strongroom(A, &["key", "share", "later", "--with", "carol"], "");
     assert_fails(&mut owner("later"), &["strongroom user replicate carol"]);
@@ -310,7 +314,7 @@ fn check_replication_to_clone(hosts: &TestCluster, remote: &RemoteSite) {
     let shared = command(&remote.config, 0, &["key", "list", "--user", "carol", "--json"], "carol-9876");
     let mut shared = shared;
     assert!(run_ok(&mut shared).contains("later"));
-    // A key that was destroyed in the clone stays destroyed.
+    // A key that was destroyed in the destination cluster cannot be replicated to it again.
     run_ok(&mut remote.command(0, &["key", "delete", "later", "--yes"]));
     assert_fails(&mut owner("later"), &["destroyed at the destination"]);
     let logs = [

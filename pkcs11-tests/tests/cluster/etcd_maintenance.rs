@@ -16,7 +16,8 @@ fn hosts_warn_operator_about_needed_maintenance() {
     join_host_during_etcd_member_outage(&mut hosts);
     hosts.join(C, "c");
     hosts.module.initialize(&hosts.config).expect("C_Initialize");
-    // Host C has published no status yet: its durability is `local`, so it sends nothing until an agent runs.
+    // Host C has not published its status to etcd yet. With durability `local`, a host sends nothing until its
+    // replication agent runs.
     check_members_publish_their_version(&mut hosts);
     hosts.stop_agent(C);
     hosts.generate_pair(hosts.user(C), "only-on-c");
@@ -28,7 +29,8 @@ fn hosts_warn_operator_about_needed_maintenance() {
     });
 }
 
-/// Checks that commands warn about host C's unknown version until its agent starts and publishes that version.
+/// Checks that commands warn while host C's software version is unknown, and stop warning once C's replication agent
+/// has published it.
 fn check_members_publish_their_version(hosts: &mut TestCluster) {
     let warning = |hosts: &TestCluster| {
         let locked = hosts.try_strongroom(A, &["user", "lock", "user"], "");
@@ -73,7 +75,8 @@ fn doctor_warns(hosts: &TestCluster) -> bool {
     findings.iter().any(|one| one["check"] == "slot 0: etcd" && one["state"] == "look")
 }
 
-/// Simulates a day without compaction, and destroys a key.
+/// Checks that hosts warn when etcd's history, which still holds a destroyed key, has not been compacted for a
+/// simulated day. If etcd lets the hosts compact, checks that they do so instead.
 fn check_uncompacted_history_is_reported(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "doomed");

@@ -1,6 +1,8 @@
-//! Tests removing a host from a cluster of three. Its keys decrypt nothing that is written later, its writes are
-//! rejected, and it keeps serving its existing keys. The other hosts re-encrypt everything, including a member that was
-//! offline for two epochs, a deletion and an etcd compaction.
+//! Tests removing a host from a cluster of three.
+//!
+//! The removed host cannot decrypt anything written later, and its writes are rejected, but it keeps serving its
+//! existing keys. The other hosts re-encrypt all records under a new cluster key. A member that was offline during two
+//! key rotations, a deletion and an etcd compaction must catch up.
 
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
@@ -14,7 +16,7 @@ fn capture_values(hosts: &TestCluster, prefix: &str) -> Vec<(String, Vec<u8>)> {
     keys.into_iter().map(|key| (key.clone(), hosts.etcd.get(&key))).collect()
 }
 
-/// Waits until a host's audit log shows that all epochs before this one have ended.
+/// Waits until a host's audit log shows that all epochs (cluster key generations) numbered below `before` have ended.
 fn wait_for_earlier_epochs_to_end(hosts: &TestCluster, host: usize, before: u64) {
     let ended = format!("\"{}\"", before - 1);
     poll_until_some("the earlier epochs are closed", || {
@@ -60,7 +62,8 @@ fn remove_host_b(hosts: &mut TestCluster) {
     assert!(refused.contains("No member is called nobody"), "{refused}");
     let refused = hosts.run_expecting_failure(B, &["cluster", "remove", "b"]);
     assert!(refused.contains("another member"), "{refused}");
-    // The host to be removed has set the backup schedule, with its own recovery key.
+    // Host B, which is about to be removed, sets a backup schedule with a recovery key that it generated. `cluster
+    // remove` must list that recipient.
     let file = hosts.directory().join("recovery").display().to_string();
     let made = hosts.strongroom(B, &["backup", "recovery-key", "generate", "--out", &file], "");
     let key = made.split_whitespace().find(|word| word.starts_with("strongroom-recovery-")).expect("a key");
@@ -81,7 +84,7 @@ fn remove_host_b(hosts: &mut TestCluster) {
         serde_json::json!([key]),
         "the output should list the backup recipients"
     );
-    // Kill the agent several times during re-encryption.
+    // Kill the replication agent several times while it re-encrypts the records under the new cluster key.
     for _ in 0..3 {
         hosts.kill_agent(A);
         hosts.start_agent(A);
@@ -109,8 +112,8 @@ fn check_removed_host_serves_existing_keys(hosts: &mut TestCluster) {
     assert!(hosts.strongroom(B, &["verify"], "").contains(" 0 faults"));
 }
 
-/// Checks that values replayed by the removed host are rejected. That host still has its etcd client certificate, and
-/// the values from its time as a member, including those that it signed.
+/// Checks that the cluster rejects old etcd values that the removed host writes back. That host still has its etcd
+/// client certificate, and copies of the values from its time as a member.
 fn check_replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &[(String, Vec<u8>)]) {
     let (mut own, mut others) = (0, 0);
     let now = capture_values(hosts, &hosts.etcd_prefix());
@@ -120,8 +123,8 @@ fn check_replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &
         *if value[..16] == everything[0].1[..16] { &mut own } else { &mut others } += 1;
     }
     assert!(own > 0 && others > 0);
-    // The removed host replays some old values, including its own member record, and overwrites the epoch key with
-    // garbage.
+    // Act as the removed host: write back some old etcd values, including its own membership record, and overwrite the
+    // new cluster key's record with garbage.
     let mut attacked: Vec<(String, Vec<u8>)> =
         everything.iter().filter(|(key, _)| key.contains("/r/")).step_by(12).cloned().collect();
     let member = everything.iter().filter(|(key, _)| key.contains("/m/"));
@@ -143,7 +146,7 @@ fn check_replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &
     assert_eq!(hosts.sign(user, key), CKR_OK, "keys created by the removed host should remain usable");
 }
 
-/// Destroys a key, starts a new epoch, and waits until etcd's history has been compacted.
+/// Destroys a key, rotates the cluster key, and waits until etcd's history has been compacted.
 fn destroy_rotate_and_compact(hosts: &TestCluster) {
     let revision = hosts.status(A)["revision"].as_u64().expect("a revision");
     assert!(hosts.etcd.has_revision("strongroom/", revision));
@@ -157,7 +160,7 @@ fn destroy_rotate_and_compact(hosts: &TestCluster) {
     });
 }
 
-/// C was offline during the deletion and the compaction, and catches up.
+/// Checks that host C catches up after being offline during a key deletion and an etcd compaction.
 fn check_offline_member_catches_up(hosts: &mut TestCluster) {
     let session_c = hosts.user(C);
     hosts.generate_pair(session_c, "made-away");

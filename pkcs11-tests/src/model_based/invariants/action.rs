@@ -1,25 +1,27 @@
-//! The keys under test, and what owners, officers and programs do in a sequence.
+//! The keys that the randomised invariant test uses, and the actions of key owners, officers and applications that make
+//! up its sequences.
 
 use crate::seeded_rng::SeededRng;
 
-/// The user who owns the key store, and as whom `kms serve` runs.
+/// The user who owns the external key store for AWS KMS. `kms serve` runs as this user.
 pub const KMS_USER: &str = "bob";
 
-/// The key that a sequence works on.
+/// The key that a random test sequence operates on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestKey {
     /// A P-256 key pair with a certificate.
     Pair,
-    /// An AES key in the key store, which its owner shares with [`KMS_USER`].
+    /// An AES key in the KMS external key store. Another user owns it, and shares it with [`KMS_USER`].
     SharedWithKms,
-    /// An AES key in the key store, which [`KMS_USER`] owns.
+    /// An AES key in the KMS external key store, owned by [`KMS_USER`].
     OwnedByKms,
 }
 
 impl TestKey {
     pub const ALL: [TestKey; 3] = [TestKey::Pair, TestKey::SharedWithKms, TestKey::OwnedByKms];
 
-    /// The label of the active version, and the key's id in the key store.
+    /// Returns the label of the key's active version. For an AES key, this is also its ID in the KMS external key
+    /// store.
     pub fn label(self) -> &'static str {
         match self {
             TestKey::Pair => "web",
@@ -39,10 +41,10 @@ pub enum Restore {
     Token,
     User,
     Key,
-    /// `--only-key --force`, which also replaces versions that exist.
+    /// Restores one key with `--only-key --force`, which also overwrites the key's existing versions.
     KeyForced,
-    /// Like `KeyForced`, but names the newest version in the backup, which may be pending. The other options name the
-    /// oldest.
+    /// Like `KeyForced`, but passes the ID of the key's newest version in the backup, which may be a pending version.
+    /// `Key` and `KeyForced` pass the ID of the oldest.
     NewestForced,
 }
 
@@ -63,7 +65,7 @@ pub enum Action {
     RetireNow,
     /// Rotates the newest version of a key whose versions are all retired.
     RotateSurvivor,
-    /// Imports a certificate for the pending version, or else renews that of the active one.
+    /// Imports a certificate for the key's pending version. If there is none, renews the active version's certificate.
     ImportCertificate,
     /// Deletes only the active version, with `key delete --only`.
     DeleteActive,
@@ -71,14 +73,14 @@ pub enum Action {
     DeleteKey,
     /// Resumes each suspended version.
     Resume,
-    /// Copies the key to the clone.
+    /// Copies the key to the cloned token in slot 1, with `key replicate`.
     Replicate,
     BackUp,
     Restore(Restore, Backup),
     DeleteOwner,
-    /// Programs log in as the owner, and make no call until [`Action::WakePrograms`].
+    /// Starts applications that log in as the key's owner, and then stay idle until [`Action::WakePrograms`].
     StartPrograms,
-    /// Locks the owner. Starts the programs first, unless they are idle already.
+    /// Locks the key owner's account. First starts the idle applications, unless they are already running.
     Lock,
     Unlock,
     SetPassword,
@@ -86,13 +88,13 @@ pub enum Action {
 }
 
 impl Action {
-    /// The actions that end every sequence. They unlock the owner and make the key usable again, so that a lock, a
-    /// suspension or a missing active version cannot hide a violation.
+    /// The final actions of every test sequence. They unlock the key's owner and make the key usable again. Otherwise a
+    /// locked account, a suspended key or a missing active version could hide an invariant violation.
     pub const RECOVERY: [Action; 4] =
         [Action::Unlock, Action::WakePrograms, Action::Resume, Action::RotateSurvivor];
 
-    /// The next actions of a random sequence. Single actions would seldom put a backup in the middle of a rotation, so
-    /// some choices are a whole rotation with a backup, and the restore that follows.
+    /// Chooses the next actions of a random sequence. Usually this is one action. Sometimes it is a whole key rotation
+    /// with a backup in the middle and a restore afterwards, which independent choices would rarely produce.
     pub fn random(rng: &mut SeededRng) -> Vec<Action> {
         use self::Restore::{Key, KeyForced, NewestForced, Token, User};
         use Action::*;

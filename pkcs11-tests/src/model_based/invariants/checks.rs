@@ -5,23 +5,25 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
-    /// A key has exactly one active version, and it can sign or encrypt. The exceptions are that the owner deleted that
-    /// version, or that the command's output explains how to recover.
+    /// A key has exactly one active version, which can sign or encrypt. There are two exceptions: the owner deleted the
+    /// active version, or the last command printed how to recover.
     OneActiveVersion,
     /// Every version that was not deleted exists, and a restore recovers all versions in its backup.
     NoVersionIsLost,
     /// Data that was encrypted with a version can be decrypted for as long as that version exists, both with the CLI
     /// and through KMS.
     DataDecrypts,
-    /// The certificate and the public key with the key's label or CKA_ID belong to the active version, also in a clone.
+    /// A certificate or public key that has the key's label or CKA_ID belongs to the key's active version. This also
+    /// holds in a cloned token.
     CertificateMatches,
     /// Both `key rotate --finish` and importing the pending version's certificate activate the pending version.
     RotationFinishes,
     /// A version that `--retire-now` retired never signs or encrypts again, unless its owner resumes it.
     RetiredStaysRetired,
-    /// A program that logged in before a lock is logged out, whenever it makes its next call.
+    /// An application that logged in before its user was locked is logged out at its next call, even if the user has
+    /// been unlocked by then.
     LockEndsLogins,
-    /// Only `user unlock` and `user set-password` lift a lock.
+    /// A locked account stays locked until `user unlock` or `user set-password` is run.
     LockHolds,
     /// A command that applies to the token's state succeeds.
     CommandSucceeds,
@@ -45,7 +47,7 @@ impl Invariant {
     }
 }
 
-/// What a sequence did to the versions of its key. Versions are named by CKA_UNIQUE_ID.
+/// The record of what a test sequence has done to the versions of its key. Versions are identified by CKA_UNIQUE_ID.
 #[derive(Default)]
 pub struct History {
     /// The versions that must exist.
@@ -54,7 +56,7 @@ pub struct History {
     pub order: Vec<String>,
     /// The versions that `--retire-now` retired.
     pub compromised: BTreeSet<String>,
-    /// The key may have no active version, because the owner deleted it or a command's output reported it.
+    /// True if the key is allowed to have no active version: the owner deleted it, or a command reported its absence.
     pub may_lack_active: bool,
     /// The versions that were suspended at the last check.
     suspended: BTreeSet<String>,
@@ -63,7 +65,7 @@ pub struct History {
 }
 
 impl History {
-    /// Checks the state after a step, and records it.
+    /// Checks the invariants against the key's state after a step, and adds that state to the history.
     pub fn check(&mut self, state: &KeyState) -> CheckResult {
         let output = std::mem::take(&mut self.output);
         let lost = self.live.iter().find(|id| state.version(id).is_none());
@@ -99,7 +101,7 @@ impl History {
     }
 }
 
-/// Checks a clone after `key replicate`.
+/// Checks the invariants for a key's copy in the cloned token, after `key replicate`.
 pub fn check_clone(clone: &KeyState, source: &KeyState) -> CheckResult {
     let in_clone = |violation: Violation| Violation {
         detail: format!("in the clone, {}", violation.detail),

@@ -14,7 +14,8 @@ pub struct Kms<'a> {
 }
 
 impl<'a> Kms<'a> {
-    /// Starts the proxy with `serve`, a `kms serve` command. The error is that command's output.
+    /// Starts the XKS proxy by running the `kms serve` command in `serve`, and connects to it. If the proxy fails to
+    /// start, returns its output as the error.
     pub fn start(
         serve: Command,
         certificates: &Certificates,
@@ -25,7 +26,7 @@ impl<'a> Kms<'a> {
         Ok(Kms { connection: proxy.connect(), store, key, _proxy: proxy })
     }
 
-    /// Returns the response, which [`Kms::decrypt`] takes.
+    /// Encrypts through the XKS proxy. Returns the proxy's JSON response, which can be passed to [`Kms::decrypt`].
     pub fn encrypt(&mut self, plaintext: &str) -> Result<Value, String> {
         self.send(&self.store.encrypt(self.key, plaintext.as_bytes(), None))
     }

@@ -23,8 +23,8 @@ use crate::seeded_rng::SeededRng;
 /// The number of actions in a random sequence, excluding [`Action::RECOVERY`].
 const SEQUENCE_LENGTH: usize = 10;
 
-/// Runs a random sequence. On a violation, shrinks it and prints the shortest sequence that violates the same
-/// invariant.
+/// Runs the random sequence for `seed`, and returns whether all invariants held. If one is violated, prints the
+/// shortest sub-sequence found that still violates it.
 fn seed_passes(runner: &mut Runner<'_>, seed: u64) -> bool {
     let mut rng = SeededRng(seed);
     let key = TestKey::ALL[seed as usize % TestKey::ALL.len()];

@@ -20,7 +20,7 @@ const CKA_STRONGROOM_RETIRED: CK_ATTRIBUTE_TYPE = CKA_VENDOR_DEFINED | 0x5352_00
 pub struct Program(Role);
 
 impl Program {
-    /// Starts the application process. `role` names the ignored test that runs its main loop.
+    /// Starts the application process. `role` is the name of the `#[ignore]`d test that serves as its main function.
     pub fn start(config: &Path, role: &str) -> Program {
         Program(Role::start(config, role))
     }
@@ -30,7 +30,7 @@ impl Program {
         crate::check(self.0.request_number(&format!("login {}|{slot}|{user}|{label}", config.display())))
     }
 
-    /// The state of the key that [`Program::log_in`] named.
+    /// Returns the state of the key whose label was passed to [`Program::log_in`].
     pub fn key_state(&mut self, label: &'static str) -> KeyState {
         KeyState::parse(label, &serde_json::from_str(&self.0.request("report now")).expect("JSON"))
     }
@@ -41,13 +41,13 @@ impl Program {
         self.0.request("probe now") == "true"
     }
 
-    /// Closes the token.
+    /// Makes the application call `C_Finalize`, which closes the token file.
     pub fn finalize(&mut self) {
         self.0.request("finalize now");
     }
 }
 
-/// The state inside the application process.
+/// The PKCS#11 session and key handles of the test application, held in its own process.
 struct Client {
     module: Module,
     session: CK_SESSION_HANDLE,
@@ -73,7 +73,7 @@ impl Client {
         Ok(())
     }
 
-    /// The objects of these classes that have the key's label, with or without a suffix.
+    /// Returns the objects of these classes whose label starts with the label of the key under test.
     fn find(&self, classes: [CK_OBJECT_CLASS; 2]) -> Vec<(CK_OBJECT_CLASS, CK_OBJECT_HANDLE)> {
         let of_class = |class| {
             let found = self.module.find(self.session, &[number(CKA_CLASS, class), yes(CKA_TOKEN)]);

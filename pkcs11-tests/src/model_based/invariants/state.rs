@@ -4,7 +4,7 @@ use serde_json::Value;
 
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// CKA_UNIQUE_ID.
+    /// The key version's CKA_UNIQUE_ID.
     pub id: String,
     pub label: String,
     pub number: u64,
@@ -25,7 +25,7 @@ pub struct PublicObject {
     pub is_certificate: bool,
     /// CKA_ID, in hex.
     pub key_id: String,
-    /// DER that contains the public point, in hex.
+    /// The certificate's CKA_VALUE or the public key's CKA_EC_POINT, in hex. Both contain the public point.
     encoded: String,
 }
 
@@ -44,7 +44,7 @@ pub struct KeyState {
 }
 
 impl KeyState {
-    /// Reads what [`super::program`] reports.
+    /// Parses the JSON report about a key that the test application in [`super::program`] prints.
     pub fn parse(label: &'static str, report: &Value) -> KeyState {
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
         let list = |name: &str| report[name].as_array().expect("an array").iter();
@@ -69,7 +69,7 @@ impl KeyState {
         KeyState { label, versions, public: list("public").map(public).collect() }
     }
 
-    /// The version that programs find by the key's label.
+    /// Returns the key's active version: the one whose label is the key's label without a suffix.
     pub fn active(&self) -> Option<&Version> {
         self.versions.iter().find(|version| version.label == self.label)
     }
@@ -87,7 +87,7 @@ impl KeyState {
         !self.versions.is_empty() && self.active().is_none()
     }
 
-    /// How a command names a version: by its label, or by its id if the label is ambiguous.
+    /// Returns the command-line argument that selects a key version: its label, or its ID if the label is ambiguous.
     pub fn name<'a>(&self, version: &'a Version) -> &'a str {
         let same_label = self.versions.iter().filter(|other| other.label == version.label);
         if same_label.count() == 1 { &version.label } else { &version.id }

@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The errors that writers may get during a fault: the write is pending, was rejected, or lost a race with another
-/// writer.
+/// The errors that key generation may return during an injected fault: the write is not yet confirmed by etcd, was
+/// rejected, or lost a race with another writer.
 const ALLOWED_ERRORS: [CK_RV; 3] = [CKR_PENDING, CKR_TOKEN_WRITE_PROTECTED, CKR_FUNCTION_FAILED];
 
 /// Stops the writers on drop, even if the test fails.
@@ -31,7 +31,8 @@ impl AcknowledgedKeys<'_> {
             self.0.lock().expect("list").iter().filter(|label| label.contains(&begins)).count()
         };
         let before: Vec<usize> = on.iter().map(|host| of(*host)).collect();
-        // Wait for two new keys, because the write of the first may have started before this call.
+        // Wait for two new keys on each host, because the first key's write may have started before this function was
+        // called.
         poll_until_some("keys are confirmed again", || {
             on.iter().zip(&before).all(|(host, before)| of(*host) > before + 1).then_some(())
         });

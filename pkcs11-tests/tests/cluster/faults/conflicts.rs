@@ -9,8 +9,12 @@ use pkcs11_tests::wait::poll_until_some;
 
 const BOB_PIN: &[u8] = b"bob:bob-9876";
 
-/// While C is partitioned: both sides change the same attribute; a key is destroyed on one side and used on the other;
-/// a key is restricted on one side and modified on the other; a user is locked on one side and reset on the other.
+/// Checks how conflicting changes are resolved after host C has been partitioned:
+///
+/// * Both sides change the same attribute.
+/// * One side destroys a key that the other side uses.
+/// * One side restricts a key that the other side modifies.
+/// * One side locks a user whose password the other side resets.
 pub fn check_conflicts_during_partition(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     for label in ["both", "used", "strict"] {
@@ -59,9 +63,9 @@ pub fn check_conflicts_during_partition(hosts: &mut TestCluster) {
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
 }
 
-/// Tests hosts with skewed clocks. Host B runs an hour ahead, which is harmless because changes are ordered by version
-/// number. Host C runs an hour behind, so etcd's certificate is not yet valid for it; C must report that and keep
-/// working locally.
+/// Checks hosts with skewed clocks. Host B runs an hour ahead, which is harmless because changes are ordered by version
+/// number. Host C runs an hour behind, and so rejects etcd's certificate as not yet valid. C must report that error and
+/// keep working locally.
 pub fn check_clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     hosts.environments[B] = shifted_clock_env("+1h");

@@ -1,4 +1,5 @@
-//! Injects SIGKILL or a full disk at every step of a write, in the writing application and in the agents.
+//! Injects SIGKILL or a full disk at each file operation of a replicated write, both in the writing application and in
+//! the replication agents.
 
 use super::partitions::assert_keys_on_all_hosts;
 use crate::support::{A, B, C, Pkcs11Client, TestCluster};
@@ -27,8 +28,8 @@ pub fn fault_injection_env(
     environment
 }
 
-/// The writing application is killed, or finds the disk full, at each of its file operations. The key must end up on
-/// every host or on none.
+/// Injects a fault (SIGKILL or a full disk) at each file operation of an application that generates a key. The key must
+/// end up on every host or on none.
 pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
     let write = |mode: &str, step: usize, label: &str| {
         let mut role = role::command("writers::role_struck");
@@ -65,8 +66,8 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
     println!("  {count} steps");
 }
 
-/// The agent is killed while a request is in flight, and again while its response is. For etcd members, see
-/// `members::kill_etcd_member_at_each_message`.
+/// Kills the replication agent twice: while its request to etcd is in flight, and while etcd's response is in flight.
+/// The key must reach all hosts both times. `members::kill_etcd_member_at_each_message` kills etcd members instead.
 pub fn agent_killed_during_request(hosts: &mut TestCluster) {
     let labels = ["request", "answer"];
     for (label, direction) in labels.into_iter().zip([Direction::Request, Direction::Response]) {
@@ -98,7 +99,8 @@ pub fn agent_killed_during_request(hosts: &mut TestCluster) {
     assert_keys_on_all_hosts(hosts, &labels);
 }
 
-/// Writes on A in another thread while `meanwhile` runs.
+/// Generates a key pair on host A in another thread, while `meanwhile` runs in this one. Returns the result of the
+/// generation.
 fn write_in_background(
     hosts: &mut TestCluster,
     user: CK_SESSION_HANDLE,
@@ -111,7 +113,7 @@ fn write_in_background(
     writer.join().expect("the writer")
 }
 
-/// Kills host C's agent at each successive file operation while it is receiving and sending keys.
+/// Kills host C's replication agent at each successive file operation while it receives and sends keys.
 pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     let mut step = 1;
@@ -158,7 +160,8 @@ pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
     assert_eq!(hosts.find(there, &format!("agent-{step}-adopted")).len(), 1);
 }
 
-/// C's disk is full when keys arrive from other hosts. The agent logs that, and continues once there is space.
+/// Fills host C's disk while keys arrive from other hosts. C's replication agent must log the error, and continue once
+/// there is space.
 pub fn agent_disk_full(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.environments[C] = fault_injection_env(hosts, C, "while", 0);

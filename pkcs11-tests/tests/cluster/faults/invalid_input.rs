@@ -1,5 +1,6 @@
-//! Invalid configuration and input: wrong certificates, passwords, prefixes, clusters, epochs and join requests. Each
-//! is rejected with its reason, and the token keeps working.
+//! Tests a cluster with invalid configuration and input: wrong certificates, passwords and etcd prefixes, a corrupt
+//! epoch key (the cluster's replication key), and replayed join requests. Each must be rejected with a reason, and the
+//! token must keep working.
 
 use super::partitions::assert_keys_on_all_hosts;
 use crate::support::{A, B, C, TestCluster};
@@ -66,8 +67,9 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
     hosts.start_agent(C);
 }
 
-/// Starts a new epoch while host C is offline, and then corrupts the epoch key in etcd while no agent is running to
-/// repair it.
+/// Rotates the cluster key (starts a new epoch) while host C is offline. Then corrupts the new key's record in etcd,
+/// while no replication agent is running to repair it. Checks that C reports the error, and recovers once the other
+/// hosts are back.
 fn check_tampered_epoch_key(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.strongroom(A, &["cluster", "rotate"], "");
@@ -92,7 +94,7 @@ fn check_tampered_epoch_key(hosts: &mut TestCluster) {
     assert_keys_on_all_hosts(hosts, &["of-the-new-epoch", "of-the-old-epoch"]);
 }
 
-/// A captured join request is replayed into etcd after its host has joined.
+/// Checks that a recorded join request cannot be approved again if it is replayed into etcd after its host has joined.
 fn check_replayed_join_request(hosts: &mut TestCluster) {
     let (fingerprint, request) = hosts.requests[0].clone();
     hosts.etcd.put(&format!("strongroom/join/{fingerprint}"), &request);

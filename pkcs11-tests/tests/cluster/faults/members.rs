@@ -13,11 +13,13 @@ fn wait_for_etcd_leader(hosts: &TestCluster) -> usize {
     poll_until_some("etcd has a leader", || hosts.etcd.leader())
 }
 
-/// Isolates the leader, and then every member, so that etcd loses its quorum.
+/// Isolates etcd's leader, and checks that writes still succeed. Then isolates every etcd member, and checks that
+/// writes which need a quorum are refused.
 pub fn check_etcd_quorum_loss(hosts: &mut TestCluster) {
     hosts.etcd.links.isolate(wait_for_etcd_leader(hosts));
     let user = hosts.user(A);
-    // A pending write has been applied locally, and must not be repeated.
+    // `CKR_PENDING` counts as success: the key exists locally and will replicate later, so a retry would create a
+    // duplicate.
     poll_until_some("a majority is left", || match hosts.try_generate_pair(user, "minority") {
         Ok(()) | Err(CKR_PENDING) => Some(()),
         Err(_) => None,
@@ -62,7 +64,8 @@ pub fn check_flapping_etcd_links(hosts: &mut TestCluster) {
     });
 }
 
-/// Kills each etcd member in turn just before each message of a write, including the messages among the members.
+/// Kills an etcd member just before one network message of a write, for every combination of member and message.
+/// Messages between etcd members count too.
 pub fn kill_etcd_member_at_each_message(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.assert_all_converged();
@@ -98,7 +101,8 @@ pub fn kill_etcd_member_at_each_message(hosts: &mut TestCluster) {
     }
 }
 
-/// Fills the disk of one etcd member, which exits while the others continue. Then fills the disks of all members.
+/// Fills the disk of one etcd member, and checks that writes continue after that member exits. Then fills the disks of
+/// all members, and checks that existing keys still sign.
 pub fn check_full_etcd_disks(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {

@@ -16,8 +16,8 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// Rolls C's files back to an old copy. C recovers its later writes from the other hosts, and destroyed keys stay
-/// destroyed.
+/// Replaces host C's token files with an old copy. Checks that C recovers its later writes from the other hosts, and
+/// that destroyed keys stay destroyed.
 pub fn check_token_file_rollback(hosts: &mut TestCluster) {
     let user = hosts.user(C);
     for label in ["old-kept", "old-destroyed", "old-changed"] {
@@ -40,8 +40,8 @@ pub fn check_token_file_rollback(hosts: &mut TestCluster) {
         std::fs::remove_dir_all(&directory).expect("remove the directory");
         copy_files(&copy, &directory);
     });
-    // Before C catches up, it modifies a key that has since been destroyed, and an attribute that has since been
-    // changed.
+    // While host C still has the old file, it modifies two keys. One was destroyed after the copy was taken, and the
+    // other had the same attribute changed.
     let user = hosts.user(C);
     for label in ["old-destroyed", "old-changed"] {
         assert_eq!(
@@ -74,7 +74,7 @@ fn heal_all(hosts: &TestCluster) {
     [A, B, C].iter().for_each(|host| hosts.heal(*host));
 }
 
-/// Returns the etcd key of the record of the private key with this label on A.
+/// Returns the etcd key that stores the private key with this label. The label is looked up on host A.
 fn etcd_key_of(hosts: &TestCluster, label: &str) -> String {
     let key = hosts.find(hosts.user(A), label)[0];
     format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(key))
@@ -144,8 +144,8 @@ fn check_deletion_during_partition(hosts: &mut TestCluster) {
     poll_until_some("the member is back", || hosts.etcd.keys(&member).first().cloned());
 }
 
-/// The whole token is deleted from etcd while all hosts are partitioned. A host that was in sync must not treat the
-/// empty etcd as its cluster until an operator confirms that with `cluster resync`.
+/// Deletes all of the token's data from etcd while all hosts are partitioned. The hosts must then refuse to use the
+/// empty etcd, until an operator runs `cluster resync`.
 fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     let prefix = hosts.etcd_prefix();
@@ -165,8 +165,8 @@ fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
 }
 
-/// etcd is restored from a snapshot and then receives new writes, so its revision passes the last one that the hosts
-/// have read.
+/// Restores etcd from an old snapshot, and then writes to it until its revision is higher than before. The hosts must
+/// still detect the rollback, and write the lost records again.
 fn check_etcd_snapshot_restore(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     hosts.generate_pair(user, "destroyed-after-the-snapshot");
@@ -191,7 +191,8 @@ fn check_etcd_snapshot_restore(hosts: &mut TestCluster) {
     }
 }
 
-/// etcd holds tens of thousands of keys that no member wrote, and then runs out of space.
+/// Fills etcd with tens of thousands of junk keys that no host wrote, and then exhausts its storage quota. Checks that
+/// the hosts report both problems and recover.
 pub fn check_junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     let prefix = hosts.etcd_prefix();
     let junk = format!("{prefix}r/x");
@@ -207,7 +208,7 @@ pub fn check_junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     assert!(output.contains("refused: not a Strongroom key name"), "{output}");
     let list = hosts.strongroom(A, &["cluster", "list", "--json"], "");
     assert!(list.contains("\"c\"") && list.len() < 10_000, "{list}");
-    // Restart an agent, which then has to read all the junk keys.
+    // Restart a replication agent, which then has to read all the junk keys in etcd.
     hosts.kill_agent(B);
     hosts.start_agent(B);
     hosts.etcd.exhaust_quota("filler/");

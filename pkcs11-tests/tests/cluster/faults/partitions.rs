@@ -7,7 +7,8 @@ use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::wait::poll_until_some;
 use std::time::Duration;
 
-/// A's responses and B's requests are silently held back, so neither host sees a connection error.
+/// Checks one-way partitions: etcd's responses to host A, and host B's requests to etcd, are silently held back.
+/// Neither host sees a connection error.
 pub fn check_one_way_partition(hosts: &mut TestCluster) {
     let hosts = &*hosts;
     let (users, there) = ([hosts.user(A), hosts.user(B)], hosts.user(C));
@@ -59,7 +60,8 @@ pub fn assert_keys_on_all_hosts(hosts: &TestCluster, labels: &[&str]) {
     }
 }
 
-/// B's connections are cut and restored repeatedly, each time at a different point in a write.
+/// Repeatedly cuts and restores host B's connections to etcd, each time at a different point in a write. No
+/// acknowledged key may be lost.
 pub fn check_flapping_connection(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "flapping", &[B], |hosts, confirmed| {
         for round in 0..8 {
@@ -72,8 +74,8 @@ pub fn check_flapping_connection(hosts: &mut TestCluster) {
     });
 }
 
-/// Briefly drops and slows host A's connection to etcd. Writers must wait instead of failing, because etcd keeps its
-/// quorum. They must also not fail while A runs a full resync.
+/// Briefly cuts and then slows host A's connection to etcd. Writes must wait instead of failing, because etcd still has
+/// its quorum. Writes must also succeed while A runs `cluster resync`.
 pub fn check_brief_disconnect(hosts: &mut TestCluster) {
     let (hosts, user) = (&*hosts, hosts.user(A));
     let write = |label: String| {

@@ -1,7 +1,8 @@
-//! Simulates a power failure, which loses the most recent commits that an agent made without fsync.
+//! Simulates a power failure on a cluster host, which loses the latest commits that its replication agent made without
+//! fsync.
 //!
-//! SQLite's WAL holds the pages of each commit in order, and every durable commit syncs it. After a power failure it
-//! may end anywhere after the last sync: between two commits, or in the middle of a page.
+//! SQLite's WAL holds the pages of each commit in order, and every durable commit syncs the WAL. After a power failure,
+//! the WAL may end anywhere after the last sync: between two commits, or in the middle of a page.
 
 use super::crashes::fault_injection_env;
 use super::partitions::assert_keys_on_all_hosts;
@@ -16,7 +17,8 @@ use std::process::Command;
 /// Only every n-th possible truncation point of the WAL is tested.
 const TRUNCATION_STRIDE: usize = 9;
 
-/// Copies a file in a subprocess, because closing it in this process would release the module's locks.
+/// Copies a token file with `cp`. Opening and closing the file in this process would release the POSIX locks that the
+/// loaded module holds on it.
 fn copy_in_subprocess(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
 }
@@ -60,11 +62,11 @@ pub fn check_power_failure(hosts: &mut TestCluster) {
     hosts.environments[C].push(("STEPS_LOG".into(), steps.to_str().expect("path").to_owned()));
     hosts.start_agent(C);
     let (token, users) = (hosts.file(C), [A, B, C].map(|host| hosts.user(host)));
-    // Logins update the users' records, and replacing a record is a durable commit. So wait until these have
-    // replicated.
+    // Wait until the logins above have replicated. Each login updates the user's record, which causes an fsync on the
+    // other hosts that would disturb this test.
     hosts.assert_all_converged();
-    // Generating a key on C is a durable commit, which also syncs all earlier commits. The agent marks the key as sent
-    // in a later, unsynced commit.
+    // Generating a key on host C is a commit with fsync, which also makes all earlier commits durable. C's replication
+    // agent later marks the key as sent, in a commit without fsync.
     hosts.proxies[C].hold(Direction::Request);
     hosts.generate_pair(users[C], "power-own");
     let durable = *Wal::read(&token).commit_end_offsets().last().expect("a commit");
@@ -99,7 +101,8 @@ pub fn check_power_failure(hosts: &mut TestCluster) {
         hosts.kill_agent(C);
     }
     println!("  the log ended at {selected:?} of {} places behind the last sync", ends.len());
-    // A key that is destroyed meanwhile stays destroyed, even if C's file does not have it yet.
+    // Destroy a key on host A while host C is down. The key must stay destroyed on all hosts after C restarts from a
+    // truncated WAL.
     let user = hosts.user(A);
     assert_eq!(hosts.destroy(user, hosts.find(user, "power-0")[0]), CKR_OK);
     restart_and_catch_up(hosts, ends[ends.len() - 2]);
@@ -108,7 +111,7 @@ pub fn check_power_failure(hosts: &mut TestCluster) {
     }
 }
 
-/// Generates keys on A, and waits until C's agent has stored them and marked its own key as sent.
+/// Generates keys on host A. Waits until host C has received them, and has no unsent changes left.
 fn replicate_new_keys(hosts: &TestCluster, [by_a, by_b, by_c]: [CK_SESSION_HANDLE; 3]) {
     (0..3).for_each(|n| hosts.generate_pair(by_a, &format!("power-{n}")));
     poll_until_some("B has C's", || hosts.find(by_b, "power-own").first().copied());
@@ -116,7 +119,7 @@ fn replicate_new_keys(hosts: &TestCluster, [by_a, by_b, by_c]: [CK_SESSION_HANDL
     poll_until_some("C notes that it was sent", || (hosts.status(C)["pending"] == 0).then_some(()));
 }
 
-/// Starts C's agent, and waits until it has all acknowledged keys. Returns what it logged.
+/// Starts host C's replication agent, and waits until C has all acknowledged keys. Returns the agent's new log output.
 fn restart_and_catch_up(hosts: &mut TestCluster) -> String {
     let before = hosts.log(C).len();
     hosts.start_agent(C);

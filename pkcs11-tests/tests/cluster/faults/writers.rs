@@ -1,5 +1,5 @@
-//! Writing applications on host A: twenty in parallel, one that forks, and one that is killed or finds the disk full at
-//! a chosen step.
+//! Applications that write keys on host A during the cluster fault tests: twenty parallel processes, a process that
+//! forks, and a process that is killed or finds the disk full at a chosen file operation.
 
 use crate::support::{A, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
@@ -54,8 +54,9 @@ fn role_writer() {
     });
 }
 
-/// Subprocess entry point: generates the key pair `LABEL` on host A, with the fault `MODE` injected at `STEP`. Prints
-/// `result CODE STEPS`.
+/// The main function of a subprocess that generates a key pair on host A under fault injection. The environment
+/// variables `LABEL`, `MODE` and `STEP` give the key's label, the kind of fault, and the file operation that fails.
+/// Prints `result`, the return code, and the number of file operations.
 #[test]
 #[ignore = "a role of the cluster's tests"]
 fn role_struck() {

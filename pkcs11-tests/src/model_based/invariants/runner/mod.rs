@@ -19,10 +19,11 @@ use std::process::Command;
 
 const REGION: &str = "eu-central-1";
 
-/// The backup from which the clone was made.
+/// The file name of the initial backup, from which the token in slot 1 was restored.
 const FIRST_BACKUP: &str = "first";
 
-/// A token with all test keys and a key store, its clone in slot 1, and [`FIRST_BACKUP`].
+/// The starting point of every test sequence: a token with all test keys and a KMS key store, a backup of it
+/// ([`FIRST_BACKUP`]), and a copy restored from that backup in slot 1.
 pub struct Template {
     tokens: TemplateTokens,
     store: ExternalKeyStore,
@@ -53,9 +54,9 @@ impl Template {
 pub struct Failure {
     pub violation: Violation,
     pub key: TestKey,
-    /// The actions that were played, up to the violation.
+    /// The actions that ran, up to and including the one that violated the invariant.
     pub actions: Vec<Action>,
-    /// The commands for a shell, with their output as comments.
+    /// A shell script that reproduces the failure, with each command's output as comments.
     script: Vec<String>,
 }
 
@@ -66,7 +67,7 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// The processes and files that all sequences of one thread use.
+/// Runs test sequences on one thread, and owns the helper processes and files that they reuse.
 pub struct Runner<'a> {
     template: &'a Template,
     temp_dir: tempfile::TempDir,
@@ -77,7 +78,7 @@ pub struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    /// Starts the helper processes. `role` names the ignored test that runs their main loop.
+    /// Starts the helper processes. `role` is the name of the `#[ignore]`d test that serves as their main function.
     pub fn new(template: &'a Template, role: &str) -> Runner<'a> {
         let directory = tempfile::tempdir().expect("temporary directory");
         let start = || Program::start(&template.tokens.directory().join("config.toml"), role);
@@ -102,7 +103,7 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// The state of the owner's account, as seen by logging in.
+/// The state of the key owner's account, as determined by a login attempt.
 #[derive(Clone)]
 enum OwnerState {
     Present(KeyState),
@@ -114,7 +115,7 @@ struct BackupFile {
     name: String,
     /// The ids of the key's versions that the backup contains.
     versions: BTreeSet<String>,
-    /// The id by which `--only-key` names the key.
+    /// The ID of the key's oldest version in the backup, to pass to `backup restore --only-key`.
     key_id: Option<String>,
     newest_id: Option<String>,
     lacks_active: bool,
@@ -128,7 +129,7 @@ enum ProgramState {
     IdleSinceLock,
 }
 
-/// The state of one sequence.
+/// The state of one running sequence of test actions, including its private copy of the tokens.
 struct Sequence<'r, 'a> {
     runner: &'r mut Runner<'a>,
     key: TestKey,
@@ -186,7 +187,7 @@ impl<'r, 'a> Sequence<'r, 'a> {
         self.temp_dir.path().join("config.toml")
     }
 
-    /// The command `strongroom` with these arguments, which are separated by spaces.
+    /// Builds a `strongroom` command from a string of space-separated arguments.
     fn command(&self, arguments: &str) -> Command {
         let mut command = cli::program();
         command.current_dir(self.temp_dir.path()).args(arguments.split(' ')).envs(PASSWORD_VARIABLES);
@@ -194,7 +195,7 @@ impl<'r, 'a> Sequence<'r, 'a> {
         command
     }
 
-    /// Runs a command that is part of the sequence. Returns whether it succeeded.
+    /// Runs a `strongroom` command, and adds it to the reproduction script. Returns whether it succeeded.
     fn try_run(&mut self, arguments: &str) -> bool {
         let done = self.command(arguments).run();
         let output = cli::combined_output(&done);

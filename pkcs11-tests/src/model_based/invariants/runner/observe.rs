@@ -11,8 +11,8 @@ use cryptoki_sys::{CKR_PIN_INCORRECT, CKR_PIN_LOCKED, CKR_USER_PIN_NOT_INITIALIZ
 use serde_json::Value;
 
 pub struct Ciphertext {
-    /// The id of the version that was active at encryption. If the token wrongly used another version, decryption fails
-    /// once that other version is deleted.
+    /// The ID of the key version that was active when the data was encrypted. If the token wrongly encrypted with
+    /// another version, the test notices when that version is deleted and decryption fails.
     version: String,
     plaintext: String,
     source: CiphertextSource,
@@ -27,8 +27,8 @@ enum CiphertextSource {
 }
 
 impl Ciphertext {
-    /// Returns the name of this ciphertext's key version, or `None` if that version is deleted or suspended and so need
-    /// not decrypt.
+    /// Returns the command-line name of the key version that encrypted this data. Returns `None` if that version is
+    /// deleted or suspended, in which case decryption is allowed to fail.
     fn version_name<'a>(&self, state: &'a KeyState) -> Option<&'a str> {
         state.version(&self.version).filter(|version| !version.suspended).map(|version| state.name(version))
     }
@@ -72,7 +72,8 @@ impl Sequence<'_, '_> {
         self.check_kms_round_trip(&state)
     }
 
-    /// Runs a command as the owner, outside the script. Returns its standard output, or else its standard error.
+    /// Runs a `strongroom crypto` subcommand as the key's owner, without adding it to the reproduction script. Returns
+    /// its standard output on success, and its standard error on failure.
     fn run_crypto_command(&self, slot: Slot, arguments: &str) -> Result<String, String> {
         let arguments = format!("--slot {slot} --user {} crypto {arguments}", self.key.owner());
         let done = self.command(&arguments).run();
@@ -80,7 +81,8 @@ impl Sequence<'_, '_> {
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     }
 
-    /// Encrypts one file for each combination of an active and a pending version.
+    /// Encrypts a new file with `crypto encrypt`, unless one was already encrypted while the key had the same active
+    /// and pending versions.
     fn encrypt_file(&mut self, state: &KeyState) -> CheckResult {
         let Some(active) = state.active().filter(|active| active.works) else { return Ok(()) };
         let pending = state.pending().map(|version| version.id.clone());

@@ -1,5 +1,5 @@
-//! Performs actions, and records what they mean for the invariants. A result of `None` means that the action does not
-//! apply to the token's state, and that nothing was done.
+//! Performs the test actions on the token, and updates the history that the invariants are checked against. A function
+//! returns `None` if its action does not apply to the token's state and was skipped.
 
 use super::{BackupFile, OwnerState, ProgramState, Sequence};
 use crate::model_based::driver::PROPAGATION_DELAY;
@@ -109,7 +109,8 @@ impl Sequence<'_, '_> {
         }))
     }
 
-    /// Replicates the key to the clone, which may reject it, for example if its own copy is newer.
+    /// Replicates the key to the cloned token, and checks the copy. The destination may reject the key, for example if
+    /// its own copy is newer.
     fn replicate(&mut self, source: &KeyState) -> CheckResult {
         let (owner, label) = (self.key.owner(), self.key.label());
         if !self.try_run(&format!("--user {owner} key replicate {label} --to-slot 1")) {
