@@ -10,8 +10,8 @@ use strongroom_base::error::{Error, Result};
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
 pub const VERSION: u8 = 0x81;
 
-/// The version bytes reserved for future versions, which all use the same handshake. 0x82 is the administration
-/// protocol.
+/// The version bytes reserved for future versions of this protocol, which will use the same handshake. The range skips
+/// 0x82, which selects the administration protocol.
 const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
@@ -36,11 +36,11 @@ pub(crate) fn check_version(version: u8) -> std::result::Result<(), &'static str
     }
 }
 
-/// Marks a message as a change notice. The marker takes the place of the return value, and is followed by the write
-/// token for what the call changed.
+/// The prefix of a change notice: an extra message that tells the client that its call changed the token. The prefix
+/// stands where a response has its return value. A read-your-writes token for the change follows.
 pub const CHANGE_NOTICE: [u8; 8] = [0xff; 8];
 
-/// The maximum length of the write token in a change notice, in bytes.
+/// The maximum length, in bytes, of the read-your-writes token that a host sends after a call has changed an object.
 pub const MAX_WRITE_TOKEN_LENGTH: usize = 1024;
 
 /// How long a host waits for another host's changes to replicate.
@@ -49,19 +49,22 @@ pub const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs
 /// The idempotency key of a call that creates objects. A retry with the same key creates no duplicates.
 pub type IdempotencyKey = [u8; 16];
 
-/// The idempotency key is sent as the request's last memory region, at this impossible address.
+/// The reserved address that marks a request's idempotency key. A request lists the caller's buffers by memory address,
+/// and the key is appended as one more buffer. No real buffer can have this address.
 const IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 15;
-/// Used instead of `IDEMPOTENCY_KEY_ADDRESS` if the request was sent to another host before.
+/// The reserved buffer address that marks the idempotency key of a request that was already sent to another host. A
+/// first attempt uses `IDEMPOTENCY_KEY_ADDRESS`.
 const RESENT_IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 31;
-/// An empty memory region at this address, just before the idempotency key, requests a trailer in the response. Older
-/// services ignore it.
+/// The reserved buffer address with which a request asks for a trailer (extra metadata) in the response. The client
+/// lists an empty buffer at this address, just before the idempotency key. Older services ignore it.
 const TRAILER_REQUEST_ADDRESS: u64 = u64::MAX - 47;
 
-/// Identifies a client's PKCS#11 application at a service. It consists of the application's number and a secret with
-/// which further connections can join the application.
+/// The credential with which a new connection joins a client's existing sessions and login at a service. It consists of
+/// a number that identifies that server-side state, and a secret.
 pub type ApplicationCredential = [u8; 24];
 
-/// A region of the client's memory that a call refers to. It includes the content if the function reads it.
+/// A buffer that a pointer argument of a PKCS#11 call refers to, identified by its address in the client's memory.
+/// `content` is present only for input buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryRegion<'a> {
     pub address: u64,
@@ -82,11 +85,11 @@ pub struct Request<'a> {
     pub wants_trailer: bool,
 }
 
-/// A buffer of consecutive outgoing messages. The allocator zeroizes it when it is freed, like all heap memory.
+/// A buffer of consecutive outgoing messages. Strongroom's global allocator zeroizes the buffer when it is freed.
 #[derive(Default)]
 pub struct Writer {
     bytes: Vec<u8>,
-    /// Where the last message begins.
+    /// The offset in `bytes` at which the most recent message begins.
     last: usize,
 }
 
@@ -95,7 +98,8 @@ impl Writer {
     pub fn reserve(&mut self, memory: usize, check_allocation: AllocationCheck) -> Result<()> {
         /// The typical size of a request without its data: name, arguments and region headers.
         const REQUEST_OVERHEAD: usize = 256;
-        /// A message's length must fit into 32 bits.
+        /// The maximum data length of one message, in bytes. It keeps the whole message's length within the 32-bit
+        /// length prefix.
         const MAX_DATA_LENGTH: usize = u32::MAX as usize / 2;
         if memory > MAX_DATA_LENGTH {
             return Err(Error::HostMemory);
@@ -174,7 +178,8 @@ impl Writer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Appends a memory region: its content if the function reads it, or else only its length.
+    /// Encodes one of a call's buffers: its address, followed by the content of an input buffer or the length of an
+    /// output buffer.
     pub fn memory(&mut self, memory: MemoryRegion<'_>) {
         self.word(memory.address);
         self.bytes.push(memory.content.is_some().into());
@@ -193,7 +198,7 @@ impl Writer {
     }
 }
 
-/// The maximum number of arguments or memory regions in a request. An attribute takes two regions.
+/// The maximum number of arguments, and of buffers, in one request. Each attribute in a template counts as two buffers.
 const MAX_LIST_ITEMS: usize = 10_000;
 
 /// A cursor over the unread part of a message. Its methods return `DataInvalid` for truncated or malformed input.

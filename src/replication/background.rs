@@ -1,5 +1,6 @@
-//! The background thread that replicates a token inside a program that loaded the module. It starts replicating when no
-//! other process on this host does, and continues until C_Finalize or until an agent starts.
+//! The background thread that replicates a token inside a program that loaded the PKCS#11 module. It starts replicating
+//! when no other process on this host does. It continues until C_Finalize, or until the replication daemon (`strongroom
+//! agent`) starts.
 //!
 //! The thread must not disturb the program. It has a separate `Token` and separate connections, so the program's
 //! threads never wait for it. It starts with signals blocked, so it handles none of the program's. If it panics, the
@@ -34,8 +35,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long C_Finalize waits for the thread. A thread that is still writing exits by itself later.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This process's replication threads. The mutex is outside the lock ordering (it has no rank), because no ranked lock
-/// is taken while it is held.
+/// This process's replication threads. The mutex is exempt from the project's lock-order checks, because no checked
+/// lock is taken while it is held.
 static REPLICATION_THREADS: Mutex<ThreadRegistry> =
     Mutex::new(ThreadRegistry { all: Vec::new(), spare_tokens: Vec::new() });
 
@@ -54,8 +55,8 @@ struct ReplicationThread {
     handle: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// Wakes the thread while it runs async code, as [`ReplicationThread::changed`] does for blocking code. A waker belongs
-/// to one tokio runtime, and writes to one of that runtime's file descriptors.
+/// Wakes the replication thread while it is waiting in its tokio runtime. Waking writes to one of that runtime's file
+/// descriptors, so each runtime has its own waker.
 #[derive(Default)]
 struct Waker {
     notify: Notify,
@@ -73,7 +74,7 @@ struct ThreadState {
     stop: bool,
     woken: bool,
     ended: bool,
-    /// The connection state that was last logged.
+    /// Whether the thread was connected to etcd when it last logged its state.
     connected: bool,
     /// The waker of the thread's tokio runtime. It can be upgraded only while that runtime is running.
     waker: Weak<Waker>,
@@ -81,7 +82,8 @@ struct ThreadState {
 
 /// Starts the replication thread for a slot. It does not access any file, and does not block.
 pub(crate) fn start(slot: &SlotConfig) {
-    // Hold the lock until the new thread is in the list, so that a fork finds its token there.
+    // Hold the `REPLICATION_THREADS` lock until the new thread is registered, so that the handlers of a concurrent fork
+    // see the thread's token.
     let mut threads = locked(&REPLICATION_THREADS);
     let spare_index = threads.spare_tokens.iter().position(|token| token.config() == slot);
     let thread = Arc::new(ReplicationThread {
@@ -177,7 +179,8 @@ impl ReplicationThread {
         Ok(())
     }
 
-    /// Builds a runtime that checks its file descriptors before and after each wait.
+    /// Builds a tokio runtime for this thread. Before and after each wait, the runtime checks that the program has not
+    /// closed its file descriptors.
     fn runtime(self: &Arc<Self>) -> Result<tokio::runtime::Runtime> {
         let waker = Arc::new(Waker::default());
         let (thread, watched) = (Arc::clone(self), Arc::clone(&waker));
@@ -194,8 +197,8 @@ impl ReplicationThread {
         Ok(runtime)
     }
 
-    /// Hands over to a new thread. This one parks forever, because unwinding would close descriptors that now belong to
-    /// the program.
+    /// Starts a replacement thread after the program has closed this thread's file descriptors. This thread then parks
+    /// forever, because unwinding would close descriptor numbers that the program may have reused.
     fn abandon_thread(self: &Arc<Self>) -> ! {
         log::warn!("cluster: the program closed the file descriptors of the background replication thread");
         // Unregister the file descriptors. The program may have reused them for its own files, which a forked child
@@ -271,8 +274,9 @@ impl ReplicationThread {
         let (Some(cluster), true) = (&self.token.config().cluster, self.token.file_exists()) else {
             return Ok(IDLE_POLL_INTERVAL);
         };
-        // Open the token file before checking the locks. Opening fails if another copy of this library in the process
-        // has the file open (`store::library_claim`), and this copy must then not touch the locks either.
+        // Open the token file before checking the replication lock files. Opening fails if another copy of this library
+        // in the same process is using the token (`store::library_claim`). In that case this copy must not touch the
+        // lock files either.
         if self.token.member_id()?.is_none() {
             self.token.close();
             return Ok(IDLE_POLL_INTERVAL);

@@ -11,10 +11,12 @@ use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::{Error, Result};
 use tokio::runtime::{Builder, Runtime};
 
-/// Builds a runtime with timers and I/O, unless the program has closed the descriptors of the process's first runtime.
+/// Builds a tokio runtime with timers and I/O. Fails if the program has closed the file descriptors of the first
+/// runtime in this process.
 ///
 /// tokio creates a socket pair for signals with the first runtime, and every later runtime reads from it. If the
-/// program has closed it, the number may now be one of the program's files, and tokio cannot create a new pair.
+/// program has closed that pair, the descriptor numbers may now refer to the program's own files, and tokio cannot
+/// create a new pair.
 pub(crate) fn build(builder: &mut Builder) -> Result<Runtime> {
     static FIRST_RUNTIME_CANARY: OnceLock<DescriptorCanary> = OnceLock::new();
     let mut build = || builder.enable_all().build().map_err(|error| Error::HostMemory.because(error));
@@ -26,7 +28,8 @@ pub(crate) fn build(builder: &mut Builder) -> Result<Runtime> {
         )),
         None => {
             let (canary, runtime) = DescriptorCanary::open_around(build)?;
-            // tokio's signal socket pair stays open in a forked child, so its canaries must stay open too.
+            // tokio's signal socket pair stays open in a forked child. So keep the canary sockets open there too, or
+            // the child would conclude that the pair was closed.
             canary.0.iter().for_each(|(entry, _)| entry.keep_open_in_children());
             let _ = FIRST_RUNTIME_CANARY.set(canary);
             Ok(runtime)
@@ -37,7 +40,8 @@ pub(crate) fn build(builder: &mut Builder) -> Result<Runtime> {
 pub(crate) struct DescriptorCanary(Vec<(DescriptorRegistration, UnixDatagram)>);
 
 impl DescriptorCanary {
-    /// Runs `open` between opening two canary sockets, to guard the descriptors that it creates.
+    /// Opens one canary socket, calls `open`, and opens a second canary. If the program later closes a range of
+    /// descriptors that includes those created by `open`, the closed canaries reveal it.
     pub(crate) fn open_around<T>(open: impl FnOnce() -> Result<T>) -> Result<(DescriptorCanary, T)> {
         let socket = || {
             let socket = UnixDatagram::unbound()

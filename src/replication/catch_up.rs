@@ -1,8 +1,9 @@
 //! Catching up with etcd after connecting: a host reads the changes since it was last connected, or does a full resync
 //! if it cannot determine them.
 //!
-//! A host resends whatever etcd has lost. But an etcd without any member of the token counts as the wrong cluster until
-//! `cluster resync` is run. Otherwise the host would continue there alone, and mistake that for a majority.
+//! A host resends any records that etcd has lost. But if etcd contains no member record of the token at all, the host
+//! treats it as the wrong cluster until an operator runs `cluster resync`. Otherwise the host could continue alone in
+//! an unrelated etcd, and mistake that for a majority.
 
 use super::error::ReplicationError;
 use super::etcd::{KeyValue, ResponseHeader};
@@ -17,11 +18,14 @@ use strongroom_model::Id;
 use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
 impl Replica<'_> {
-    /// Reads and applies the changes in etcd since this host's position.
+    /// Reads and applies the changes in etcd since the last revision that this host has applied. `progress` receives
+    /// the number of records read, and the total.
     ///
-    /// Does a full resync if there is no position, if etcd is a different cluster or was restored from an older
-    /// snapshot, or if `needs_full_resync` is set. A full resync also sends the records that etcd lacks. `progress`
-    /// receives the number of records read, and the total.
+    /// A full resync instead reads all records, and sends those that etcd lacks. It happens if:
+    ///
+    /// * this host has never read from etcd;
+    /// * etcd is a different cluster, or was restored from an older snapshot;
+    /// * `needs_full_resync` is set.
     pub(crate) async fn catch_up(
         &mut self,
         client: &mut EtcdClient,
@@ -32,8 +36,8 @@ impl Replica<'_> {
         let first = client.get_prefix(&self.member.etcd_keys.members_prefix()).await?;
         let epochs = client.get_prefix(&self.member.etcd_keys.epochs_prefix()).await?;
         let header = first.header.unwrap_or_default();
-        // A former cluster member must not continue alone in an empty etcd. But if the host's own member record has not
-        // been sent yet, the cluster is new, and etcd may be empty.
+        // If this host has replicated before but etcd lists no members, it is the wrong etcd. The exception is a newly
+        // created cluster, whose first member record has not been sent yet.
         let was_member = self.etcd.position.revision > 0
             && !self.member.store.is_awaiting_replication(self.member.signer.id)?;
         if first.kvs.is_empty() && was_member && !self.etcd.needs_full_resync {
@@ -58,7 +62,8 @@ impl Replica<'_> {
         } else if self.member.store.digest_summary()?.1
             > metadata_count + count + self.member.store.count_unreplicated()?
         {
-            // Somebody deleted records in etcd while no host was connected.
+            // The local store has more replicated records than etcd, so records were deleted from etcd while no host
+            // was connected.
             self.report.warn("etcd has lost records: comparing all records".into());
             self.request_full_resync("etcd has lost records");
         }
@@ -88,8 +93,8 @@ impl Replica<'_> {
         }
     }
 
-    /// Applies the changes since the position, as of `revision`. Returns the number of records in etcd at that
-    /// revision.
+    /// Reads and applies, page by page, the records that changed since this host's last applied revision. All pages are
+    /// read at etcd revision `revision`. Returns the total number of records in etcd at that revision.
     async fn read_pages(
         &mut self,
         client: &mut EtcdClient,
@@ -97,9 +102,8 @@ impl Replica<'_> {
         seen: &mut HashSet<Id>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> std::result::Result<u64, ReplicationError> {
-        // Start reading after the revision of the newest value known to be in etcd, if that is older than the saved
-        // replication position. Normally there are no records between those two revisions. There can be some if etcd
-        // was restored from a snapshot and has been written to since.
+        // Start after the older of two revisions: the last one applied, and that of the newest value seen in etcd.
+        // Normally no record lies between them. Some can, if etcd was restored from a snapshot and then written to.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let first_revision = self.etcd.position.revision.min(upto) + 1;
         let mut pages = Paginator::new(self.member.etcd_keys.records_prefix(), PAGE_SIZE)
@@ -124,7 +128,7 @@ impl Replica<'_> {
         Ok(count.unwrap_or_default())
     }
 
-    /// Reads the records of members and epochs.
+    /// Reads and applies etcd's records of the cluster's members and epochs (generations of the cluster key).
     pub(crate) async fn read_members(
         &mut self,
         client: &mut EtcdClient,

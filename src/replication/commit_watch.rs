@@ -1,8 +1,8 @@
 //! Detects when any process on this host commits a change that must be replicated.
 //!
-//! The writer touches the lock file (`store::sync_lock::notify_changes`), and inotify reports that, so writers need not know
-//! which process is watching. The changes themselves are in the outbox. If no inotify instance is available, the outbox
-//! is polled every second.
+//! The writer touches the replication lock file (`store::sync_lock::notify_changes`), and inotify reports that, so
+//! writers need not know which process is watching. The changes themselves are in the outbox (the database's queue of
+//! unsent changes). If no inotify instance is available, the outbox is polled every second.
 
 use rustix::fs::inotify;
 use std::io::{ErrorKind, Result};
@@ -12,14 +12,14 @@ use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_token::store::sync_lock;
 use tokio::net::unix::pipe::Receiver;
 
-/// How often the outbox is checked without inotify.
+/// How often the queue of unsent changes is polled if inotify is unavailable.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits for local commits. Contains `None` if no inotify instance is available.
 pub(crate) struct CommitWatch(Option<InotifyWatch>);
 
-/// An inotify instance that watches the lock file. The field order matters: the registration must be dropped before the
-/// file descriptor is closed.
+/// An inotify instance that watches the token's replication lock file. The field order matters: `_registration` must be
+/// dropped before `events` closes the file descriptor.
 struct InotifyWatch {
     _registration: DescriptorRegistration,
     events: Receiver,

@@ -1,11 +1,11 @@
 //! Schedules the compaction of etcd's history, which otherwise retains past values.
 //!
-//! A host compacts soon after it has sent a deletion, and at the end of an epoch. Each agent also compacts what is more
-//! than a day old, because hosts publish their status every few seconds and would fill etcd. A member that was offline
-//! for longer reads the current values; it needs no past ones.
+//! A host compacts soon after it has sent a deletion, and after a rotation of the cluster key. Each replicating process
+//! also compacts history that is more than a day old, because hosts publish their status every few seconds and would
+//! fill etcd. A member that was offline for longer needs only the current values.
 //!
-//! Since 3.4.42, 3.5.28 and 3.6.9, etcd refuses compaction unless the host's user has the role `root`. etcd must then
-//! be configured for auto-compaction, and `quota_monitor` warns if it is not.
+//! Since 3.4.42, 3.5.28 and 3.6.9, etcd refuses compaction unless the host's etcd user has the role `root`. etcd must
+//! then be configured for auto-compaction, and `quota_monitor` warns if it is not.
 
 use super::etcd_client::{EtcdClient, EtcdError};
 use std::time::{Duration, Instant};
@@ -42,7 +42,8 @@ impl CompactionSchedule {
         self.due = Some((newest.max(revision), due));
     }
 
-    /// Runs the scheduled compaction if it is due. Nothing else depends on it. `revision` is etcd's current revision.
+    /// Compacts etcd's history if a compaction is due. Replication does not depend on its success. `revision` is etcd's
+    /// current revision.
     pub(crate) async fn compact(&mut self, client: &mut EtcdClient, revision: i64) -> Result<(), EtcdError> {
         if let Some(old) = self.expired_revision(revision, Instant::now()) {
             self.schedule(old);

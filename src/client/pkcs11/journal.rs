@@ -21,8 +21,8 @@ pub(crate) struct Journal {
 pub(crate) struct JournalEntry {
     pub operation: OperationSet,
     pub message: Vec<u8>,
-    /// A checksum ([`fingerprint`]) of the response that the program received for this request. `None` means that the
-    /// response was CKR_OK without output.
+    /// A checksum ([`response_checksum`]) of the response that the program received for this request. `None` means that
+    /// the response was CKR_OK without output.
     pub response: Option<u64>,
     /// Whether the session's current host has executed this request.
     pub is_sent: bool,
@@ -68,7 +68,7 @@ impl Journal {
         }
     }
 
-    /// Records a request that has not been sent yet. The caller must have checked [`Journal::has_capacity`].
+    /// Records a request that has not been sent yet. The caller must have checked [`OperationJournal::has_capacity`].
     pub(crate) fn defer(&mut self, operation: OperationSet, message: &[u8]) {
         self.push(operation, message, None, false);
     }
@@ -79,7 +79,7 @@ impl Journal {
     }
 
     /// Marks these operations as impossible to replay, and discards their recorded requests except the `C_*Init`
-    /// request. [`Journal::rewind`] needs that request to make a message-based operation replayable again.
+    /// request. [`OperationJournal::rewind`] needs that request to make a message-based operation replayable again.
     pub(crate) fn truncate(&mut self, operations: OperationSet) {
         self.keep_only_init_request(operations);
         self.truncated |= operations;

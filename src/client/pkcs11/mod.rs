@@ -1,13 +1,16 @@
 //! Remote PKCS#11 sessions. The client owns the session state, and recreates it at a host after a restart, a failover
 //! or a fork. Start with [`slot`].
 //!
+//! A host keeps one client's sessions, login and session objects together, as one PKCS#11 application. In these
+//! modules, "application" means that server-side state, and "program" means the process that loaded the library.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `response`, `function` | responses, and the table of each function's retry rule |
 //! | `connection`, `hosts`, `outage` | connection pool, load balancing, circuit breaker |
 //! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, backoff, idempotency keys |
 //! | `routing`, `read_your_writes` | which host gets a call, and which writes it must have seen first |
-//! | `sessions`, `login`, `objects`, `operations`, `journal`, `operation_state`, `search` | the state that the client owns |
+//! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `replay` | rebuild that state at a host |
 //! | `fork` | the process-wide locks that a fork holds |
 

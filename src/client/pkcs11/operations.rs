@@ -1,13 +1,18 @@
 //! The client's view of one session's cryptographic operations.
 //!
 //! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]).
-//! The client keeps that status and the [`Journal`]. An active operation either exists on the session's host, or is
-//! pending. A pending operation's journaled requests are sent together with its next call.
+//! The client keeps that status, and records the operation's requests in a [`Journal`]. An active operation either
+//! exists on the session's host, or is pending replay. In the second case, its recorded requests are resent together
+//! with its next call.
 //!
-//! Two kinds of call are deferred, which means that they return CKR_OK without a round trip: an Init that repeats the
-//! last accepted one, and input for a digest, signature or verification. This is safe because only another process
-//! could make them fail. Both require that the slot's generation is unchanged. Deferred calls are sent before the
-//! program itself changes or destroys a key.
+//! Two kinds of call are deferred, which means that they return CKR_OK without a round trip:
+//!
+//! * a `C_*Init` call that repeats the last one that the service accepted;
+//! * a call that adds input to a digest, signature or verification.
+//!
+//! This is safe because only another process could make them fail. Calls are deferred only while the slot's
+//! `generation` counter shows that no key has changed. Deferred calls are sent before the program itself changes or
+//! destroys a key.
 
 use crate::pkcs11::function::{
     Class, Function, MESSAGE_OPERATIONS, OperationSet, OperationStep, VERIFY_SIGNATURE,
@@ -22,7 +27,8 @@ use cryptoki_sys::*;
 
 const CIPHER_OPERATIONS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
 
-/// An Init call without its pointers, so that it can be compared with the next one.
+/// The arguments of a `C_*Init` call, copied by value. The client compares them with the next such call to detect a
+/// repeat.
 #[derive(Clone, PartialEq, Eq)]
 pub struct InitArguments {
     pub function: Function,
@@ -35,17 +41,19 @@ pub struct InitArguments {
 #[derive(Clone, Default)]
 pub(crate) struct Operations {
     status: OperationStatus,
-    /// The active operations that exist on the session's host. The others are pending replay.
+    /// The active operations that currently exist on the session's host. Any other active operation must first be
+    /// rebuilt there by replaying its requests.
     at_host: OperationSet,
     journal: Journal,
     /// Whether a request of an active operation refers to a session object.
     pub(crate) uses_session_objects: bool,
-    /// The value of the slot's generation counter when `confirmed` and `accepted` were recorded. Both are valid only
-    /// while the counter is unchanged.
+    /// The value of the slot's key-change counter (`generation`) when `confirmed` and `accepted` were recorded. Those
+    /// two fields are valid only while the counter is unchanged.
     generation: u64,
     /// The operations whose keys the service has confirmed to be usable.
     confirmed: OperationSet,
-    /// The last Init that the service accepted, and the status of the operation that it started.
+    /// The arguments of the last `C_*Init` call that the service accepted, and the status of the operation that it
+    /// started.
     accepted: Option<(InitArguments, OperationStatus)>,
 }
 
@@ -54,15 +62,16 @@ pub(crate) struct CallResponse<'a> {
     pub code: CK_RV,
     /// The request as it was sent.
     pub message: &'a [u8],
-    /// The response without its trailer.
+    /// The encoded response, without its trailer (appended metadata).
     pub body: &'a [u8],
     pub status: Option<OperationStatus>,
-    /// The slot's generation before the request was sent.
+    /// The value of the slot's key-change counter (`generation`) before the request was sent.
     pub generation: u64,
 }
 
 impl Call<'_> {
-    /// The operations that this call belongs to, and what it does to them.
+    /// Returns the operations that this call belongs to, and the step that it performs on them. Returns `(0, None)` if
+    /// the call is not part of a cryptographic operation.
     fn operation_step(&self) -> (OperationSet, Option<OperationStep>) {
         match self.function.class() {
             Class::Operation(kinds, operation_step) => (kinds, Some(operation_step)),
@@ -75,7 +84,8 @@ impl Call<'_> {
         matches!(self.request.words[..], [.., 0, _])
     }
 
-    /// The operations that this call cancels if it succeeds, whether they are pending or at the host.
+    /// Returns the operations that this call cancels if it succeeds, including operations that currently exist only in
+    /// the client.
     fn cancelled_operations(&self) -> OperationSet {
         let argument = self.request.words.get(1).copied().unwrap_or_default();
         match (self.function, self.function.class()) {
@@ -102,8 +112,8 @@ impl Operations {
         self.journal.has_deferred()
     }
 
-    /// Marks operations as pending, so that their next call replays them. Returns those of them that existed on the
-    /// host.
+    /// Marks operations as missing on the host, so that their next call rebuilds them by replaying their requests.
+    /// Returns the subset that existed on the host until now.
     pub(crate) fn mark_pending_replay(&mut self, operations: OperationSet) -> OperationSet {
         self.journal.entries_for(operations).for_each(|entry| entry.is_sent = false);
         let left = self.at_host & operations;
@@ -111,7 +121,8 @@ impl Operations {
         left
     }
 
-    /// Ends operations in the client. Returns those of them that still exist on the host.
+    /// Ends the given operations in the client. Returns the subset that still exists on the host, and must be cancelled
+    /// there.
     pub(crate) fn end(&mut self, operations: OperationSet) -> OperationSet {
         let left = self.at_host & operations;
         if operations & self.status.active != 0 {
@@ -124,14 +135,15 @@ impl Operations {
         left
     }
 
-    /// Returns a copy in which all operations are pending replay.
+    /// Returns a copy of the session's operations, with all of them marked as not yet existing on any host.
     pub(crate) fn snapshot(&self) -> Operations {
         let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
         copy.mark_pending_replay(!0);
         copy
     }
 
-    /// Adopts the operations of a snapshot, which the host has just restored from their saved state.
+    /// Replaces the client's record of the operations with `snapshot`, after C_SetOperationState has restored those
+    /// operations on the host.
     pub(crate) fn restore(&mut self, snapshot: &Operations) {
         self.journal = snapshot.journal.clone();
         self.journal.entries_for(!0).for_each(|entry| entry.is_sent = true);
@@ -139,7 +151,8 @@ impl Operations {
         self.end(!snapshot.status.active);
     }
 
-    /// Returns the call's operations if the call can be deferred, or `None` if it needs a round trip now.
+    /// Checks whether the client may return CKR_OK now and send this call later. If so, returns the operations that the
+    /// call belongs to. Returns `None` if the call must be sent immediately.
     pub(crate) fn deferrable_operations(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
         /// An upper bound on the size in bytes of a deferred request, excluding its data.
         const REQUEST_OVERHEAD: usize = 256;
@@ -160,7 +173,8 @@ impl Operations {
             .then_some(operations)
     }
 
-    /// Journals a call that is [`Operations::deferrable_operations`].
+    /// Records a request that will be sent with its operation's next call. The caller must have checked
+    /// [`Operations::deferrable_operations`].
     pub(crate) fn defer(&mut self, operations: OperationSet, message: &[u8]) {
         if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
             (self.status, self.confirmed) = (*status, status.active);
@@ -168,11 +182,12 @@ impl Operations {
         self.journal.defer(operations, message);
     }
 
-    /// Writes the journal entries that the host needs before it can execute this call.
+    /// Writes the operations' earlier requests that the host has not executed yet, and that must precede this call.
+    /// Returns the responses to expect for them.
     pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
         let status = self.status;
-        // A context-specific login applies to the operation that requested it last, so operations that await a PIN must
-        // keep their order.
+        // A context-specific login applies to whichever operation most recently asked for a PIN. So replay all
+        // operations that await a PIN together, to preserve their order.
         let (essential, also) = match call.operation_step() {
             _ if call.cancelled_operations() != 0 => (0, 0),
             (kind, Some(OperationStep::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
@@ -191,7 +206,8 @@ impl Operations {
         replay
     }
 
-    /// Applies the outcome of a call and of its replay. Returns the operations that must be cancelled at the host.
+    /// Updates the operations from the responses to a call and to the requests replayed before it. Returns the
+    /// operations that must be cancelled on the host.
     pub(crate) fn update(
         &mut self,
         call: &mut Call<'_>,
@@ -203,15 +219,15 @@ impl Operations {
         self.at_host |= replayed;
         let (kinds, step) = call.operation_step();
         let is_step = step.is_some_and(|step| step != OperationStep::Init);
-        // A replaceable operation is one that a new Init may replace. A replay would not recreate that property on the
-        // host, so such an operation stays pending until a call continues it.
+        // A new `C_*Init` call may overwrite an operation that is marked `replaceable`. The replayed copy on the host
+        // lacks that mark, so discard the copy unless this call continues the operation.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
         if replay.error.is_some() {
             self.accepted = None;
             let stale = self.mark_pending_replay(replay.failed | replaceable | kinds) | kinds;
             if is_step {
-                // As with an in-process token, a failed cipher does not end the other operation of a dual-function
-                // call.
+                // In a dual-function call such as C_SignEncryptUpdate, a failure of the cipher ends only the cipher
+                // operation. A local token behaves the same way.
                 let cipher = kinds & replay.failed & CIPHER_OPERATIONS;
                 self.end(if cipher != 0 { cipher } else { kinds });
             }
@@ -228,13 +244,15 @@ impl Operations {
             self.accepted = None;
         }
         if is_step && outcome.status.is_none() && outcome.code == CKR_HOST_MEMORY {
-            // The service has discarded a request that was too long, without executing it. An error ends the operation.
+            // The service discarded the request as too long, so the operation is still active there. PKCS#11 says that
+            // an error ends an operation, so end it in the client and cancel it on the host.
             stale |= self.end(kinds) | kinds;
         }
         stale
     }
 
-    /// Adopts the status that the host reported, and journals the call if later calls depend on it.
+    /// Stores the operation status that the host reported. Also records the request for replay, if later calls depend
+    /// on it.
     fn apply_reported_status(
         &mut self,
         call: &mut Call<'_>,
@@ -263,8 +281,8 @@ impl Operations {
             && matches!(step, Some(OperationStep::Init | OperationStep::Absorb | OperationStep::Update));
         let was_refused = outcome.code == CKR_USER_NOT_LOGGED_IN && step != Some(OperationStep::Init);
         let refused = if was_refused { continuing & reported.awaiting_pin } else { 0 };
-        // Any call, even a length query, stops a new Init from replacing the operation. If the operation was
-        // replaceable until now, journal the call so that a replay has the same effect.
+        // After any call on an operation, even a length query, a new `C_*Init` may no longer replace that operation. So
+        // record the first such call, to give a replay the same effect.
         let mut recorded = continuing
             & affected_operations(call, outcome.code)
             & if advances { !0 } else { before.replaceable };
@@ -284,7 +302,8 @@ impl Operations {
         }
     }
 
-    /// Records a dual-function call as one update for each of these operations, so that each can be replayed alone.
+    /// Records a dual-function call, such as C_SignEncryptUpdate, as two separate update requests, so that each
+    /// operation can be replayed alone.
     fn record_dual_function_call(
         &mut self,
         halves: [Function; 2],
@@ -319,14 +338,15 @@ impl Operations {
         }
     }
 
-    /// Records that the service has accepted the keys of these operations, so that later calls may be deferred.
+    /// Records that the service has accepted the keys of these operations. The client may then return CKR_OK for later
+    /// calls on them without waiting for the service.
     fn confirm_keys(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
         if self.generation != outcome.generation {
             (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
         }
         let status = self.status.restricted_to(kinds);
-        // Confirm the keys only if the service reported a status. An older service does not say whether an operation is
-        // waiting for a PIN.
+        // Later calls may skip the round trip only if the service reported the operation's status. An older service
+        // reports none, so the operation could be waiting for a PIN.
         if outcome.status.is_some() {
             self.confirmed |= kinds;
         }
@@ -336,8 +356,8 @@ impl Operations {
     }
 }
 
-/// Returns the operations that processed a call with this return value. A length query of a dual-function call affects
-/// only the cipher.
+/// Returns the operations on which a call had an effect, given its return value `code`. A length query of a
+/// dual-function call affects only the cipher operation.
 fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
     let (kinds, _) = call.operation_step();
     match code {
@@ -350,8 +370,8 @@ fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
     }
 }
 
-/// Infers the status after a call to an older service, which reports none. If in doubt, an operation counts as active,
-/// so that its calls go to the service, which has the real state.
+/// Infers which operations are active after a call, for older services that do not report it. If in doubt, an operation
+/// counts as active, so that the service decides the result of its next call.
 fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
     /// The operations that nearly always have a private or secret key.
     const PRIVATE_KEY_OPERATIONS: OperationSet =

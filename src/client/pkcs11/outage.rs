@@ -16,8 +16,8 @@ use strongroom_model::config::RemoteSlot;
 /// How long calls wait for a service that restarts.
 pub(crate) const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
-/// The initial and the maximum backoff factor. The pause after a failed probe is the probe's duration times the factor,
-/// which doubles after each failure.
+/// The initial and the maximum backoff factor for health probes. The pause after a failed probe is the probe's duration
+/// times the current factor. The factor doubles after each failure.
 const BACKOFF_FACTORS: (u32, u32) = (4, 16);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -25,8 +25,8 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const LONG_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The circuit breaker state of all slots. Calls take this lock only after a failure, and take no other lock while
-/// holding it. It is held during a fork (`fork::guard`).
+/// The circuit breaker state of all slots. Calls lock this mutex only after a failure, and take no other lock while
+/// holding it. `fork::guard` holds the mutex during a fork.
 static BREAKER_RECORDS: Mutex<Vec<BreakerRecord>> = Mutex::new(Vec::new());
 
 pub(crate) struct BreakerRecord {
@@ -56,8 +56,8 @@ struct Outage {
     is_open: bool,
     /// The hosts that passed the last probe, and have not failed since.
     reachable: HostSet,
-    /// Whether the last failure was an immediately refused connection on this machine. Such an attempt costs no time,
-    /// so every call may retry.
+    /// Whether the last failure was a connection to this machine that was refused immediately. Such an attempt costs no
+    /// time, so every call may try to connect again.
     is_local_refusal: bool,
     backoff_factor: u32,
     next_probe: Instant,
@@ -79,8 +79,8 @@ impl Outage {
         }
     }
 
-    /// Whether the breaker is still closed and no failure was seen for a long time. The outage is then probably over,
-    /// and the next failure starts a new one.
+    /// Returns whether this outage record is obsolete: the circuit breaker never opened, and no failure has occurred
+    /// for `MAX_OUTAGE_WAIT`. The next failure then starts a new outage.
     fn is_stale(&self, now: Instant) -> bool {
         !self.is_open && now > self.last_failure + MAX_OUTAGE_WAIT
     }
@@ -96,13 +96,13 @@ impl Outage {
 pub(crate) enum Admission {
     /// The breaker is closed, so the call may connect to any host.
     All,
-    /// Connect to these hosts only, which may be none.
+    /// The circuit breaker is open, so the call may connect only to these hosts. The set may be empty.
     Only(HostSet),
     /// Probe the hosts with this timeout, and report to [`CircuitBreaker::record_probe`].
     Probe(Duration),
 }
 
-/// A handle to the process-wide record of one slot.
+/// The circuit breaker for one remote slot. It is a handle to state that the whole process shares.
 #[derive(Clone)]
 pub(crate) struct CircuitBreaker {
     index: usize,
@@ -114,7 +114,8 @@ pub(crate) fn lock() -> MutexGuard<'static, Vec<BreakerRecord>> {
 }
 
 impl CircuitBreaker {
-    /// Returns the breaker of a slot. Slots share one if they differ only in their local slot ID.
+    /// Returns the circuit breaker for a slot. Two slots share a breaker if their configurations differ only in the
+    /// local slot ID.
     pub(crate) fn for_slot(slot: &RemoteSlot) -> CircuitBreaker {
         let (slot, mut records) = (RemoteSlot { id: 0, ..slot.clone() }, lock());
         let index = records.iter().position(|record| record.slot == slot).unwrap_or_else(|| {
@@ -142,7 +143,8 @@ impl CircuitBreaker {
         self.with_outage(|outage| outage.is_open).unwrap_or(false)
     }
 
-    /// Whether the breaker is open because of immediate refusals on this machine.
+    /// Whether the circuit breaker is open because the service on this machine refuses connections immediately, as when
+    /// it is not running.
     pub(crate) fn is_refused_locally(&self) -> bool {
         self.with_outage(|outage| outage.is_open && outage.is_local_refusal).unwrap_or(false)
     }
@@ -164,8 +166,8 @@ impl CircuitBreaker {
         }
     }
 
-    /// Records that a Unix socket accepted a connection. That ends an outage of refused connections, but not one in
-    /// which the service hung.
+    /// Records that the service's Unix socket accepted a connection. This ends an outage that was caused by refused
+    /// connections. It does not end one caused by a hung service, whose socket still accepts connections.
     pub(crate) fn record_accepted_connection(&self) {
         if self.with_outage(|outage| outage.is_local_refusal) == Some(true) {
             self.close();
@@ -201,8 +203,8 @@ impl CircuitBreaker {
             (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
         } else if outage.reachable & 1 << host != 0 {
             outage.reachable &= !(1 << host);
-            // Allow a longer pause here, because a host that passes probes and then hangs wastes seconds on each
-            // attempt.
+            // This host passed its health probe, but then failed a real call. Each such attempt wastes seconds, so
+            // allow a longer pause before the next probe.
             outage.back_off(now - since, MAX_OUTAGE_WAIT);
         }
     }
@@ -219,9 +221,11 @@ impl CircuitBreaker {
             if outage.is_local_refusal {
                 return Admission::Probe(PROBE_TIMEOUT);
             }
-            // Postpone the next probe, so that other threads do not probe at the same time. We use a time rather than a
-            // flag, because in a forked child no thread would clear the flag. After a long idle period the outage may
-            // be over, so skip this and let all concurrent calls probe instead of failing.
+            // Postpone the next probe, so that other threads do not probe at the same time. An "in progress" flag would
+            // not work, because no thread would clear it in a forked child.
+            //
+            // Do not postpone after a long idle period. The outage may be over by then, so all concurrent calls should
+            // probe rather than fail.
             if now < outage.next_probe + MAX_PROBE_INTERVAL {
                 outage.next_probe = now + MAX_PROBE_INTERVAL;
             }

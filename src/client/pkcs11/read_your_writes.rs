@@ -1,8 +1,8 @@
 //! Read-your-writes consistency across the hosts of a cluster.
 //!
-//! A host returns a write token for each change that the program makes. Before the program's next call goes to another
-//! host, that host must have caught up with these tokens. A host's changes replicate in order, so only its latest token
-//! is kept.
+//! A host returns a write token (an opaque marker) for each change that the program makes. Before the program's next
+//! call goes to another host, that host must have received the changes that these tokens identify. A host's changes
+//! replicate in order, so the client keeps only each host's latest token.
 
 use crate::pkcs11::connection::{CallError, host_index_of};
 use crate::pkcs11::function::Function;
@@ -18,12 +18,14 @@ use strongroom_model::config::MAX_HOSTS;
 pub(crate) struct WriteTracker {
     /// The number of changes that the program has made.
     count: u64,
-    /// For each host: the sequence number and the write token of the last change made there.
+    /// For each host: the sequence number of the program's last change there, and the read-your-writes token that
+    /// identifies that change.
     last: [(u64, Vec<u8>); MAX_HOSTS],
-    /// For each host: an application, and how many of the changes it is known to have. This is tracked per application,
-    /// because a host name with several addresses may lead to a different machine next time.
+    /// For each host: an application number (this client's state on that host), and how many of the program's changes
+    /// the host is known to have. The count is valid only for that application, because a host name may resolve to a
+    /// different machine after a reconnect.
     replicated: [(u64, u64); MAX_HOSTS],
-    /// Changes up to this sequence number are no longer waited for.
+    /// The client has given up waiting for the program's changes up to this sequence number to replicate.
     abandoned: u64,
 }
 
@@ -32,7 +34,8 @@ impl WriteTracker {
         WriteTracker { replicated: Default::default(), ..self.clone() }
     }
 
-    /// Records a change that was made through this application.
+    /// Records that the program changed the token through the host that holds `application`. `write_token` identifies
+    /// the change.
     pub(crate) fn add(&mut self, application: u64, write_token: Vec<u8>) {
         let had_all = self.is_caught_up(application);
         self.count += 1;
@@ -51,7 +54,7 @@ impl WriteTracker {
         self.replicated_count(application) == self.count
     }
 
-    /// Returns the write tokens of the changes that an application may still lack.
+    /// Returns the concatenated read-your-writes tokens of the program's changes that a host may not have received yet.
     fn missing_write_tokens(&self, application: u64) -> Vec<u8> {
         let later = self.last.iter().filter(|(count, _)| *count > self.replicated_count(application));
         later.flat_map(|(_, write_token)| write_token.clone()).collect()
@@ -59,8 +62,8 @@ impl WriteTracker {
 }
 
 impl Slot {
-    /// Waits until this application's host has replicated the program's changes. Returns `ApplicationEnded` if it lags
-    /// behind and the caller should fail over to another host.
+    /// Waits until a host has received the changes that the program made on other hosts. Returns `ApplicationEnded` if
+    /// the host is still behind, and the caller should fail over to another one.
     pub(crate) fn catch_up(&self, application: u64) -> Result<(), CallError> {
         let (host, start) = (host_index_of(application), Instant::now());
         let (count, write_token) = {

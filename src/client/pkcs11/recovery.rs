@@ -14,24 +14,27 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// The fictitious buffer address in requests that the client generates itself. It does not refer to the program's
-/// memory.
+/// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
+/// by its address in the caller's memory, and these requests have no real buffer.
 pub(crate) const SCRATCH_ADDRESS: u64 = 1 << 40;
 
 pub(crate) type AttemptResult<T> = std::result::Result<T, CallError>;
 
-/// The program's PKCS#11 application at one host.
+/// The client's record of its state on one host. The host treats the client's sessions and login as one PKCS#11
+/// application.
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteApplication {
     pub id: u64,
     /// A server-side session that stays open while the program has any session. PKCS#11 logs an application out when
     /// its last session closes, so this session keeps the login alive on that host.
     pub(crate) anchor_session: u64,
-    /// The sequence number of the application's login (see [`crate::pkcs11::login::Login`]).
+    /// The sequence number of the program's login that this host currently has, or `None` if it has none (see
+    /// [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
 }
 
-/// Builds an internal request with an output buffer of `output_length` bytes at [`SCRATCH_ADDRESS`].
+/// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request has
+/// an output buffer of `output_length` bytes at the placeholder address [`SCRATCH_ADDRESS`].
 pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
     let memory = (output_length > 0).then_some(MemoryRegion {
         address: SCRATCH_ADDRESS,
@@ -41,14 +44,16 @@ pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: 
     Request::new(function.name(), words, memory.into_iter().collect())
 }
 
-/// Builds an internal request with this input at [`SCRATCH_ADDRESS`].
+/// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request
+/// carries `input` at the placeholder address [`SCRATCH_ADDRESS`].
 pub(crate) fn build_request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
     let memory = MemoryRegion { address: SCRATCH_ADDRESS, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
 
 impl ClientSlotState {
-    /// Looks up an application. Returns `None` if a newer one has replaced it.
+    /// Returns the client's record of its state on one host, by application `id`. Returns `None` if the host has since
+    /// lost that state and the client has created a new one.
     pub(crate) fn application(&mut self, id: u64) -> Option<&mut RemoteApplication> {
         self.applications[host_index_of(id)].as_mut().filter(|application| application.id == id)
     }
@@ -68,7 +73,8 @@ impl Slot {
         Ok(code)
     }
 
-    /// Sends several internal requests in one round trip. Returns the application that responded.
+    /// Sends several client-generated requests in one round trip. Returns the number of the application (this client's
+    /// state on a host) in which they ran.
     pub(crate) fn send_requests(
         &self,
         to: Destination,
@@ -84,7 +90,8 @@ impl Slot {
             .application)
     }
 
-    /// Brings a host up to date for a call in this session, and returns the server-side session.
+    /// Prepares a host for a call in session `number`: opens a server-side session, waits for replication, and restores
+    /// the login and session objects as needed. Returns the server-side session.
     pub(crate) fn prepare_host(
         &self,
         number: u64,
@@ -120,8 +127,8 @@ impl Slot {
         Ok(session.remote(host).copied())
     }
 
-    /// Returns a session's server-side session at a host, and opens it if necessary. The caller must hold the
-    /// `recovery` lock.
+    /// Returns the server-side session that represents the program's session `number` on a host, and opens it if
+    /// necessary. The caller must hold the `recovery` lock.
     pub(crate) fn get_or_open_remote_session(
         &self,
         number: u64,
@@ -148,8 +155,8 @@ impl Slot {
         Ok(remote)
     }
 
-    /// Opens a server-side session at a host, or reuses a spare one. For a new application, also opens the anchor
-    /// session. The caller must hold the `recovery` lock.
+    /// Opens a server-side session on a host, or reuses an unused one. If this is the client's first session there,
+    /// also opens the anchor session, which keeps the login alive. The caller must hold the `recovery` lock.
     pub(crate) fn open_remote_session(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
         let known = {
             let mut state = locked(&self.state);
@@ -168,7 +175,8 @@ impl Slot {
             let words = vec![self.config.service_slot, flags, 0, 0, SCRATCH_ADDRESS];
             Request { wants_trailer: true, ..build_request(Function::C_OpenSession, words, 8) }
         };
-        // Open the anchor session as read-write, because an officer cannot log in while a read-only session exists.
+        // Open the anchor session (which keeps the login alive) as read-write, because PKCS#11 forbids an SO login
+        // while a read-only session exists.
         let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));
         let requests: Vec<_> = anchor.into_iter().chain([open(flags)]).collect();
         let mut handles = Vec::new();

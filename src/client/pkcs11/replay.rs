@@ -1,5 +1,5 @@
 //! Replay of operations: the requests that are sent before a call so that the host has the same active operations as
-//! the client. They cancel operations that have ended, and resend the journal entries that the host lacks.
+//! the client. They cancel operations that have ended, and resend recorded requests that the host has not executed.
 
 use crate::pkcs11::function::{Class, Function, OperationSet, OperationStep, VERIFY_SIGNATURE};
 use crate::pkcs11::journal::fingerprint;
@@ -9,8 +9,8 @@ use crate::protocol::Request;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
-/// Returns the requests that cancel exactly the operations in `flags`, which may include the search (CKF_FIND_OBJECTS).
-/// The caller fills in the session handle.
+/// Returns the requests that cancel exactly the operations in `flags`. `flags` may include CKF_FIND_OBJECTS, to end an
+/// object search. The caller fills in the session handle.
 pub(crate) fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Request<'static>> {
     // C_SessionCancel with CKF_VERIFY would cancel both the C_VerifyInit and the C_VerifySignatureInit operation. To
     // cancel only one, call its Init function with a null mechanism.
@@ -24,24 +24,26 @@ pub(crate) fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Req
     cancel.into_iter().chain(verify).chain(verify_signature)
 }
 
-/// The journal entries that are sent before one call, and the result of replaying them.
+/// Tracks the earlier requests that are resent before one call to rebuild its operations on a host, and whether that
+/// succeeded.
 #[derive(Default)]
 pub(crate) struct Replay {
     /// The active operations that the host must have for the call.
     pub operations: OperationSet,
-    /// The subset of `operations` without which the call has no meaningful result.
+    /// The subset of `operations` that the call itself uses. The call fails if one of these cannot be rebuilt.
     pub(crate) essential: OperationSet,
-    /// For each entry: its operation, and the expected response fingerprint
-    /// ([`crate::pkcs11::journal::JournalEntry::response`]).
+    /// For each resent request: its operation, and the checksum of the expected response. `None` expects CKR_OK without
+    /// output.
     pub expected: Vec<(OperationSet, Option<u64>)>,
     /// The operations that could not be rebuilt.
     pub failed: OperationSet,
-    /// The error of the first essential operation that could not be rebuilt.
+    /// The first error from rebuilding an operation that the call itself uses.
     pub error: Option<CK_RV>,
 }
 
 impl Replay {
-    /// Checks the response to the entry with this index. Returns `DataInvalid` if it has unexpected output.
+    /// Compares the response to the resent request at `index` with the original response, and marks its operation as
+    /// failed if they differ. Returns `DataInvalid` if the response has output although none was expected.
     pub(crate) fn check_response(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
         let (operation, expected) = self.expected[index];
         if expected.is_none() && response.output().next().is_some() {
@@ -66,13 +68,14 @@ impl Replay {
         }
     }
 
-    /// Returns the error code for a call whose operation could not be rebuilt. The host's response to such a call is
-    /// meaningless.
+    /// If the call's operation could not be rebuilt on the host, returns the error code to report instead of the host's
+    /// response. Returns `None` if the rebuild succeeded.
     pub(crate) fn error_for_call(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),
-            // As with an in-process token, the old operation stays active until its next call reports the error.
+            // The program is starting a new operation while the failed one is still active. Report that as a local
+            // token would. The failed operation's next call reports the real error.
             (None, Class::Operation(_, OperationStep::Init)) => CKR_OPERATION_ACTIVE,
             (None, _) => code,
         })

@@ -15,14 +15,14 @@ const TRAILER_TAG_REASON: usize = 3;
 /// A response that was checked to be well-formed.
 pub struct Response<'a> {
     pub code: CK_RV,
-    /// The return value and the output, without the trailer.
+    /// The encoded return value and output, without the trailer (appended metadata).
     pub body: &'a [u8],
     pub trailer: Option<Trailer<'a>>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trailer<'a> {
-    /// The session's operations after a call that affects them.
+    /// The status of the session's cryptographic operations after the call. `None` if the call does not affect them.
     pub status: Option<OperationStatus>,
     /// The session objects that the call created or changed.
     pub objects: Vec<SealedObject<'a>>,
@@ -36,7 +36,8 @@ pub struct OperationStatus {
     pub active: OperationSet,
     /// The operations that use a private object. A logout ends these operations.
     pub private: OperationSet,
-    /// The operations that a new one of the same kind may replace.
+    /// The active operations that a new `C_*Init` call of the same kind may overwrite, instead of failing with
+    /// CKR_OPERATION_ACTIVE.
     pub replaceable: OperationSet,
     /// The operations that await a context-specific login, for a key with CKA_ALWAYS_AUTHENTICATE.
     pub awaiting_pin: OperationSet,
@@ -49,7 +50,7 @@ pub struct OperationStatus {
 pub struct SealedObject<'a> {
     pub handle: u64,
     pub is_private: bool,
-    /// The encrypted object. Empty if the service could not seal it.
+    /// The encrypted object. Empty if the service could not encrypt it.
     pub sealed: &'a [u8],
 }
 
@@ -93,19 +94,21 @@ impl<'a> Response<'a> {
         std::iter::from_fn(move || reader.word().ok().zip(reader.bytes().ok()))
     }
 
-    /// The output that begins at this address.
+    /// Returns the bytes that the service wrote to the output buffer at `address` in the caller's memory, if any.
     pub(crate) fn output_at(&self, address: u64) -> Option<&'a [u8]> {
         self.output().find_map(|(start, bytes)| (start == address).then_some(bytes))
     }
 
-    /// The 64-bit integer in the output at this address.
+    /// Returns the 64-bit integer that the service wrote to the output buffer at `address` in the caller's memory, if
+    /// any.
     pub fn word_at(&self, address: u64) -> Option<u64> {
         Reader(self.output_at(address)?).word().ok()
     }
 
     /// Logs the service's reasons for an error, and adds them to the call trace.
     pub(crate) fn log_reasons(&self) {
-        /// Limits for what a service can write into the program's log with one response.
+        /// The maximum number of error reasons that are logged per response, so that a service cannot flood the
+        /// program's log.
         const MAX_REASONS: usize = 8;
         const MAX_REASON_LENGTH: usize = 1024;
         for (error, reason) in self.trailer.iter().flat_map(|trailer| &trailer.reasons).take(MAX_REASONS) {
@@ -142,7 +145,8 @@ impl<'a> Trailer<'a> {
         Ok(trailer)
     }
 
-    /// Appends the trailer to a response whose output was written.
+    /// Encodes this trailer (response metadata) into `to`, which must already contain the response's return value and
+    /// output.
     pub fn write(&self, to: &mut Writer) {
         let header = |to: &mut Writer, tag: usize, length: usize| {
             to.count(tag);

@@ -9,7 +9,7 @@ use crate::pkcs11::slot::{Call, Slot};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 
-/// Where a call goes.
+/// The host that a call is sent to, and what that host needs first.
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
     pub host: usize,
@@ -19,8 +19,9 @@ pub(crate) struct Route {
 
 impl Slot {
     pub(crate) fn route(&self, call: &Call<'_>) -> Result<Route> {
-        // Calls that create objects always need the session objects, because a mechanism parameter may refer to further
-        // keys. C_SetPIN needs them because the host reseals the private objects after a PIN change.
+        // Decide whether the host needs the program's session objects. Calls that create objects always do, because a
+        // mechanism parameter may refer to other keys. C_SetPIN does, because the host re-encrypts the private objects
+        // after a PIN change.
         let mut needs_objects = call.uses_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
@@ -33,7 +34,8 @@ impl Slot {
                 session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
             }
             needs_objects |= session.operations.uses_session_objects;
-            // Only the home host has the session objects, so operations that use them must move to that host.
+            // If the session objects cannot be copied between hosts, an operation that uses them must move to the host
+            // that has them.
             let must_move = needs_objects && objects_are_pinned;
             bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
         }
@@ -52,8 +54,8 @@ impl Slot {
         Ok(Route { host, needs_objects })
     }
 
-    /// Returns the home host, which gets all calls that need session objects. If it has failed, another host becomes
-    /// the home host permanently.
+    /// Returns the index of the home host, which receives all calls that need session objects. If that host has failed,
+    /// selects a new home host, which stays in use even after the old one recovers.
     fn home_host(&self) -> usize {
         let before = locked(&self.state).home;
         if let Some(home) = before.filter(|home| !self.hosts.is_in_backoff(*home)) {
@@ -67,8 +69,8 @@ impl Slot {
         home
     }
 
-    /// Returns another host for a write that the hosts in `refused` rejected because they are partitioned from their
-    /// cluster.
+    /// Returns another host on which to retry a write, or `None` if there is none. `refused` lists the hosts that have
+    /// rejected the write because they are partitioned from their cluster.
     pub(crate) fn find_alternative_host(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
         let is_pinned =
             call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned;

@@ -12,7 +12,8 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
-/// The fictitious address at which C_FindObjects returns the number of results.
+/// The placeholder address for the `pulObjectCount` argument in the client's own C_FindObjects requests. The wire
+/// protocol identifies each output buffer by an address.
 const RESULT_COUNT_ADDRESS: u64 = 8;
 
 /// The number of search results fetched in the first round trip. Each further round trip fetches 16 times as many, up
@@ -65,7 +66,8 @@ impl Slot {
             let remote = remote
                 .filter(|remote| remote.application == call.application)
                 .ok_or(CallError::ApplicationEnded)?;
-            // End the server-side search with the session's next request, which saves a round trip.
+            // Mark the server-side search for cancellation. The cancellation is sent with the session's next request,
+            // which saves a round trip.
             remote.stale |= CKF_FIND_OBJECTS;
             *remote
         };
@@ -86,7 +88,7 @@ impl Slot {
         Ok(found)
     }
 
-    /// Appends the handles in a response of C_FindObjects. Returns how many there are.
+    /// Appends the object handles from a C_FindObjects response to `found`. Returns the number of handles appended.
     fn append_handles(&self, response: &Response<'_>, found: &mut Vec<u64>) -> Result<usize> {
         if response.code != CKR_OK {
             return Err(Error::of(response.code));
@@ -108,7 +110,7 @@ impl Slot {
         Ok(count)
     }
 
-    /// How many objects C_FindObjects would return.
+    /// Returns the number of handles that the next C_FindObjects call in session `number` would return, up to `limit`.
     pub fn search_result_count(&self, number: u64, limit: usize) -> Result<usize> {
         let mut state = locked(&self.state);
         let found = state.session(number)?.search_results.as_ref();

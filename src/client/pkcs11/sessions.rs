@@ -40,8 +40,8 @@ pub(crate) struct Session {
     /// Whether this session may own session objects that the client does not know about, because an older service does
     /// not report them.
     pub(crate) has_unknown_objects: bool,
-    /// The session's call lock. Each running call holds a reference to it, so the reference count shows whether the
-    /// session is in use. Operation and search calls also lock it, as they do with an in-process token.
+    /// A lock that serialises the session's cryptographic and search calls. Every running call also holds a clone of
+    /// this `Arc`, so the reference count shows whether the session is in use.
     pub calls: Arc<Mutex<()>>,
 }
 
@@ -77,7 +77,7 @@ impl Session {
         self.remotes.iter_mut().find(|remote| host_index_of(remote.application) == host)
     }
 
-    /// Forgets the remote sessions whose applications have ended.
+    /// Forgets the server-side sessions that their hosts have lost, for example in a restart.
     pub(crate) fn retain_live_remote_sessions(&mut self, is_alive: impl Fn(u64) -> bool) {
         self.remotes.retain(|remote| is_alive(remote.application));
         if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
@@ -85,7 +85,8 @@ impl Session {
         }
     }
 
-    /// Moves the session's operations to this host, where they will be replayed.
+    /// Assigns the session to another host. Its active operations are rebuilt there on their next call, and cancelled
+    /// on the old host.
     pub(crate) fn move_to_host(&mut self, host: usize) {
         if host != self.host {
             let left = self.operations.mark_pending_replay(!0);
@@ -100,8 +101,8 @@ impl Session {
         self.cancel_at_host(left);
     }
 
-    /// Replaces the session's operations with `pending`. Returns the previous operations, which are marked as pending
-    /// replay.
+    /// Replaces the session's operations with `pending`, and returns the previous ones. The previous operations are
+    /// cancelled on the host, and must be replayed before they are used again.
     pub(crate) fn replace_operations(&mut self, pending: Operations) -> Operations {
         let left = self.operations.mark_pending_replay(!0);
         self.cancel_at_host(left);
@@ -140,10 +141,10 @@ impl ClientSlotState {
 }
 
 impl Slot {
-    /// C_OpenSession. Only the first session with these flags causes a round trip.
+    /// Implements C_OpenSession. Only the first session with these flags causes a round trip.
     ///
-    /// Once a service has responded, this succeeds even during an outage, and the next call waits for the service.
-    /// libp11 opens a session in each new worker, and hangs forever if that fails.
+    /// Once a service has responded, this succeeds even during an outage, and the next call waits for the service. This
+    /// is needed for libp11, which opens a session in each new worker process and hangs forever if that fails.
     pub fn open_session(&self, number: u64, flags: CK_FLAGS) -> Result<()> {
         {
             let mut state = locked(&self.state);
@@ -151,8 +152,8 @@ impl Slot {
                 return state.add_session(number, flags, None);
             }
         }
-        // Hold the lock until the session is added. Otherwise another thread that closes the last session could also
-        // close our new server-side session.
+        // Hold the `recovery` lock until the new session is registered. Otherwise another thread could close the last
+        // session, which closes all server-side sessions including our new one.
         let _recovery = locked(&self.recovery);
         let mut failures = 0;
         let remote = loop {
@@ -176,7 +177,7 @@ impl Slot {
             let is_last = state.sessions.len() == 1;
             let has_objects = state.objects.has_objects_of_session(number);
             let session = state.session(number)?;
-            // Drop this session's deferred calls: the session is closing, so they need not be sent.
+            // The session is closing, so discard the calls that the client has buffered but not yet sent.
             session.end_operations(!session.operations.at_host());
             has_objects && !is_last
         };
@@ -206,14 +207,14 @@ impl Slot {
         }
         drop(state);
         session.remotes.iter().for_each(|remote| self.close_remote_session(*remote));
-        // Increment the generation again, because another thread may have used one of the session's keys before the
-        // server-side sessions were closed.
+        // Increment the key-change counter again, because another thread may have used one of this session's keys
+        // before the host destroyed it.
         locked(&self.state).generation += 1;
         Ok(())
     }
 
-    /// Closes a server-side session. Errors are ignored, because a failure means that its application has already
-    /// ended.
+    /// Closes a server-side session. Errors are ignored, because a failure means that the host has already discarded
+    /// the session.
     pub(crate) fn close_remote_session(&self, remote: RemoteSession) {
         let close = build_request(Function::C_CloseSession, vec![remote.handle], 0);
         let _ = self.send_request(Destination::Application(remote.application), &close);
@@ -225,7 +226,8 @@ impl Slot {
         self.end_all_sessions(locked(&self.state));
     }
 
-    /// Ends all sessions, and the login with them. The caller holds `recovery`, so that no remote session is opened meanwhile.
+    /// Ends all sessions, which also ends the login. The caller must hold the `recovery` lock, so that no other thread
+    /// opens a server-side session in the meantime.
     fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, ClientSlotState>) {
         state.clear_sessions();
         drop(state);

@@ -50,17 +50,18 @@ pub struct ClientSlotState {
     pub(crate) login: Option<Login>,
     /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
-    /// Whether the login was lost, and the program has not logged in or out since. Calls must then report
-    /// CKR_USER_NOT_LOGGED_IN, or private keys would appear to have been destroyed.
+    /// Whether the login ended without a C_Logout, and the program has not logged in or out since. Calls must then
+    /// return CKR_USER_NOT_LOGGED_IN. Otherwise the program would conclude that its private keys no longer exist.
     pub(crate) has_lost_login: bool,
     pub(crate) objects: SessionObjects,
     /// Whether session objects must stay on their current host, because a host runs an older release that cannot
     /// restore them.
     pub(crate) objects_are_pinned: bool,
-    /// The home host, which receives all calls that use session objects (see `routing`). `None` until the first such
-    /// call.
+    /// The index of the host that receives all calls that use session objects (see `routing`). `None` until the first
+    /// such call.
     pub(crate) home: Option<usize>,
-    /// Incremented after each call that may have changed what a key is allowed to do.
+    /// The key-change counter. It is incremented after each call that may have changed a key or its permissions, which
+    /// invalidates what the client has cached about keys.
     pub(crate) generation: u64,
     pub(crate) changes: WriteTracker,
     /// The latest results of C_GetOperationState, the newest last.
@@ -81,17 +82,18 @@ pub struct Call<'a> {
     /// The program's handle of the session, if the call is for one.
     pub(crate) session: Option<u64>,
     pub(crate) affects_operations: bool,
-    /// The arguments of an Init call, if they can be compared with those of the next one.
+    /// For a `C_*Init` call, a copy of its arguments, used to detect a repeat of the previous one. `None` for other
+    /// calls, or if the arguments cannot be compared.
     pub init: Option<InitArguments>,
     /// Whether one of the call's arguments is a session object.
     pub uses_session_object: bool,
     /// An error in the call's arguments, which applies regardless of the session's state.
     pub argument_error: Option<Error>,
-    /// The host that should get the next attempt.
+    /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
     pub(crate) host: Option<usize>,
     /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<MachineId>,
-    /// The server-side application that responded to the call.
+    /// The number of the application (this client's state on one host) in which the call ran.
     pub(crate) application: u64,
     /// A request for the same session that is pipelined after this call.
     pub(crate) follow_up: Option<Request<'static>>,
@@ -189,8 +191,8 @@ impl Slot {
         }
     }
 
-    /// Locks the slot's state. The guard is held during a fork, so that the child gets a consistent state that no other
-    /// thread has locked.
+    /// Locks the slot's state. Hold the returned guard across a `fork`, so that the child inherits a consistent state
+    /// that no other thread has locked.
     pub fn fork_guard(&self) -> MutexGuard<'_, ClientSlotState> {
         locked(&self.state)
     }
@@ -202,14 +204,16 @@ impl Slot {
         is_present
     }
 
-    /// Returns whether to report the token as removable, which is true only if it was absent when the program started.
-    /// NSS and Java check again for a token only if it is removable, but they also discard their keys when such a token
-    /// is removed.
+    /// Returns whether to report the token as removable (CKF_REMOVABLE_DEVICE). That is true only if the token was
+    /// absent when the program started. NSS and Java poll only for removable tokens, so they need the flag to find the
+    /// token later. Otherwise the flag is harmful, because they discard their keys whenever a removable token
+    /// disappears.
     pub fn is_removable(&self) -> bool {
         locked(&self.state).was_initially_present == Some(false)
     }
 
-    /// Ends the applications, with their sessions and logins. Does not wait for the service.
+    /// Closes this client's sessions and logins on all hosts, without waiting for responses, and clears the local
+    /// state.
     pub fn disconnect(&self) {
         let mut last = Writer::default();
         build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
@@ -251,8 +255,8 @@ impl Slot {
         }
     }
 
-    /// Defers a call until its operation's next round trip, if the service is certain to accept it. Returns whether it
-    /// was deferred.
+    /// Buffers a call instead of sending it, if the service is certain to accept it. The call is then sent with its
+    /// operation's next request. Returns whether the call was buffered.
     fn defer(&self, call: &Call<'_>) -> Result<bool> {
         let (Some(number), Class::Operation(_, OperationStep::Init | OperationStep::Absorb)) =
             (call.session, call.function.class())
@@ -271,7 +275,8 @@ impl Slot {
         Ok(true)
     }
 
-    /// Sends the deferred calls of all sessions, before the keys that they use can change.
+    /// Sends the calls that all sessions have buffered but not yet sent. This must happen before the keys that those
+    /// calls use are changed or destroyed.
     pub(crate) fn send_deferred_calls(&self) {
         let waiting: Vec<_> = {
             let state = locked(&self.state);
@@ -279,10 +284,12 @@ impl Slot {
             waiting.map(|(number, session)| (*number, Arc::clone(&session.calls))).collect()
         };
         for (number, calls) in waiting {
-            // A session with a call in progress sends its deferred calls itself.
+            // Skip a session that has a call in progress, because that call sends the session's buffered requests
+            // itself.
             let Ok(_exclusive) = calls.try_lock() else { continue };
             let cancel_nothing = build_request(Function::C_SessionCancel, vec![0, 0], 0);
-            // Ignore errors: the calls then stay deferred.
+            // Send a no-op request, which carries the buffered calls with it. Ignore errors, because the calls then
+            // stay buffered.
             let _ = self
                 .call(&mut Call::new(Function::C_SessionCancel, cancel_nothing, Some(number)), &mut |_| {
                     Ok(())

@@ -30,8 +30,8 @@ impl ConnectionTimeouts {
         health_check: health::FAILOVER_HEALTH_CHECK_TIMEOUT,
     };
 
-    /// The timeouts for a host when all others have failed. They stay fairly short, because the others may have
-    /// recovered.
+    /// The timeouts for a host when all other hosts have failed. They are still fairly short, because another host may
+    /// have recovered and should get the next attempt.
     #[cfg(unix)]
     pub(crate) const LAST_HOST: ConnectionTimeouts =
         ConnectionTimeouts { health_check: Duration::from_secs(5), ..ConnectionTimeouts::WITH_FAILOVER };
@@ -63,8 +63,8 @@ impl ConnectionTimeouts {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum AddressChoice {
     Any(LookupUrgency),
-    /// Connect only to this address. Another address of the same name may lead to a different server, which does not
-    /// know our application.
+    /// Connect only to this IP address. Another address of the same host name may lead to a different server, which
+    /// does not have this client's sessions.
     #[cfg_attr(windows, allow(dead_code))]
     Pinned(SocketAddr),
 }
@@ -100,8 +100,9 @@ impl Dialer {
         Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
     }
 
-    /// Opens a connection. A deadline applies to it until the caller has completed the protocol handshake and calls
-    /// [`finish_handshake`]. The error kind is `Other` if a socket's service does not run under the configured account.
+    /// Opens a connection to a service. Reads and writes have a deadline until the caller completes the protocol
+    /// handshake and calls [`finish_handshake`]. Fails with `ErrorKind::Other` if the process behind a Unix socket does
+    /// not run as the configured OS account.
     pub(crate) fn dial(
         &self,
         address: &Address,
@@ -117,8 +118,9 @@ impl Dialer {
         }
     }
 
-    /// Connects, and runs the protocol handshake with `handshake`. A host that is at capacity, or does not know this
-    /// client yet, refuses only at that stage, so the host name's other addresses are then tried too.
+    /// Connects, and then runs the `handshake` callback. If the handshake fails, tries the host name's other IP
+    /// addresses. This is needed because a server that is full, or does not know this client yet, accepts the TCP
+    /// connection and refuses only the handshake.
     pub(crate) fn dial_and_handshake<T, E>(
         &self,
         address: &Address,
@@ -142,11 +144,12 @@ impl Dialer {
         }
     }
 
-    /// Connects to a host name's cached addresses. If they fail and failover is not possible, resolves the name again.
+    /// Connects to a host name's cached IP addresses. If all fail and no other host is available, repeats the DNS
+    /// lookup and tries the new addresses.
     fn host(&self, host: &str, urgency: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
         let mut addresses = resolver::addresses(host, urgency)?;
-        // If the host has moved, its old address often drops packets instead of refusing. So use a short connect
-        // timeout first, to leave time for a DNS lookup.
+        // If the host's IP address has changed, the old address often drops packets instead of refusing the connection.
+        // So use a short connect timeout first, to leave time for a new DNS lookup.
         let first = match urgency == LookupUrgency::Urgent && resolver::is_lookup_due(host, urgency) {
             true => timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect),
             false => timeouts.connect,

@@ -19,8 +19,9 @@ use strongroom_model::config::{Address, MAX_HOSTS, RemoteSlot};
 /// The one-time secret of an invitation.
 pub type EnrolmentCode = [u8; 16];
 
-/// The name of the only request that a client without a certificate may send. Its fields are `code` and `key`. The
-/// response contains the certificate and the public keys of all hosts.
+/// The name of the enrolment request, which is the only request that a client without a certificate may send. Its
+/// fields are `code` (the one-time secret) and `key` (the client's public key). The response contains the client's
+/// certificate, and the TLS public keys of all hosts.
 pub const ENROLL_REQUEST_NAME: &str = "enroll";
 
 /// An invitation to enrol. Its text form is `HOST:PORT,HOST:PORT/SLOT/SECRET`.
@@ -29,7 +30,7 @@ pub struct Invitation {
     pub hosts: Vec<Address>,
     pub slot: u64,
     pub code: EnrolmentCode,
-    /// The public key of the host that accepts the code.
+    /// The TLS public key of the host that issued this invitation. Only that host accepts the invitation's code.
     pub host: PublicKey,
 }
 
@@ -57,8 +58,9 @@ impl Invitation {
         })
     }
 
-    /// Generates a key pair and obtains its certificate. Fails with `Refused(PinIncorrect)` if the invitation was
-    /// already used or was replaced, and with `Refused(PinExpired)` if it has expired.
+    /// Redeems the invitation: generates the client's key pair, and obtains a certificate for it from the issuing host.
+    /// Fails with `Refused(PinIncorrect)` if the invitation was already used or replaced, and with
+    /// `Refused(PinExpired)` if it has expired.
     pub fn accept(&self) -> Result<ClientIdentity, ConnectError> {
         let (key, public) = identity::generate_key_pair()?;
         let dialer = self.dialer();
@@ -81,10 +83,11 @@ impl Invitation {
         Err(failure)
     }
 
-    /// Checks that a Strongroom host responds at this address, without sending the code.
+    /// Checks that a Strongroom host responds at this address, without sending the invitation's one-time code.
     pub fn probe(&self, address: &Address) -> std::io::Result<()> {
         match Connection::handshake(&self.dialer(), address, |_| Ok(())) {
-            // An unknown host key is not an error here: the cluster's other hosts have different keys.
+            // An unknown TLS key still shows that a host responds. The invitation contains only the issuing host's key,
+            // and the cluster's other hosts have different ones.
             Err(ConnectError::NoService(error))
                 if !matches!(TlsAuthError::from_io_error(&error), Some(TlsAuthError::UnknownHost)) =>
             {

@@ -15,14 +15,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The first byte of a connection that requests a health check or the list of connected clients. p11-kit clients send
-/// their protocol version instead, which is small.
+/// The first byte that a client sends to request a health check, or the list of connected clients. It cannot be
+/// confused with the first byte from a p11-kit client, which is a small version number.
 pub const STATUS_REQUEST_BYTE: u8 = 0xff;
 
-/// How long a call on a Unix socket may receive nothing before the service gets a health check.
+/// How long a call on a Unix socket waits without receiving data before the client checks the service's health.
 const SOCKET_IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// How long a call to a remote host may receive nothing before a health check. It is short because a host can die
-/// without closing its connections.
+/// How long a call to a remote host waits without receiving data before the client checks that host's health. It is
+/// short because a host can die without closing its connections.
 const HOST_IDLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The default timeout of a health check.
 pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
@@ -54,8 +54,8 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAd
     responsive
 }
 
-/// Whether a health check of the service at a Unix socket times out. Other failures are detected by the connections
-/// themselves.
+/// Sends a health check to the service at a Unix socket, and returns whether it timed out. Other errors count as false,
+/// because the caller's own connection detects those.
 pub(crate) fn is_socket_unresponsive(path: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     let result = open(path, timeout).map(Stream::plain).and_then(|mut stream| {
@@ -124,10 +124,11 @@ impl HealthMonitor {
     }
 }
 
-/// Returns whether this address of a host responds within the timeout.
+/// Returns whether one IP address of a host name responds within the timeout.
 ///
-/// If another address of the same name responds, this address gets only [`FAILOVER_HEALTH_CHECK_TIMEOUT`], so that we fail over
-/// quickly. The other addresses must be probed first, because they may belong to the same stalled machine.
+/// If the name has other addresses, they are probed after [`FAILOVER_HEALTH_CHECK_TIMEOUT`]. If one of them responds,
+/// this returns false early so that the caller can fail over. If none does, all may belong to the same stalled machine,
+/// so this waits for the full timeout.
 fn is_address_responsive(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
     // Probe twice, because a packet may be lost.
     let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());

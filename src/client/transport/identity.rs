@@ -1,5 +1,5 @@
-//! The identity file of an enrolled client (`service_identity`). It is in PEM format, and holds the client's private
-//! key, its certificate, and the pinned public keys of the token's hosts.
+//! The identity file of an enrolled client (the `service_identity` setting). It is in PEM format, and holds the
+//! client's private key, its certificate, and the pinned TLS public keys of the token's hosts.
 
 use crate::transport::tls::{self, PublicKey};
 use base64::Engine;
@@ -19,8 +19,8 @@ pub struct ClientIdentity {
     pub hosts: Vec<PublicKey>,
 }
 
-/// An append-only list of the identities that this process has read, oldest first. It is lock-free, because a forked
-/// child could inherit a lock in the locked state.
+/// A cache of the client identity files that this process has read, as an append-only linked list. It uses no lock,
+/// because a forked child could inherit a lock in the locked state.
 static IDENTITY_CACHE: OnceBox<CachedIdentity> = OnceBox::new();
 
 struct CachedIdentity {
@@ -31,8 +31,8 @@ struct CachedIdentity {
 
 impl ClientIdentity {
     /// Reads the identity file. If that fails, returns the identity that this process or its parent last read from that
-    /// path. Servers often start as root, and their unprivileged workers cannot read the file, even if they call
-    /// C_Initialize again.
+    /// path. This fallback serves daemons that start as root: their unprivileged workers call C_Initialize again, but
+    /// cannot read the file.
     pub(crate) fn read_or_cached(path: &Path) -> Result<ClientIdentity> {
         let (mut end, mut last) = (&IDENTITY_CACHE, None);
         while let Some(read) = end.get() {

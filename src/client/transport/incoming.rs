@@ -14,7 +14,7 @@ pub const MAX_RETAINED_BUFFER_SIZE: usize = 64 << 10;
 pub struct ReceiveBuffer {
     check_allocation: AllocationCheck,
     buffer: Vec<u8>,
-    /// The offset of the next message. `end` is the offset after the last byte received.
+    /// The offset in `buffer` of the first byte that has not been consumed yet.
     begin: usize,
     end: usize,
 }
@@ -30,7 +30,7 @@ impl ReceiveBuffer {
     }
 
     /// Reads until `length` bytes are buffered. Returns `false` if the peer closed the connection between two messages.
-    /// After `OutOfMemory`, the bytes can still be skipped.
+    /// After an `OutOfMemory` error, the caller can still discard the message with `skip`.
     pub fn fill_to(&mut self, mut from: impl Read, length: usize) -> io::Result<bool> {
         while self.buffered().len() < length {
             if self.end == self.buffer.len() {
@@ -47,11 +47,11 @@ impl ReceiveBuffer {
         Ok(true)
     }
 
-    /// Reads a whole message of this length. Returns `false` if it exceeds `max_length` or the available memory, and
-    /// was discarded.
+    /// Reads a whole message of `length` bytes into the buffer. If the message exceeds `max_length` or the available
+    /// memory, reads and discards it, and returns `false`.
     ///
-    /// The peer writes the whole message before it reads the response. Closing the connection here would therefore
-    /// raise SIGPIPE in the peer, which kills most programs.
+    /// Closing the connection instead would raise SIGPIPE in the peer, which is still writing the message. That signal
+    /// kills most programs.
     pub fn fill_or_discard(
         &mut self,
         mut from: impl Read,

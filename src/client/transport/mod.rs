@@ -2,10 +2,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `resolver`, `dial`, `socket`, `stream` | name resolution, connecting, and the connected stream |
+//! | `dns_cache`, `dial`, `socket`, `stream` | name resolution, connecting, and the connected stream |
 //! | `tls`, `identity`, `enrolment` | mutual TLS with pinned keys |
 //! | `health`, `waiting`, `polling` | health checks, busy-polling and timeouts |
-//! | `incoming` | the receive buffer |
+//! | `receive_buffer` | the receive buffer |
 
 pub(crate) mod dial;
 pub mod enrolment;

@@ -10,7 +10,8 @@ use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The head start of each address over the next one: the "Connection Attempt Delay" of RFC 8305 §5.
+/// The delay between starting connection attempts to successive IP addresses: the "Connection Attempt Delay" of RFC
+/// 8305 §5.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits until one of the sockets is ready, and returns whether one is. Polls at least once, even after the deadline.
@@ -35,7 +36,7 @@ pub(crate) fn wait_until_ready(
     poll_until(&mut [PollFd::new(socket, events)], deadline)
 }
 
-/// A non-blocking TCP socket that waits for an event.
+/// A TCP connection attempt in progress: a non-blocking socket, the poll events that it waits for, and its deadline.
 pub(crate) struct ConnectAttempt {
     pub socket: Socket,
     pub address: SocketAddr,
@@ -44,7 +45,7 @@ pub(crate) struct ConnectAttempt {
 }
 
 impl ConnectAttempt {
-    /// Starts to connect.
+    /// Starts a non-blocking TCP connection to `address`.
     pub(crate) fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;

@@ -14,16 +14,16 @@ use strongroom_base::lock::locked;
 #[cfg(unix)]
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// The process-wide DNS cache. Its lock is never held during a lookup, and is held during a fork (`fork::guard`).
+/// The process-wide DNS cache. The mutex is never held during a DNS lookup. `fork::guard` holds it during a fork.
 static DNS_CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
 
-/// Runs a lookup with a shorter timeout than the system's.
+/// A function that runs a DNS lookup (its argument) with a shorter timeout than the system's default.
 pub(crate) type ShortTimeoutWrapper = fn(&mut dyn FnMut());
 
 static SHORT_TIMEOUT_WRAPPER: OnceLock<ShortTimeoutWrapper> = OnceLock::new();
 
-/// Installs the wrapper that shortens a lookup's timeout, which needs unsafe code. Without it, all lookups use the
-/// system's timeout.
+/// Installs the function that shortens DNS timeouts. Another crate provides it, because it needs unsafe code. Until it
+/// is installed, all DNS lookups use the system's timeout.
 pub fn set_short_timeout_wrapper(wrapper: ShortTimeoutWrapper) {
     let _ = SHORT_TIMEOUT_WRAPPER.set(wrapper);
 }
@@ -31,15 +31,15 @@ pub fn set_short_timeout_wrapper(wrapper: ShortTimeoutWrapper) {
 /// How urgently a call needs a DNS lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LookupUrgency {
-    /// No other host can serve the call.
+    /// The call cannot proceed without this DNS lookup, because no other host is available.
     Urgent,
-    /// Another host can serve the call.
+    /// The call can fail over to another host instead of waiting for this DNS lookup.
     #[cfg_attr(windows, allow(dead_code))]
     Optional,
 }
 
 impl LookupUrgency {
-    /// The minimum time between a lookup that took `cost` and the next one.
+    /// Returns the minimum pause before the next DNS lookup of a name. `cost` is how long the previous lookup took.
     fn interval(self, cost: Duration) -> Duration {
         match self {
             LookupUrgency::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
@@ -69,8 +69,8 @@ impl DnsCacheEntry {
             && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= urgency.interval(cost))
     }
 
-    /// Stores the result of a lookup. New addresses come first, since the old ones have failed. Returns whether there
-    /// are new ones.
+    /// Stores the result of a DNS lookup, and returns whether it contains new addresses. New addresses are tried first,
+    /// because the lookup was triggered by the old ones failing.
     fn update(&mut self, found: Result<Vec<SocketAddr>>) -> bool {
         self.error = found.as_ref().err().map(Error::to_string);
         let Some(found) = found.ok().filter(|found| !found.is_empty()) else { return false };
@@ -120,7 +120,8 @@ fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
     found
 }
 
-/// Resolves these names once per process, before it can chroot. Stops after a lookup that fails slowly.
+/// Resolves these host names into the DNS cache once per process, before the program can chroot. Skips the remaining
+/// names after a lookup fails slowly, which suggests that DNS is down.
 #[cfg(unix)]
 pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     let mut is_dns_down = false;
@@ -142,7 +143,7 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     }
 }
 
-/// The cached addresses of `HOST:PORT`, the most promising first. Never resolves.
+/// Returns the cached IP addresses of `HOST:PORT`, in the order in which to try them. Never performs a DNS lookup.
 pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
     with_cache_entry(host, |name| name.addresses.clone())
 }
@@ -166,12 +167,13 @@ pub(crate) fn is_lookup_due(host: &str, urgency: LookupUrgency) -> bool {
     with_cache_entry(host, |name| name.is_lookup_due(urgency))
 }
 
-/// Looks up a name whose cached addresses have failed, unless that was done recently. Returns whether it has new addresses.
+/// Repeats the DNS lookup for a host name whose cached addresses have failed, unless it was looked up recently. Returns
+/// whether new addresses were found.
 pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
     let claim = |name: &mut DnsCacheEntry| {
         let is_due = name.is_lookup_due(urgency);
-        // Record a lookup now, so that other threads keep using the cached addresses instead of starting their own
-        // lookups.
+        // Set the time of the last lookup before this one starts, so that other threads keep using the cached addresses
+        // instead of starting their own lookups.
         if is_due && !name.addresses.is_empty() {
             name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
         }

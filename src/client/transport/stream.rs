@@ -30,8 +30,8 @@ pub struct Stream {
 struct TimedSocket {
     socket: Arc<Socket>,
     spin_reader: SpinReader,
-    /// The health monitor, which decides whether to keep waiting when the socket's timeout expires. Without a monitor,
-    /// the read or write fails.
+    /// Checks the service's health when a read or write times out, to decide whether to keep waiting. If `None`, the
+    /// timeout fails the read or write.
     monitor: Option<HealthMonitor>,
     /// Reads and writes fail after this time.
     deadline: Option<Instant>,
@@ -41,10 +41,11 @@ struct TimedSocket {
 }
 
 impl TimedSocket {
-    /// Runs one read or write, which needs the socket to be ready for `events`.
+    /// Runs one read or write (`step`). `events` says whether the socket must be readable or writable.
     ///
-    /// Normally that is a single blocking system call, limited by the socket's timeout. A signal would restart that
-    /// timeout, so after a signal, or when there is a deadline, this polls until an absolute time instead.
+    /// Normally this is a single blocking system call, limited by the socket's timeout. A signal restarts that timeout.
+    /// So after a signal, or if the stream has a deadline, this function first waits with `poll` until an absolute
+    /// time.
     fn run_io(
         &mut self,
         events: PollFlags,
@@ -137,7 +138,8 @@ impl Stream {
         self.wire.monitor.as_ref()?.peer()
     }
 
-    /// The time of the last data from the service, if a read or write failed because the service hangs.
+    /// If a read or write failed because the service is hung, returns the time since which the service has sent
+    /// nothing.
     #[cfg(unix)]
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         self.wire.silent_since
@@ -158,7 +160,7 @@ impl Stream {
     /// Like [`Stream::set_time_limit`], but with an absolute deadline.
     pub(crate) fn set_deadline(&mut self, deadline: Option<Instant>) -> Result<()> {
         self.wire.deadline = deadline;
-        // A socket timeout of zero would mean no timeout.
+        // Use at least 1 ms, because a socket timeout of zero means "wait forever".
         let time =
             deadline.map(|at| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
         if self.wire.monitor.is_none() { self.set_socket_timeouts(time) } else { Ok(()) }
@@ -166,7 +168,7 @@ impl Stream {
 
     fn set_socket_timeouts(&self, time: Option<Duration>) -> Result<()> {
         self.socket().set_read_timeout(time)?;
-        // On Windows, a write cannot be resumed after it has timed out.
+        // On Windows, a write cannot be resumed after it has timed out, so use a long, fixed write timeout there.
         self.socket().set_write_timeout(if cfg!(windows) { Some(TCP_USER_TIMEOUT) } else { time })
     }
 

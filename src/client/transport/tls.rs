@@ -58,8 +58,8 @@ pub fn verify_handshake_signature(
     rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
 }
 
-/// Creates a TLS client connection that trusts only these host keys. Without an identity, it can only be used for
-/// enrolment.
+/// Creates a TLS client connection that trusts only the server public keys in `hosts`. If `identity` (the client's key
+/// and certificate) is `None`, the connection can be used only for enrolment.
 pub(crate) fn create_client_connection(
     hosts: &[PublicKey],
     identity: Option<&ClientIdentity>,
@@ -124,8 +124,8 @@ pub(crate) fn to_io_error(error: &Error) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, auth_error)
 }
 
-/// Accepts certificates with these pinned keys. Names and validity dates are ignored, because host names and the
-/// client's clock are arbitrary.
+/// A TLS server certificate verifier that accepts any certificate whose public key is in this list. It ignores names
+/// and validity dates, because neither the configured host names nor the client's clock are reliable.
 #[derive(Debug)]
 struct PinnedKeyVerifier(Vec<PublicKey>);
 

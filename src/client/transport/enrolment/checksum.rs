@@ -1,7 +1,8 @@
-//! The checksums of enrolment lines and `--trust` lines. They detect typos and truncation, not tampering.
+//! Checksums for the one-line strings that users copy between machines: enrolment invitations, and the host key lists
+//! for `--trust`. They detect typos and truncation, not tampering.
 //!
-//! Clients of earlier releases reject an enrolment line with an additional field, but treat the invitation code as
-//! opaque. The checksums are therefore embedded in that code:
+//! Clients of earlier releases reject an invitation with an additional field, but treat its one-time code as opaque.
+//! The checksums are therefore embedded in that code:
 //!
 //! | bytes of the code | content |
 //! |---|---|
@@ -9,8 +10,8 @@
 //! | 3 to 12 | 80 random bits |
 //! | 13 to 15 | the secret checksum: a hash of the code's other bytes, the slot and the host's key |
 //!
-//! Older hosts generate a fully random code, which matches neither checksum. If one part of a new line is damaged, the
-//! other checksum still matches, so a damaged line can be distinguished from an old one.
+//! Older hosts generate a fully random code, which matches neither checksum. If one part of a new invitation is
+//! damaged, the other checksum still matches, so a damaged invitation can be distinguished from an old one.
 
 use crate::transport::enrolment::Invitation;
 use crate::transport::tls::PublicKey;
@@ -29,7 +30,7 @@ pub enum ChecksumVerdict {
     /// Neither checksum matches: the invitation is from an older host, or both its addresses and its secret are
     /// damaged.
     Unchecked,
-    /// The slot or the secret has changed.
+    /// The invitation's slot number or secret was mistyped.
     Mistyped,
     /// The secret is intact, but the addresses differ from the original ones. The value is the original number of
     /// addresses.
@@ -51,14 +52,15 @@ fn secret_checksum(Invitation { slot, code, host, .. }: &Invitation) -> [u8; CHE
     compute_truncated_hash(&[b"secret ", &code[..SECRET_CHECKSUM_OFFSET], &slot.to_be_bytes(), host])
 }
 
-/// Overwrites a part of a random code with the checksums.
+/// Writes the address checksum and the secret checksum into the first and last three bytes of the invitation's random
+/// code.
 pub fn embed_checksums(invitation: &mut Invitation) {
     invitation.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let checksum = secret_checksum(invitation);
     invitation.code[SECRET_CHECKSUM_OFFSET..].copy_from_slice(&checksum);
 }
 
-/// Whether the address checksum and the secret checksum are valid.
+/// Returns whether the invitation's address checksum is valid, and whether its secret checksum is valid, in that order.
 fn verify_both_checksums(invitation: &Invitation) -> (bool, bool) {
     (
         invitation.code[..CHECKSUM_LENGTH] == address_checksum(&invitation.hosts),
@@ -92,8 +94,8 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     exchanged.chain([corrected]).any(|invitation| verify_both_checksums(&invitation) == (true, true))
 }
 
-/// Formats host keys as a `--trust` line, `keys:CHECKSUM:KEY,KEY`. The checksum comes first, so that it survives if the
-/// line is truncated.
+/// Formats the hosts' TLS public keys as the argument of the `--trust` option: `keys:CHECKSUM:KEY,KEY`. The checksum
+/// comes first, so that it survives if the text is truncated.
 pub fn format_trust_line(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))

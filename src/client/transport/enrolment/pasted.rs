@@ -1,4 +1,5 @@
-//! Finds an enrolment line or a `--trust` line in pasted text, without any network access.
+//! Extracts an enrolment invitation, or a list of host keys for `--trust`, from text that a user has pasted. Each is
+//! normally a single line.
 //!
 //! Pasted lines may be wrapped or quoted. The text is therefore split into words at every character that cannot occur
 //! in a valid line: spaces, line breaks, quotes, the `>` of quoted email, and shell continuation characters.
@@ -13,12 +14,12 @@ use std::net::SocketAddr;
 use strongroom_base::problem::Problem;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
-/// The length in base64 characters of an invitation code followed by its host's key. `KEY_BASE64_LENGTH` is the length of
-/// a key alone.
+/// The length, in base64 characters, of an invitation's secret part: the one-time code followed by the host's public
+/// key.
 pub(crate) const SECRET_BASE64_LENGTH: usize = 64;
 const KEY_BASE64_LENGTH: usize = 43;
 
-/// The maximum length of an address list. A DNS name has up to 253 characters.
+/// The maximum length in bytes of the list of host addresses in an invitation. A DNS name has up to 253 characters.
 const MAX_ADDRESS_LIST_BYTES: usize = MAX_HOSTS * 260;
 /// The maximum number of words that are joined into an address list. It limits the search time in text with many short
 /// words.
@@ -28,7 +29,8 @@ fn is_base64(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '_'
 }
 
-/// The words of a text without their separators. All of it is ASCII.
+/// Pasted text with whitespace, quotes and other separators removed, plus the original word boundaries. It contains
+/// only ASCII.
 struct JoinedWords {
     joined: String,
     /// Where each word starts in `joined`, in ascending order.
@@ -82,8 +84,8 @@ impl JoinedWords {
         list
     }
 
-    /// Returns every invitation that can be parsed from the words before the `/SLOT/SECRET` suffix `tail`, shortest
-    /// first. Each comes with the text that precedes it.
+    /// Returns every possible reading of an invitation that ends in `tail` (its `/SLOT/SECRET` suffix), shortest first.
+    /// The readings differ in where the address list starts. Each is paired with the text that precedes it.
     fn parse_candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
@@ -98,24 +100,25 @@ impl JoinedWords {
     }
 }
 
-/// Whether this is `HOST:PORT`, and neither a time of day nor an option.
+/// Returns whether `text` has the form `HOST:PORT`. A time of day such as `12:30` and a command-line option do not
+/// count.
 fn is_address(text: &str) -> bool {
     Address::tls(text).is_some()
         && !text.starts_with('-')
         && !text.chars().all(|c| c.is_ascii_digit() || c == ':')
 }
 
-/// An enrolment line that was found.
+/// An enrolment invitation extracted from pasted text, with the result of verifying its checksums.
 pub struct EnrolmentLine {
     pub invitation: Invitation,
     pub verdict: ChecksumVerdict,
-    /// Whether the start of the line is a guess that no checksum confirms. If so, the first address may be missing a
-    /// word, or include a word of the surrounding text.
+    /// Whether the parser had to guess where the invitation starts in the pasted text. If so, the first host address
+    /// may be incomplete, or include some of the surrounding text.
     pub has_uncertain_start: bool,
 }
 
-/// Chooses among the candidate parses of one line. Returns `None` if there is none, or part of the address list is
-/// malformed.
+/// Chooses the most plausible of several readings of one pasted invitation. Returns `None` if there is no reading, or
+/// if part of the address list is malformed.
 fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
     let checked = candidates.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
     let mut exact =
@@ -163,8 +166,8 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         return Err(Problem::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy the whole line again."));
     };
-    // For compatibility with earlier releases, accept an enrolment line that is the last word of the text, even if
-    // other enrolment lines precede it.
+    // Text with several different invitations is ambiguous, unless it ends with one. In that case use the last
+    // invitation, as earlier releases did.
     let is_last_word = words.joined.ends_with(&last.invitation.to_string());
     if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
         return Err(Problem::usage("This text has several enrolment lines.")
@@ -183,7 +186,8 @@ fn build_checksum_error(command: &str) -> Problem {
     .next("copy the whole line again. Nothing was sent or changed.")
 }
 
-/// The keys in `keys:CHECKSUM:KEY,KEY`, or in the older `keys:KEY,KEY`.
+/// Extracts the hosts' TLS public keys from pasted text in the form `keys:CHECKSUM:KEY,KEY`, or the older form
+/// `keys:KEY,KEY`.
 pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
     let words = JoinedWords::from_text(text);
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
@@ -233,7 +237,7 @@ fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option
     }
 }
 
-/// Whether one whole word at this position has the form of a key.
+/// Returns whether the word at `start` is exactly one base64-encoded public key.
 fn is_encoded_key_at(words: &JoinedWords, start: usize) -> bool {
     words.base64_at(start, KEY_BASE64_LENGTH).is_some()
         && !(start + 1..start + KEY_BASE64_LENGTH).any(|at| words.is_word_start(at))

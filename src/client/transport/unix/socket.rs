@@ -30,8 +30,9 @@ pub fn open(path: &Path, timeout: Duration) -> Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Checks that the service runs as the expected account (`service_account`). Anyone who can write to the socket's
-/// directory could replace the socket, and would receive the PINs of programs that connect. The error kind is `Other`.
+/// Checks that the process behind a Unix socket runs as the expected OS account (the `service_account` setting), and
+/// fails with `ErrorKind::Other` if not. Without this check, anyone who can write to the socket's directory could
+/// replace the socket and collect PINs.
 pub(crate) fn check_peer_account(stream: &UnixStream, wanted: &str) -> Result<()> {
     let peer_uid = socket_peercred(stream)?.uid.as_raw();
     // Accept root too: with socket activation, systemd opens the socket as root on behalf of the service.

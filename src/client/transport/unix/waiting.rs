@@ -9,12 +9,12 @@ use std::io::Result;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// How long a thread spins: about the cost of sleeping and waking up.
+/// How long a thread busy-polls a socket before it blocks. This is roughly the cost of sleeping and waking up.
 const SPIN_DURATION: Duration = Duration::from_micros(40);
-/// The cap on the backoff exponent. At the cap, a thread spins once in 2^10 reads.
+/// The maximum exponent of the busy-polling backoff. At this maximum, a thread busy-polls on only one read in 2^10.
 const MAX_SPIN_BACKOFF_EXPONENT: u32 = 10;
 
-/// Tracks how often spinning has recently succeeded on one connection.
+/// Reads from a socket, and busy-polls before blocking as long as that has recently paid off on this connection.
 #[derive(Default)]
 pub(crate) struct SpinReader {
     failures: u32,
@@ -48,7 +48,7 @@ impl SpinReader {
         is_due
     }
 
-    /// Records whether spinning succeeded. A failure weighs as much as two successes.
+    /// Records whether busy-polling received data in time, and adjusts the backoff. One failure cancels two successes.
     fn record_spin(&mut self, succeeded: bool) {
         match succeeded {
             true => self.failures = self.failures.saturating_sub(1),
