@@ -187,7 +187,7 @@ impl<'a> DirectWrite<'a> {
         };
         let client = runtime.block_on(async {
             let late =
-                || EtcdError::Unavailable("timed out while connecting and reading the latest changes".into());
+                || EtcdError::Unavailable("timed out while connecting to etcd and reading the latest changes".into());
             let reached = timeout_at(until.into(), connect_and_catch_up(&mut host, client, cluster)).await;
             reached.unwrap_or_else(|_| Err(late().into()))
         });

@@ -209,7 +209,7 @@ fn format_state_change(
         MemberSyncState::Silent => {
             format!("{name} went silent: no heartbeat for {} s", SILENCE_TIMEOUT.as_secs())
         }
-        MemberSyncState::Unheard => format!("{name} no longer publishes a status that can be verified"),
+        MemberSyncState::Unheard => format!("{name} no longer publishes a status that this host can verify"),
         MemberSyncState::Differs => {
             let digest = peer.status.as_ref().map(|(_, status)| status.digest.as_str()).unwrap_or_default();
             format!(

@@ -140,7 +140,7 @@ impl Replica<'_> {
     fn retry_skipped_values(&mut self) {
         self.etcd.unsendable.clear();
         if std::mem::take(&mut self.etcd.saw_unknown_epoch) {
-            self.request_full_resync("a record belonged to an epoch that was not known yet");
+            self.request_full_resync("a record was encrypted for an epoch (cluster key generation) that this host did not know yet");
         }
     }
 

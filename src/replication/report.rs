@@ -150,7 +150,7 @@ pub(crate) fn full_resync_reason(
             Some("this host is now connected to another etcd cluster")
         }
         () if position.revision > revision => Some("etcd was rolled back to an older state"),
-        () if requested => Some("some records were skipped"),
+        () if requested => Some("some records were skipped earlier and must be read again"),
         () => None,
     }
 }

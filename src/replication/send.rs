@@ -223,7 +223,7 @@ impl Replica<'_> {
                 Err(fault) => return Err(fault.into()),
             }
         }
-        Err(EtcdError::Unavailable(format!("record {id} keeps changing in etcd")).into())
+        Err(EtcdError::Unavailable(format!("cannot send record {id}: it keeps changing in etcd")).into())
     }
 
     /// Resolves a conflict between a local record and the value in etcd. Returns true if the local record need not be

@@ -295,7 +295,8 @@ fn verify_and_decrypt_with_batch_result(
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
             Some(number) => ValueRejection::UnknownEpoch(number),
             None => ValueRejection::Invalid(
-                "the value was altered, belongs to a closed epoch, or comes from another cluster or etcd key",
+                "the value cannot be decrypted: it was altered, belongs to a closed epoch, or comes from another \
+                 cluster or etcd key",
             ),
         });
     };

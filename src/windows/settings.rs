@@ -33,7 +33,7 @@ pub(crate) fn read() -> Result<(RemoteSlot, Option<String>)> {
         NTE_DEVICE_NOT_FOUND
     };
     let file = windows_config::find()
-        .ok_or_else(|| missing("there is no configuration: `strongroom enroll` writes one".into()))?;
+        .ok_or_else(|| missing("there is no configuration: run `strongroom enroll` to create one".into()))?;
     let unusable = |reason: String| missing(format!("{}: {reason}", file.display()));
     let text = windows_config::read_text(&file).map_err(|error| {
         if windows_config::is_access_denied(&error) {
@@ -51,7 +51,8 @@ pub(crate) fn read() -> Result<(RemoteSlot, Option<String>)> {
 /// Logs that this account cannot read `file`, and returns `NTE_PERM`.
 pub(crate) fn access_denied(file: &Path) -> HRESULT {
     system::debug_log(format_args!(
-        "{}: access is denied: `strongroom windows grant ACCOUNT` lets an account read the machine's configuration",
+        "{}: access is denied: run `strongroom windows grant ACCOUNT` to let the account read the machine's \
+         configuration",
         file.display()
     ));
     NTE_PERM

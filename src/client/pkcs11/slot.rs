@@ -353,7 +353,7 @@ impl Slot {
                     if !may_retry {
                         let name = call.function.name();
                         return Err(Error::DeviceError
-                            .because(format_args!("{name} may have been executed: {error}")));
+                            .because(format_args!("{name} got no response, so the service may or may not have executed it: {error}")));
                     }
                     error
                 }

@@ -160,11 +160,11 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         tails.filter_map(|(start, tail)| choose_candidate(words.parse_candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if parse_host_keys(text).is_ok() {
-            return Err(Problem::usage("This line is from `strongroom serve host-key`.")
+            return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
                 .next("pass this line to --trust."));
         }
         return Err(Problem::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
-            .next("copy the whole line again."));
+            .next("copy the whole line again from the output of the command that printed it."));
     };
     // Text with several different invitations is ambiguous, unless it ends with one. In that case use the last
     // invitation, as earlier releases did.
@@ -183,7 +183,7 @@ fn build_checksum_error(command: &str) -> Problem {
     Problem::usage(format!(
         "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
     ))
-    .next("copy the whole line again. Nothing was sent or changed.")
+    .next("copy the whole line again from that command's output. Nothing was sent or changed.")
 }
 
 /// Extracts the hosts' TLS public keys from pasted text in the form `keys:CHECKSUM:KEY,KEY`, or the older form
@@ -193,7 +193,7 @@ pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
     let mut found: Vec<Vec<PublicKey>> = Vec::new();
     let mut failure =
         Problem::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
-            .next("copy the whole line again.");
+            .next("copy the whole line again from the output of the command that printed it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match parse_host_keys_at(&words, start + prefix.len()) {
             Ok(keys) => found.extend(keys),
@@ -203,7 +203,7 @@ pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
     found.dedup();
     if found.len() > 1 {
         return Err(
-            Problem::usage("This text has several lines of host keys.").next("pass only the newest line.")
+            Problem::usage("This text has several lines of host keys.").next("pass only the newest line of host keys.")
         );
     }
     found.pop().ok_or(failure)
