@@ -30,7 +30,7 @@ const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
 pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
-    import_error(path, &format!("it is truncated: {detail}")).next("copy the whole file again.")
+    import_error(path, &format!("it is truncated: {detail}")).next("copy the key file again from its source, completely.")
 }
 
 /// Checks that the bytes are exactly one complete element.
@@ -85,7 +85,7 @@ pub(crate) fn unsupported_key_error(path: &Path, what: &str) -> Problem {
 
 pub(crate) fn multi_prime_error(path: &Path) -> Problem {
     import_error(path, "its RSA key has more than two primes")
-        .next("generate a new key in Strongroom: such a key cannot be converted.")
+        .next("generate a new key in Strongroom: multi-prime RSA keys cannot be converted.")
 }
 
 /// Returns the name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its KDF and its cipher.
@@ -206,11 +206,11 @@ fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: boo
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
             import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
-                "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` converts it to a named \
-                 curve."
+                "convert the key to a named curve with `openssl pkey {options}-in {file} -ec_param_enc \
+                 named_curve -out new.pem`."
             ))
         }
-        _ => import_error(path, "its EC key does not name its curve").next("export it again, as PKCS#8."),
+        _ => import_error(path, "its EC key does not name its curve").next("export the key again in PKCS#8 format."),
     }
 }
 
@@ -247,7 +247,8 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
             let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: the two look the same in \
              DER";
             import_error(path, what).next(format!(
-                "if it is a key, `openssl rsa -RSAPublicKey_in -inform DER -in {} -pubout -out new.pem` converts it.",
+                "if it is an RSA public key, convert it with `openssl rsa -RSAPublicKey_in -inform DER -in {} \
+                 -pubout -out new.pem`.",
                 quoted(path)
             ))
         }

@@ -111,7 +111,7 @@ pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Problem> {
     };
     key.ok_or_else(|| {
         Problem::new(format!("{}: not an Ed25519 public key in PEM format.", path.display()))
-            .next("`strongroom audit key` exports the public key in this format.")
+            .next("export the public key in PEM format with `strongroom audit key`.")
     })
 }
 

@@ -72,7 +72,7 @@ struct Bag {
 fn conversion_advice(path: &Path) -> String {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
     format!(
-        "`{command} {} -out new.pem` extracts its contents; import that file, then delete it.",
+        "extract the contents with `{command} {} -out new.pem`; import new.pem, then delete it.",
         quoted(path)
     )
 }
@@ -180,7 +180,7 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
         _ => to_problem(Pkcs12Error::Damaged),
     })?;
     // Without a MAC, tampering cannot be detected, so the whole file is rejected.
-    let mac = mac.ok_or_else(|| import_error(path, "it has no MAC").next(conversion_advice(path)))?;
+    let mac = mac.ok_or_else(|| import_error(path, "it has no MAC (PKCS#12 integrity check)").next(conversion_advice(path)))?;
     let read = || -> Result<_, Pkcs12Error> {
         verify_mac(mac, content, password)?;
         let content = ber::to_der(content);

@@ -115,7 +115,8 @@ pub fn import_error(path: &Path, what: &str) -> Problem {
 
 pub(crate) fn wrong_password(path: &Path) -> Problem {
     import_error(path, "the password is wrong").next(
-        "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
+        "type the password again, or pass it with --key-password-file. If the password is correct, the file was \
+         altered.",
     )
 }
 
@@ -154,9 +155,11 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem
         None if is_text(&bytes) => {
             return Err(import_error(
                 path,
-                "this is text, and importing it as raw bytes would give a different key from the one it encodes",
+                "the file contains text; importing those characters as raw bytes would not give the key that they \
+                 encode",
             )
-            .next("specify --encoding hex or base64; or binary, if these characters are the key."));
+            .next("specify --encoding hex or base64; use --encoding binary only if the characters themselves are the \
+             key."));
         }
         None | Some(Encoding::Binary) => return Ok(bytes),
         Some(Encoding::Hex) => (text().and_then(decode_hex), "this is not hex"),
@@ -366,7 +369,7 @@ fn parse_pkcs12(
 
 fn not_pkcs12_error(path: &Path) -> Problem {
     import_error(path, "this is not a PKCS#12 file")
-        .next("`strongroom key import FILE` detects the file's format.")
+        .next("run `strongroom key import FILE`, which detects the file's format.")
 }
 
 /// Parses JSON Web Keys, SSH keys, and base64-encoded DER without PEM's BEGIN and END lines.

@@ -45,36 +45,38 @@ pub(crate) const DSA_PARAMETERS_LABEL: &str = "DSA PARAMETERS";
 pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
 const CSR_DESCRIPTION: &str = "a certificate request, not a key";
-const CSR_ADVICE: &str = "import the certificate that the CA issues for it.";
+const CSR_ADVICE: &str = "send the request to a CA, and import the certificate that the CA issues.";
 const DH_PARAMETERS_DESCRIPTION: &str = "Diffie-Hellman parameters, not a key";
-const IMPORT_KEY_ADVICE: &str = "import the key itself.";
+const IMPORT_KEY_ADVICE: &str = "import the file that contains the key instead.";
 const OPENPGP_DESCRIPTION: &str = "an OpenPGP key";
-const GNUPG_ADVICE: &str = "leave it in GnuPG; generate a new key in Strongroom.";
+const GNUPG_ADVICE: &str = "keep the key in GnuPG, and generate a new key in Strongroom.";
 const NEBULA_DESCRIPTION: &str = "a Nebula key or certificate";
 const COSIGN_DESCRIPTION: &str = "a cosign key";
 const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
 const AGE_DESCRIPTION: &str = "encrypted by age";
 const AGE_ADVICE: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
-const NEW_KEY_ADVICE: &str = "it cannot be exported; generate a new key in Strongroom.";
+const NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
 
 const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Prefix(b"\xfe\xed\xfe\xed"),
         "a Java key store (JKS)",
-        "`keytool -importkeystore -srckeystore FILE -destkeystore new.p12 -deststoretype PKCS12` converts it.",
+        "convert the key store with `keytool -importkeystore -srckeystore FILE -destkeystore new.p12 \
+         -deststoretype PKCS12`.",
     ),
     describe_format(
         Prefix(b"\xce\xce\xce\xce"),
         "a Java key store (JCEKS)",
-        "`keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore new.p12 -deststoretype PKCS12` \
-         converts it.",
+        "convert the key store with `keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore \
+         new.p12 -deststoretype PKCS12`.",
     ),
     describe_format(
         // A BKS file starts with the format version, followed by the salt length.
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
         "a Bouncy Castle key store (BKS)",
-        "`keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore new.p12 -deststoretype PKCS12 \
-         -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath bcprov.jar` converts it.",
+        "convert the key store with `keytool -importkeystore -srckeystore FILE -srcstoretype BKS -destkeystore \
+         new.p12 -deststoretype PKCS12 -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath \
+         bcprov.jar`.",
     ),
     describe_format(
         Prefix(b"SQLite format 3\0"),
@@ -84,22 +86,22 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Prefix(b"\x1e\xf1\xb5\xb0"),
         "a Windows private key (PVK)",
-        "`openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem` converts it.",
+        "convert the key with `openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem`.",
     ),
     describe_format(
         Prefix(b"\x07\x02\0\0"),
         "a Windows private key (a key blob)",
-        "`openssl rsa -inform MSBLOB -in FILE -out new.pem` converts it.",
+        "convert the key with `openssl rsa -inform MSBLOB -in FILE -out new.pem`.",
     ),
     describe_format(
         Prefix(b"\x06\x02\0\0"),
         "a Windows public key (a key blob)",
-        "`openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem` converts it.",
+        "convert the key with `openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem`.",
     ),
     describe_format(
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 7 | 11 | 19, b's' | b'e', b's' | b'c', b'h' | b'd', ..])),
         "a Dropbear key",
-        "`dropbearconvert dropbear openssh FILE new` converts it.",
+        "convert the key with `dropbearconvert dropbear openssh FILE new`.",
     ),
     // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
     describe_format(
@@ -112,7 +114,7 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a PuTTY key whose comment is not in UTF-8",
-        "`puttygen FILE -O private-openssh -o new` converts it.",
+        "convert the key with `puttygen FILE -O private-openssh -o new`.",
     ),
     describe_format(Prefix(b"== ed25519v1-secret"), "a Tor key", NEW_KEY_ADVICE),
     describe_format(
@@ -128,8 +130,8 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Substring("<RSAKeyValue>"),
         "a .NET key (RSAKeyValue)",
-        "in PowerShell, `$key = [Security.Cryptography.RSA]::Create(); $key.FromXmlString((Get-Content -Raw FILE)); \
-         $key.ExportPkcs8PrivateKeyPem() > new.pem` converts it.",
+        "convert the key in PowerShell with `$key = [Security.Cryptography.RSA]::Create(); \
+         $key.FromXmlString((Get-Content -Raw FILE)); $key.ExportPkcs8PrivateKeyPem() > new.pem`.",
     ),
     describe_format(
         Substring("Private-key-format: v1"),
@@ -154,18 +156,18 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Substring("pkcs7-signature"),
         "a signed S/MIME message",
-        "`openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its certificates.",
+        "extract the signature and its certificates with `openssl smime -pk7out -in FILE -out new.pem`.",
     ),
     describe_format(
         Substring("pkcs7-mime"),
         "an S/MIME message",
-        "if it is signed, `openssl smime -pk7out -in FILE -out new.pem` extracts the signature with its \
-         certificates.",
+        "if the message is signed, extract the signature and its certificates with `openssl smime -pk7out -in \
+         FILE -out new.pem`.",
     ),
     describe_format(
         Substring("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
         "an SSH.com private key",
-        "`puttygen FILE -O private-openssh -o new` converts it.",
+        "convert the key with `puttygen FILE -O private-openssh -o new`.",
     ),
     describe_format(
         Prefix(b"SSH PRIVATE KEY FILE FORMAT 1"),

@@ -25,7 +25,7 @@ pub struct ValidatedPublicKey {
 }
 
 fn invalid_key_error(what: impl Into<String>) -> Problem {
-    Problem::new(what).next("only valid keys are imported; contact whoever generated it.")
+    Problem::new(what).next("ask whoever generated the key for a valid one; invalid keys cannot be imported.")
 }
 
 /// Returns the reason why no token can use this RSA key, regardless of configuration, or `None` if it is usable.

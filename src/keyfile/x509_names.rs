@@ -1,4 +1,5 @@
-//! Parses and formats X.509 distinguished names and host names. [`subject`] round-trips the output of [`format_rfc4514`].
+//! Parses and formats X.509 distinguished names and host names. [`parse_subject`] accepts everything that
+//! [`format_rfc4514`] writes.
 
 use der::asn1::Any;
 use der::oid::ObjectIdentifier;
@@ -69,8 +70,8 @@ pub fn format_rfc4514(der: &[u8]) -> String {
     text().unwrap_or_else(|| format!("#{}", hex(der)))
 }
 
-/// Formats a parsed name with [`format_rfc4514`]. Two names with the same text are equal, even if their ASN.1 string types
-/// differ.
+/// Formats a parsed distinguished name with [`format_rfc4514`]. Names that differ only in their ASN.1 string types give
+/// the same text, so the result can be used to compare names.
 pub fn format_name(name: &Name) -> String {
     format_rfc4514(&name.to_der().unwrap_or_default())
 }
@@ -79,8 +80,8 @@ pub fn format_name(name: &Name) -> String {
 fn format_attribute(oid: &str, value: &[u8]) -> String {
     let name = ATTRIBUTE_TYPES.iter().find(|(_, known)| *known == oid).map(|(name, _)| *name);
     let as_text = name.zip(decode_string(value)).and_then(|(name, text)| {
-        // Use the first form that can be parsed again. The dotted OID form is exempt from the length checks, so it also
-        // works for an overlong common name.
+        // Write the attribute type by name if `parse_attribute` accepts the result, otherwise as a dotted OID. The OID
+        // form skips the length checks, so even an overlong common name can be parsed back.
         let forms = [name, oid].map(|kind| format!("{kind}={}", escape_attribute_value(&text)));
         let fits = |parsed: AttributeTypeAndValue| text.is_ascii() || parsed.value.tag() == Tag::Utf8String;
         forms.into_iter().find(|form| parse_attribute(form).is_ok_and(fits))
@@ -123,15 +124,15 @@ fn escape_attribute_value(value: &str) -> String {
     text
 }
 
-/// The name's first common name, if it has one.
+/// Returns the first CN attribute of a distinguished name, if there is one.
 pub fn common_name(name: &Name) -> Option<String> {
     let attribute = name.iter().find(|attribute| attribute.oid.to_string() == COMMON_NAME_OID)?;
     decode_string(&attribute.value.to_der().ok()?)
 }
 
-/// Builds the default subject of a request for a host: `CN=HOST,OU=LABEL`. The key's label cannot be the common name,
-/// because CAs check the common name against the host names. It is stored in the OU instead, where [`extract_label_from_subject`] finds
-/// it when the certificate is imported.
+/// Builds the default subject of a CSR for a host: `CN=HOST,OU=LABEL`, where LABEL is the key's label. The label goes
+/// into the OU because CAs require the CN to be a host name. [`extract_label_from_subject`] reads it back when the
+/// certificate is imported.
 pub fn build_host_subject(host: &str, label: Option<&str>) -> Result<Name, String> {
     let common_name =
         (host.len() <= MAX_COMMON_NAME_LENGTH).then(|| format!("CN={}", escape_attribute_value(host)));
@@ -189,7 +190,7 @@ pub fn parse_subject(text: &str) -> Result<Name, String> {
         None if !text.contains('=') => format!("CN={}", text.chars().map(escape_char).collect::<String>()),
         None => text.to_owned(),
     };
-    let repeated = |_| "an attribute is repeated within one part of the name".to_owned();
+    let repeated = |_| "an attribute is repeated within one part of the name (RDN)".to_owned();
     let mut sequence = RdnSequence::default();
     for rdn in parts(&text, ',').iter().rev() {
         let attributes: Result<Vec<_>, _> =
@@ -208,9 +209,9 @@ fn escape_char(c: char) -> String {
     }
 }
 
-/// Converts a name in OpenSSL's `/TYPE=value/…` form to RFC 4514. `rest` is the text after the first slash. A backslash
-/// escapes the next character. A `+` starts another attribute of the same RDN only if `TYPE=` follows, so `CN=C++ team`
-/// needs no escapes.
+/// Converts a distinguished name from OpenSSL's `/TYPE=value/…` form to RFC 4514. `rest` is the text after the first
+/// slash. A backslash escapes the next character. A `+` separates two attributes only if `TYPE=` follows it, so `CN=C++
+/// team` needs no escapes.
 fn convert_openssl_slash_form(mut rest: &str) -> Result<String, String> {
     let is_attribute = |text: &str| {
         text.split_once('=').is_some_and(|(kind, _)| parse_attribute(&format!("{kind}=XX")).is_ok())

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-/// Looks up an account by name or UID, and returns both.
+/// Looks up a Unix account by name or UID, and returns its name and UID. Returns `None` if the lookup fails.
 fn lookup_account(account: &str) -> Option<(String, u32)> {
     let found = Command::new("getent").args(["passwd", account]).output().ok()?;
     let line = String::from_utf8(found.stdout).ok()?;

@@ -8,7 +8,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The first descriptor that systemd passes on. The others follow.
+/// The file descriptor number of the first socket that systemd passes. Further sockets have consecutive numbers.
 const LISTEN_FDS_START: i32 = 3;
 
 /// Takes the sockets that systemd passed to this process. Later calls return an empty list. The error is the 1-based

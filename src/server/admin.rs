@@ -1,4 +1,5 @@
-//! The server side of the admin protocol: executes each request within the client's own PKCS#11 application.
+//! The server side of the admin protocol, which the `strongroom` CLI uses to reach the service. Each connection has its
+//! own PKCS#11 sessions and login state.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,8 @@ use strongroom_token::session::application::ApplicationHost;
 /// The maximum total number of list items in one request.
 const MAX_REQUEST_ITEMS: usize = 100_000;
 
-/// The response space budgeted for each listed object, in bytes. Most objects need a quarter of it.
+/// The estimated response size per object, in bytes, which limits how many objects one list response may hold. Most
+/// objects need only a quarter of this.
 const RESPONSE_BYTES_PER_OBJECT: usize = 1024;
 
 /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
@@ -53,8 +55,8 @@ pub(crate) fn serve(
     })
 }
 
-/// Builds the response to a request, including one that was too long. An error means that the request was malformed,
-/// and ends the connection.
+/// Executes an admin request and encodes its response. `message` is `Err` if the request was too long, which produces
+/// an error response. Fails only for a malformed request, after which the connection is closed.
 fn build_response(
     message: Result<&[u8]>,
     library: &'static Library,

@@ -6,12 +6,12 @@ use strongroom_token::Client;
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::application::{Application, ApplicationHost};
 
-/// The identity to which quotas and metrics apply.
+/// The local Unix account or remote client that a connection belongs to. Quotas and metrics are kept per `Account`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
     /// A local Unix account, by uid.
     Unix(u32),
-    /// An enrolled client, by name.
+    /// A remote client that is enrolled with this host (it has a client certificate), by name.
     Client(String),
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Caller {
     pub enrolled: Option<EnrolledClient>,
 }
 
-/// An enrolled client, and the only slot that it can access.
+/// A remote client that has authenticated with its certificate, and the one slot that it may access.
 #[derive(Clone)]
 pub(crate) struct EnrolledClient {
     pub slot: u64,
@@ -60,7 +60,8 @@ impl Caller {
         Caller { account: Account::Client(name), process, users, enrolled: Some(enrolled) }
     }
 
-    /// Creates a PKCS#11 application restricted to this caller's rights.
+    /// Creates the caller's server-side PKCS#11 state (sessions and logins), restricted to the slot and users that the
+    /// caller may use.
     pub(crate) fn application<'a>(&self, host: &'a ApplicationHost) -> Result<Application<'a>> {
         let mut application = host.create_application()?;
         if let Some(enrolled) = &self.enrolled {

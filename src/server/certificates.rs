@@ -22,7 +22,8 @@ use x509_cert::time::{Time, Validity};
 /// The subject name of a host's certificate. Clients identify a host by its public key, not by this name.
 const HOST_COMMON_NAME: &str = "Strongroom host";
 
-/// This host's identity key, which is kept in guarded memory.
+/// This host's Ed25519 identity key, which signs TLS handshakes and certificates. It is kept in memory that is locked
+/// and excluded from core dumps.
 #[derive(Clone)]
 pub(crate) struct HostKey(Arc<PrivateKey>);
 

@@ -31,7 +31,7 @@ struct ConnectedClient {
 struct RegistryState {
     last_id: u64,
     clients: BTreeMap<u64, ConnectedClient>,
-    /// Accumulated usage metrics. The calls of open connections are not included yet.
+    /// Usage totals per account and program. A connection's calls are added only when it closes.
     usage: BTreeMap<UsageGroup, UsageTotals>,
     quotas: AccountQuotas,
     /// Set at shutdown, after which no connections are admitted.
@@ -46,8 +46,8 @@ pub(crate) struct ClientRegistry {
     max_connections_per_account: usize,
     /// How long a login lasts before the PIN is required again. `None` means that it lasts as long as the client runs.
     max_login_age: Option<Duration>,
-    /// The accounts that may connect to the socket, each with the users that it may log in as. `None` allows any
-    /// account and any user.
+    /// The UIDs that may connect to the Unix socket, each with the token users that it may log in as. `None` allows any
+    /// UID and any user.
     accounts: Option<Vec<(u32, Vec<String>)>>,
     state: Mutex<RegistryState>,
     disconnected: Condvar,
@@ -63,7 +63,8 @@ pub(crate) struct AdmittedClient<'a> {
 }
 
 impl ClientRegistry {
-    /// Creates the registry. `accounts` holds the uids of the configured client accounts, in configuration order.
+    /// Creates the registry of connected clients. `accounts` holds the UID of each `[[service.client]]` entry in
+    /// `config`, in the same order.
     pub(crate) fn new(config: &ServiceConfig, accounts: &[u32]) -> ClientRegistry {
         let named = accounts.iter().zip(&config.clients);
         let accounts = named.map(|(uid, client)| (*uid, client.users.clone())).collect();
@@ -83,7 +84,7 @@ impl ClientRegistry {
         }
     }
 
-    /// Returns the caller for a local process. If its account may not connect, logs that and returns `None`.
+    /// Identifies a local process by its UID. If that UID is not allowed to connect, logs a warning and returns `None`.
     pub(crate) fn identify_local_caller(&self, process: AuditProcess, uid: u32) -> Option<Caller> {
         let users = match &self.accounts {
             None => Some(Vec::new()),
@@ -100,8 +101,8 @@ impl ClientRegistry {
         Some(Caller::local(process, uid, users?))
     }
 
-    /// Admits a connection that the current thread will serve. If a connection limit is reached, logs that and returns
-    /// `None`.
+    /// Registers a new connection, which the current thread will serve. Returns `None` if the service is shutting down,
+    /// or if a connection limit is reached (which is logged).
     pub(crate) fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
@@ -173,7 +174,7 @@ impl ClientRegistry {
         all
     }
 
-    /// Returns the connections of a slot's enrolled clients.
+    /// Returns the caller and socket of each remote client that is connected to `slot`.
     pub(crate) fn enrolled_connections_for_slot(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
         let state = self.state.lock();
         let is_at_slot = |enrolled: &EnrolledClient| enrolled.slot == slot;
@@ -201,7 +202,7 @@ impl ClientRegistry {
 }
 
 impl RegistryState {
-    /// Returns the metrics group of a program, and that group's totals.
+    /// Returns the metrics group (account and program) under which a process is counted, and that group's usage totals.
     fn usage(&mut self, account: &Account, process: &AuditProcess) -> (UsageGroup, &mut UsageTotals) {
         let group = counters::select_usage_group(&self.usage, account, &process.program);
         (group.clone(), self.usage.entry(group).or_default())
@@ -225,7 +226,8 @@ impl AdmittedClient<'_> {
         self.clients.max_login_age()
     }
 
-    /// Registers the library instance that serves this client.
+    /// Records which `Library` holds this client's sessions and logins, so that the client list can show its logged-in
+    /// users.
     pub(crate) fn set_library(&self, library: &'static Library) {
         if let Some(client) = self.clients.state.lock().clients.get_mut(&self.id) {
             client.library = Some(library);

@@ -11,9 +11,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The maximum number of programs per account that get their own usage counters. `MAX_COUNTED_ACCOUNTS` limits the accounts in
-/// the same way. Any further ones share a counter, so that a client connecting under thousands of names cannot exhaust
-/// memory.
+/// The maximum number of programs per account that get their own usage counters. Further programs share one counter, so
+/// that a client cannot exhaust memory by connecting under thousands of program names.
 const MAX_PROGRAMS_PER_ACCOUNT: usize = 20;
 const MAX_COUNTED_ACCOUNTS: usize = 100;
 
@@ -34,14 +33,14 @@ pub struct UsageGroup {
     pub program: Option<String>,
 }
 
-/// A group's total usage since the service started.
+/// The total usage of one account and program since the service started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageTotals {
     /// The number of open connections.
     pub connected: u64,
     pub(crate) accepted: u64,
     pub refused: u64,
-    /// The number of completed calls. `failed` counts those that returned an error.
+    /// The number of completed PKCS#11 calls, including failed ones.
     pub calls: u64,
     pub failed: u64,
     pub logins: u64,
@@ -101,7 +100,8 @@ impl UsageTotals {
     }
 }
 
-/// Returns the group under which a program is counted, given the existing groups.
+/// Chooses the metrics group for an account and program. They get their own group, unless `all` already has too many
+/// accounts or programs; then they are counted in a shared overflow group.
 pub(crate) fn select_usage_group(
     all: &BTreeMap<UsageGroup, UsageTotals>,
     account: &Account,

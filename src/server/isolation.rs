@@ -1,5 +1,5 @@
-//! Isolation check: detects accounts that can both connect to the service and write to its token files. Such accounts
-//! can bypass the service entirely. Earlier packages gave one group both permissions.
+//! Detects Unix accounts that can both connect to the service and write to its token files, and so could bypass the
+//! service. Earlier Strongroom packages gave both permissions to the same Unix group.
 
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
@@ -18,11 +18,12 @@ pub struct IsolationViolation {
 
 #[derive(Debug, PartialEq, Eq)]
 enum ExposedTo {
-    /// The socket is accessible to all accounts, and no client list restricts them.
+    /// Every account can connect: the socket is world-writable, and no `[[service.client]]` list restricts access.
     Everybody,
     /// The socket has the same group as the token's files.
     WholeGroup,
-    /// Only certain accounts have both permissions. Holds the shell commands that remove those accounts from the group.
+    /// Only some accounts can both connect and write to the token files. Holds the shell commands that remove them from
+    /// the files' group.
     Accounts(Vec<String>),
 }
 
@@ -33,13 +34,13 @@ impl IsolationViolation {
             ExposedTo::Everybody => "any account can connect: list the allowed accounts in [[service.client]], or give the socket mode \
              0660 and a dedicated group, or give the directory mode 0700"
                 .to_owned(),
-            // Suggest a restart, because systemd does not change the group of an open socket when a package update
-            // changes the unit.
+            // A restart may be the fix: if a package update changed `SocketGroup=`, the socket keeps its old group
+            // until systemd recreates it.
             ExposedTo::WholeGroup => "run `systemctl restart strongroom-serve.socket` if the unit's group has changed \
              (SocketGroup=strongroom-clients), and restart the programs that connect; or give the directory mode \
              0700"
                 .to_owned(),
-            ExposedTo::Accounts(commands) => format!("{}, and restart the programs that run as those accounts", commands.join(", ")),
+            ExposedTo::Accounts(commands) => format!("{}, and then restart the programs that run as the accounts named in these commands", commands.join(", ")),
         }
     }
 }
@@ -69,8 +70,8 @@ struct SocketAccess {
 }
 
 impl SocketAccess {
-    /// Returns the members of `group` that can connect, if any. Root and the token's `owner` are ignored, because they
-    /// can access the files anyway.
+    /// Determines which members of `group` (which can write to the token files) can also connect to the socket. Returns
+    /// `None` if there are none. Root and the files' `owner` are ignored, because they can access the files anyway.
     fn members_with_access(&self, group: u32, owner: u32, getent: &Getent) -> Option<ExposedTo> {
         let is_open = self.mode & OTHERS_WRITE_BIT != 0;
         match is_open {
@@ -116,7 +117,8 @@ impl Account {
 struct Group {
     gid: u32,
     name: String,
-    /// The members listed in the group's entry. This need not include accounts that have it as their primary group.
+    /// The members listed in the group's `/etc/group` entry. Accounts that have this as their primary group may be
+    /// missing here.
     listed_members: Vec<String>,
 }
 

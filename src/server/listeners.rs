@@ -1,7 +1,7 @@
-//! Accepts the service's connections, and gives each one a thread once it has authenticated.
+//! Accepts the service's connections, and starts a thread for each one after it has authenticated.
 //!
-//! Until then, a connection is an async task of its listener and occupies an entry in [`PendingConnections`]. On the Unix socket
-//! the kernel identifies the peer's account, so a connection only has to send its first byte.
+//! Before that, a connection is an async task, and counts towards the limit in [`PendingConnections`]. On the Unix
+//! socket the kernel identifies the peer, so a connection counts as authenticated once it sends its first byte.
 
 use crate::pending_connections::{ConnectionSource, PendingConnections};
 use crate::{Server, max_client_threads, usable_memory};
@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use strongroom_model::config::ServiceConfig;
 
-/// The stack size of a client's thread, in bytes. A mechanism that needs more runs on a separate stack.
+/// The stack size of a client's thread, in bytes. Cryptographic operations that need more switch to a separate, larger
+/// stack.
 const CLIENT_THREAD_STACK_SIZE: usize = 256 << 10;
 /// The maximum memory that a connection uses during its handshake, in bytes.
 const MAX_HANDSHAKE_MEMORY_BYTES: usize = 48 << 10;
@@ -42,8 +43,8 @@ impl Admission {
     /// threads. The result is leaked, because threads use it until the process exits.
     pub fn new(config: &mut ServiceConfig) -> &'static Admission {
         let max_threads = max_client_threads(CLIENT_THREAD_STACK_SIZE);
-        // Limit connections to three quarters of the threads. Root and the service's own account have a separate
-        // connection limit of the same size, and neither class of connections may use up every thread.
+        // Allow ordinary clients at most three quarters of the threads. Privileged clients (root and the service's
+        // account) are counted separately against the same limit, so neither kind can take every thread.
         let connections = u32::try_from(max_threads - max_threads / 4).unwrap_or(u32::MAX);
         if connections < config.connections {
             log::warn!(
@@ -132,7 +133,8 @@ pub async fn serve_unix_socket(
     }
 }
 
-/// Whether the client just closed its connection without reading the last response, as C_Finalize does.
+/// Returns whether an I/O error only means that the client closed its connection. Clients do this in C_Finalize,
+/// without reading the last response.
 fn is_client_disconnect(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }

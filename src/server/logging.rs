@@ -4,8 +4,9 @@ use strongroom_model::config::Config;
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::logger::LogFile;
 
-/// Returns the log formatter. It formats a record as a line for standard error, and also writes the line to the log
-/// file set by the `log` option. Both outputs escape the text and limit its length.
+/// Returns a function that formats a log record for standard error, prefixed with the client that caused it. The
+/// function also appends the line to the file named by the `log` option, if any. Both outputs are escaped and limited
+/// in length.
 pub fn create_log_formatter(config: &Config) -> impl Fn(&log::Record<'_>) -> String + Send + Sync + use<> {
     let file = LogFile::open(config);
     move |record| {

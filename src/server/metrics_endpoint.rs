@@ -50,11 +50,12 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
 
 async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
-    // This endpoint has no authentication, so each connection counts as pending until it closes.
+    // Scrapers never authenticate, so the limiter for unauthenticated connections applies to each connection until it
+    // closes.
     let connections = PendingConnections::new(MAX_CONNECTIONS, 2 * MAX_HEADER_SIZE);
     loop {
         let Ok((stream, from)) = listener.accept().await else {
-            // The usual cause is a lack of file descriptors, so wait and retry.
+            // `accept` usually fails because the process has run out of file descriptors, so wait and retry.
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
@@ -113,9 +114,8 @@ fn text(source: &dyn MetricsSource) -> Result<String, String> {
     Ok(escape_labels(&text))
 }
 
-/// Escapes unsafe characters in label values. The encoder escapes only newlines, quotes and backslashes, and
-/// OpenMetrics has no other escapes. Other unsafe characters are therefore written as an escaped backslash and their
-/// code point: ESC becomes `\\u{1b}`.
+/// Escapes control characters and other characters that are unsafe to print in the label values of encoded metrics.
+/// OpenMetrics has no escape for them, so each is written as literal text with its code point: ESC becomes `\\u{1b}`.
 fn escape_labels(metrics: &str) -> String {
     let spell_out = |c: char, out: &mut String| {
         out.push('\\');

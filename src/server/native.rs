@@ -1,5 +1,5 @@
-//! The server side of Strongroom's native protocol (`remote` in the pkcs11 crate). It supports every function and
-//! mechanism, and lets one application use several connections.
+//! The server side of Strongroom's native protocol (`remote` in the pkcs11 crate). It supports every PKCS#11 function
+//! and mechanism, and lets one client process share its sessions across several connections.
 
 use super::callers::{Account, Caller};
 use super::clients::AdmittedClient;
@@ -21,26 +21,31 @@ use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::write_tokens;
 use subtle::ConstantTimeEq;
 
-/// A PKCS#11 application shared by one or more connections. It lives until the last one closes.
+/// The server-side PKCS#11 state (sessions and logins) of one client process. All of that process's connections share
+/// it, and it is dropped when the last one closes.
 struct SharedApplication {
     application: Application<'static>,
     account: Account,
     name: protocol::ApplicationCredential,
 }
 
-/// How long a resumable login is kept after its client disconnected without logging out.
+/// How long the service keeps the saved login of a client that disconnected without logging out. Until then, the client
+/// can resume the login without a PIN.
 const ABANDONED_LOGIN_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_ABANDONED_LOGINS: usize = 1000;
 
 #[derive(Default)]
 pub(crate) struct Applications {
-    /// The applications that further connections may join, by id.
+    /// The server-side state of each connected client process, by ID, so that its further connections can share that
+    /// state.
     all: Mutex<HashMap<u64, Weak<SharedApplication>>>,
-    /// The resumable logins of clients that disconnected without logging out, oldest first.
+    /// The saved login files of clients that disconnected without logging out, each with the time of the disconnect,
+    /// oldest first.
     abandoned_logins: Mutex<VecDeque<(Instant, PathBuf)>>,
 }
 
-/// Removes resumable login files, ignoring errors. A leftover file cannot be decrypted without its client's secret.
+/// Deletes the files of saved (resumable) logins. Errors are ignored, because a leftover file cannot be decrypted
+/// without its client's secret.
 fn remove_login_files(login_files: impl IntoIterator<Item = PathBuf>) {
     login_files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
 }
@@ -50,8 +55,8 @@ fn application_id(name: &protocol::ApplicationCredential) -> u64 {
 }
 
 impl Applications {
-    /// Returns the application that a client names, or creates a new one. Joining requires the application's secret and
-    /// the same account.
+    /// Returns the server-side client state that the credential `name` identifies, if its secret matches and it belongs
+    /// to the caller's account. Otherwise creates new state with a new credential.
     fn find_or_create(
         &self,
         host: &'static ApplicationHost,
@@ -88,8 +93,8 @@ impl Applications {
         }
     }
 
-    /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits
-    /// a request, in bytes.
+    /// Serves one native-protocol connection until the client disconnects. The caller has already read the first byte,
+    /// which selects the protocol. `max_length` is the maximum request size in bytes.
     pub(crate) fn serve(
         &self,
         host: &'static ApplicationHost,
@@ -107,8 +112,8 @@ impl Applications {
         let mut executor = RequestExecutor::new(&shared.application, client);
         let ended = handle_requests(stream, &mut executor, client, max_length);
         match shared.application.library().logged_in_users().is_empty() {
-            // The service is shutting down. Keep the resumable logins, so that the client and its forked children can
-            // resume them after the restart.
+            // The service is shutting down. Keep the saved login files, so that the client and its forked children can
+            // resume their logins after the restart.
             _ if client.is_shutting_down() => {}
             // The client logged out, and no forked child shares this connection, so the login files are no longer
             // needed.

@@ -50,7 +50,7 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
         let failure = Problem::new(format!("The service cannot listen on {address}: {error}.")).next(
             match is_sandboxed {
-                true => "give its unit network access, as examples/hosts/README.md shows.",
+                true => "give the service's systemd unit network access, as examples/hosts/README.md shows.",
                 false => "choose another address with `listen` in [service], or with --listen.",
             },
         );
@@ -107,8 +107,9 @@ enum HandshakeOutcome<'a> {
     HealthCheck,
 }
 
-/// Authenticates the peer, and returns the enrolled client. Returns `None` if the connection was a health check or an
-/// enrolment, both of which are handled here, or if it timed out.
+/// Performs the TLS handshake, and returns the authenticated client with its TLS connection. Returns `None` if nothing
+/// is left to serve: the handshake timed out, or the connection was a health check or an enrolment, which this function
+/// completes itself.
 async fn identify_client(
     server: &'static Server,
     wire: &mut LimitedTcpStream,
@@ -118,8 +119,8 @@ async fn identify_client(
     match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
         Some(HandshakeOutcome::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
         Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
-            // Enrolment may block on the disk and on etcd. It consumes a valid code, so it is not cancelled by a
-            // timeout or an eviction.
+            // Enrol on a blocking thread, because enrolment waits for the disk and etcd. No timeout or eviction applies
+            // to this step, because cancelling it could waste the client's one-time code.
             let response = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
             let sent = async { tls.write_all(&response).await.and(tls.flush().await) };
             pending.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
@@ -198,8 +199,8 @@ fn parse_enrolment_request(request: &[u8]) -> Option<(EnrolmentCode, PublicKey)>
 struct HandshakeVerifier {
     /// The requested token, or `None` if the service has no such slot.
     token: Option<&'static Token>,
-    /// The client whose certificate was presented. Possession of its private key is proved only once the handshake
-    /// completes.
+    /// The client that the presented certificate belongs to. The peer has not proved that it holds the private key
+    /// until the handshake completes.
     client: OnceLock<Client>,
 }
 
@@ -219,8 +220,8 @@ impl HandshakeVerifier {
         Ok(config)
     }
 
-    /// Returns the host's key and certificate. Fails if the host was removed from its cluster, because it would no
-    /// longer receive revocations.
+    /// Returns this host's TLS key and certificate. Fails if the host was removed from its cluster: such a host no
+    /// longer learns of revoked clients, so it must not accept any.
     fn host_key(&self) -> Result<CertifiedKey> {
         let token = self.token.ok_or(Error::SlotIdInvalid)?;
         if token.was_removed_from_cluster()? {

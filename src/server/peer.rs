@@ -6,8 +6,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use strongroom_token::audit::AuditProcess;
 
-/// Returns the connecting process and its uid. The pid is 0 if the peer is in a container whose processes are not
-/// visible here. This calls libc directly, because rustix treats that pid as an error and drops the uid.
+/// Returns the process at the other end of a Unix socket, and its UID. The PID is 0 if the peer is in another PID
+/// namespace (container). This uses libc because rustix fails on PID 0, which would lose the UID.
 pub(crate) fn peer_process_and_uid(stream: &UnixStream) -> Result<(AuditProcess, u32)> {
     let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
     let expected_length = size_of_val(&peer) as libc::socklen_t;
@@ -26,7 +26,7 @@ pub(crate) fn peer_process_and_uid(stream: &UnixStream) -> Result<(AuditProcess,
     if result != 0 {
         return Err(Error::last_os_error());
     }
-    // After a short read the uid could still be 0, which would mean root.
+    // Reject a partial result: `peer.uid` might still hold its initial value 0, and the peer would be taken for root.
     if length != expected_length {
         return Err(ErrorKind::InvalidData.into());
     }

@@ -20,8 +20,9 @@ const MAX_PENDING_CONNECTIONS: usize = 10_000;
 const MIN_PENDING_CONNECTIONS: usize = 16;
 /// Unauthenticated connections may use at most the service's memory divided by this number.
 const PENDING_MEMORY_DIVISOR: u64 = 8;
-/// How long a new connection is protected from eviction, unless its source has at least two more connections than the
-/// source that needs the capacity. This lets a burst of legitimate clients get through.
+/// How long a new unauthenticated connection is protected from eviction, so that a burst of legitimate clients can
+/// finish their handshakes. The protection does not apply if its source (IP address or UID) has at least two more such
+/// connections than the newcomer's source.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The origin of a connection: an IP address, or the UID of a Unix socket peer.
@@ -109,8 +110,8 @@ impl PendingState {
         }
         let all = self.unevicted_count;
         log::warn!(
-            "a connection from {source} was closed: {all} connections are waiting to authenticate, {count} of \
-             them from this source"
+            "a connection from {source} was closed to free capacity: {all} connections are waiting to \
+             authenticate, {count} of them from this source"
         );
         self.remove(source, serial).inspect(|entry| entry.evicted.notify_one());
         EVICTION_GRACE_PERIOD
@@ -118,8 +119,8 @@ impl PendingState {
 }
 
 impl PendingConnections {
-    /// Creates a limiter for a service with `memory` bytes, where each unauthenticated connection uses up to `memory_per_connection`
-    /// bytes. These connections are also limited to half of the file descriptors.
+    /// Creates a limiter for unauthenticated connections, each of which uses up to `memory_per_connection` bytes.
+    /// Together they may use an eighth of `memory` (in bytes), and half of the process's file descriptors.
     pub fn within(memory: u64, memory_per_connection: usize) -> Arc<PendingConnections> {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let capacity = (memory / PENDING_MEMORY_DIVISOR / memory_per_connection as u64)
@@ -281,7 +282,8 @@ mod tests {
         let mut flooding: Vec<_> = (0..3).map(|_| limiter.try_admit(flood).unwrap()).collect();
         let is_listed =
             |one: &PendingConnection| limiter.state.lock().by_source[&one.source].contains_key(&one.serial);
-        // Capacity is freed only when the evicted connection has closed, and no second connection is evicted meanwhile.
+        // The limiter is full. Two attempts to connect must both fail and evict only one connection, because the
+        // evicted one has not closed yet.
         assert!((0..2).all(|_| limiter.try_admit(ConnectionSource::Account(7)).is_err()));
         assert_eq!(flooding.iter().map(is_listed).collect::<Vec<_>>(), [false, true, true]);
         flooding.remove(0);

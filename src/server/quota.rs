@@ -31,8 +31,8 @@ pub struct CallPermit<'a>(Option<&'a Semaphore>);
 pub(crate) struct AccountQuotas(BTreeMap<Account, Arc<AccountQuota>>);
 
 impl AccountQuotas {
-    /// Returns an account's quota, creating it on first use. Once the memory owner ids run out, further accounts share
-    /// the last one.
+    /// Returns an account's quota, creating it on first use. The heap can track only about 250 accounts separately; any
+    /// further accounts share one memory quota.
     pub(crate) fn of(&mut self, account: &Account) -> Arc<AccountQuota> {
         let next = QuotaOwner::try_from(self.0.len() + 1 + usize::from(EXEMPT_FROM_TOTAL))
             .unwrap_or(MAX_OWNER)
@@ -48,7 +48,8 @@ impl AccountQuotas {
 }
 
 impl AccountQuota {
-    /// Returns the quota of root and the service's account, which other accounts cannot exhaust.
+    /// Returns the quota for privileged callers (root and the service's own account). It is separate, so other accounts
+    /// cannot exhaust it.
     pub(crate) fn privileged() -> AccountQuota {
         AccountQuota { owner: EXEMPT_FROM_TOTAL, permits: None }
     }
@@ -100,7 +101,7 @@ pub(crate) fn half_of_memory_mib() -> u32 {
     u32::try_from(all >> 21).unwrap_or(u32::MAX).max(256)
 }
 
-/// An amount of memory charged to the clients' total until this value is dropped.
+/// Memory that counts towards the limit for all clients together until this guard is dropped.
 pub(crate) struct MemoryCharge(isize);
 
 impl MemoryCharge {
@@ -121,7 +122,8 @@ fn memory_mapping_limit() -> Option<u64> {
     [Resource::Data, Resource::As].into_iter().filter_map(|resource| getrlimit(resource).current).min()
 }
 
-/// Returns the bytes that clients may use: `memory_mib`, capped at half of the process or cgroup limit.
+/// Returns how many bytes of memory all clients together may use. This is `memory_mib` (by default half of the host's
+/// memory), but at most half of the process's rlimit or cgroup limit.
 pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
     let configured = u64::from(memory_mib.unwrap_or_else(half_of_memory_mib)) << 20;
     let limits = memory_mapping_limit().into_iter().chain(memory_limit::limit());
@@ -130,7 +132,7 @@ pub fn usable_memory(memory_mib: Option<u32>) -> u64 {
 
 /// Returns how many idle connections, each with a thread, fit into half of the process or cgroup memory limit.
 pub(crate) fn max_client_threads(stack_size: usize) -> usize {
-    /// The buffers of an idle connection, and the part of its stack that is in use.
+    /// The estimated resident memory of an idle connection, in bytes: its buffers and the used part of its stack.
     const RESIDENT_BYTES_PER_CONNECTION: u64 = 80 << 10;
     /// The memory that the service maps when no client is connected, in bytes.
     const BASE_MAPPED_BYTES: u64 = 48 << 20;

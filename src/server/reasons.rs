@@ -3,8 +3,8 @@
 use super::callers::Caller;
 use strongroom_base::error::{Error, Reasons};
 
-/// Returns whether this error's details describe the caller's input. Details of other errors describe the host, such as
-/// its files.
+/// Returns whether this error is caused by the caller's input, so that its details may be sent to the caller. Other
+/// errors may reveal details of the host, such as file paths.
 pub(crate) fn is_caused_by_caller_input(error: Error) -> bool {
     !matches!(
         error,
@@ -19,7 +19,8 @@ pub(crate) fn is_caused_by_caller_input(error: Error) -> bool {
     )
 }
 
-/// Returns the details to send with an error response. An account that can read the token files gets all of them.
+/// Returns the error details that may be sent to this caller. Root and the service's account get all of them, because
+/// they can read the token files anyway.
 pub(crate) fn filter_reasons_for_caller<'a>(caller: &Caller, reasons: &'a Reasons) -> Vec<(Error, &'a str)> {
     let shown = |(error, reason): &'a (Error, String)| match *error {
         error if caller.account.is_privileged() => Some((error, &**reason)),

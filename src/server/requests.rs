@@ -1,5 +1,5 @@
-//! Executes the requests of one native-protocol connection (docs/protocol.md): PKCS#11 functions, and protocol-specific
-//! requests.
+//! Executes the requests of one native-protocol connection (docs/protocol.md): PKCS#11 functions, and the extra
+//! requests for session recovery and read-your-writes consistency.
 
 use super::callers::Caller;
 use super::clients::AdmittedClient;
@@ -17,16 +17,18 @@ use strongroom_token::{SealedObject, Token, boot_id, idempotency};
 pub(crate) struct RequestExecutor<'a> {
     application: &'a Application<'static>,
     client: &'a AdmittedClient<'a>,
-    /// Identifies the caller when session objects are sealed, so that only the same caller can restore them.
+    /// The caller identity that is bound into encrypted copies of session objects, so that only this caller can restore
+    /// them after a restart or failover.
     scope: Vec<u8>,
     /// Whether the previous request logged in or set a new PIN.
     pin_just_verified: bool,
-    /// The resumable login files created for this connection.
+    /// The files in which this connection's logins were saved, so that the client can resume them after a service
+    /// restart.
     pub(crate) login_files: Vec<PathBuf>,
 }
 
-/// Returns the scope to which a caller's sealed session objects are bound. They can be restored until an enrolled
-/// client is revoked or, for a Unix account, until the machine reboots.
+/// Returns the caller identity that is bound into encrypted copies of the caller's session objects. The identity of a
+/// remote client stays valid until the client is revoked, and that of a Unix account until the machine reboots.
 fn sealing_scope(caller: &Caller) -> Vec<u8> {
     match &caller.enrolled {
         Some(enrolled) => [b"client ", enrolled.client.ticket_secret()].concat(),
@@ -50,8 +52,8 @@ impl<'a> RequestExecutor<'a> {
         }
     }
 
-    /// Executes a request, writes its response and returns its return code. Fails with `HostMemory` if nothing was
-    /// executed or written.
+    /// Executes a request, writes its response, and returns the call's PKCS#11 return code. `Err(HostMemory)` means
+    /// that the request was not executed and no response was written.
     pub(crate) fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
         use Function::*;
         let pin_just_verified = std::mem::take(&mut self.pin_just_verified);
@@ -76,7 +78,8 @@ impl<'a> RequestExecutor<'a> {
             let changed = match function {
                 _ if code != CKR_OK => Vec::new(),
                 C_SetAttributeValue => request.words[1..2].to_vec(),
-                // Setting a new PIN may have replaced the user's keys, so seal the private session objects again.
+                // A PIN change may have replaced the keys that encrypt the client's copies of its private session
+                // objects, so send it new copies.
                 KeepLogin => library.private_session_objects(session).unwrap_or_default(),
                 _ => created,
             };
@@ -98,9 +101,9 @@ impl<'a> RequestExecutor<'a> {
         Ok(code)
     }
 
-    /// Seals the session objects among `handles`, so that the client can restore them after a restart or failover. An
-    /// object that cannot be sealed is reported with empty content, which means that it exists on this server but
-    /// cannot be restored.
+    /// Returns encrypted copies of the session objects among `handles`. The client keeps them, to restore the objects
+    /// after a service restart or failover. If an object cannot be encrypted, its copy is empty and it cannot be
+    /// restored.
     fn seal(&self, session: u64, handles: &[u64]) -> Vec<SealedObject> {
         let seal = |&handle| {
             let unsealed = |_| Some(SealedObject { handle, is_private: false, bytes: Vec::new() });

@@ -58,8 +58,8 @@ impl p11_kit::Application for P11KitApplication<'_> {
 }
 
 impl Server {
-    /// Creates the server and starts its background threads. `accounts` holds the uids of the configured client
-    /// accounts, in configuration order. The server is leaked, because its threads use it until the process exits.
+    /// Creates the server and starts its background threads. `accounts` holds the UID of each `[[service.client]]`
+    /// entry, in the same order. The server is leaked, because its threads use it until the process exits.
     pub fn new(config: Config, accounts: &[u32]) -> Result<&'static Server> {
         let clients = ClientRegistry::new(&config.service, accounts);
         let (host, applications) = (ApplicationHost::new(config.slots)?, Applications::default());
@@ -93,13 +93,13 @@ impl Server {
         let mut stream = Stream::plain(stream);
         let socket = Arc::clone(stream.socket());
         let admit = || self.clients.admit(self.clients.identify_local_caller(process.clone(), uid)?, &socket);
-        // Root and the service's account may request the status even when the connection limit is reached. All others
-        // are admitted before their first byte, so that silent connections count towards the limit.
+        // Apply the connection limit before reading anything, so that silent connections count towards it. Root and the
+        // service's account are checked later, so that they can request the status even at the limit.
         let is_privileged = Account::Unix(uid).is_privileged();
         let admitted = if is_privileged { None } else { admit() };
         if !is_privileged && admitted.is_none() {
-            // Read the first byte before closing. Closing with unread data would reset the connection, which kills a
-            // program that uses p11-kit's client with SIGPIPE.
+            // Read the client's first byte before closing the rejected connection. Unread data would cause a connection
+            // reset, and SIGPIPE would then kill a p11-kit client.
             let _ = stream.set_time_limit(Some(FIRST_BYTE_TIMEOUT)).and_then(|()| stream.read(&mut [0]));
             return Ok(());
         }
@@ -126,8 +126,8 @@ impl Server {
         self.dispatch_protocol(&admitted, &mut stream, first[0])
     }
 
-    /// Serves an enrolled client until it disconnects or is revoked. The stream must have a timeout, which is lifted
-    /// after the first byte.
+    /// Serves an authenticated remote client until it disconnects or is revoked. The caller must have set a timeout on
+    /// `stream`; it is removed once the client has sent its first byte.
     pub(crate) fn serve_remote_client(
         &'static self,
         mut stream: Stream,
@@ -159,7 +159,8 @@ impl Server {
     ) -> io::Result<()> {
         stream.set_time_limit(None)?;
         let (max_length, socket) = ((self.config.request_mib as usize) << 20, Arc::clone(stream.socket()));
-        // During a graceful shutdown the read side is closed, but calls in progress must still complete.
+        // Cancel long computations when the client disconnects. During a graceful shutdown the socket also looks
+        // disconnected, but running calls must finish, so they are not cancelled.
         cancellation::set_client(Box::new(move || !is_disconnected(&socket) || self.clients.is_closed()));
         AuditProcess::on_behalf_of(admitted.caller().process.clone(), || match first {
             _ if negotiate_version(first).is_some() => {
@@ -185,7 +186,7 @@ impl Server {
         application.run(|| p11_kit::serve(socket, &P11KitApplication(&application, admitted), max_length))
     }
 
-    /// Ends the logins of the user named by the client, and responds with their number.
+    /// Reads a user name from `stream`, ends all logins of that user, and responds with the number of logins ended.
     fn log_out(&self, stream: &mut Stream) -> io::Result<()> {
         /// The maximum number of bytes read for the user name. Every valid name is shorter.
         const MAX_NAME_BYTES: u64 = 1024;
@@ -197,11 +198,11 @@ impl Server {
         stream.write_all(response.as_bytes())
     }
 
-    /// Runs forever, closing the connections of revoked clients and ending invalidated logins, whichever host made the
-    /// change.
+    /// Polls the tokens forever for changes made on any host. Disconnects clients that were revoked, and ends the
+    /// logins of users who were locked or logged out.
     fn watch_revocations(&self) -> ! {
         loop {
-            // A token that is unreadable now is checked again in the next round.
+            // Ignore errors: a token that cannot be read now is checked again at the next poll.
             for token in self.tokens() {
                 let _ = self.disconnect_revoked_clients(token);
             }
@@ -221,14 +222,15 @@ impl Server {
         for (caller, socket) in connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
             if !names.contains_key(&client.users) {
-                // A failure to read the users must not keep a revoked client connected.
+                // Ignore an error from reading the client's allowed users, so that the revocation check below still
+                // runs.
                 names.insert(client.users.clone(), token.allowed_user_names(client).ok());
             }
             let reason = if !known.contains(&client.id) || client.has_expired() {
                 "the client is no longer enrolled with this host"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
-                // The connection's allowlist holds user names, and another user could take a name that has become free.
-                // Disconnect the client, which then reconnects automatically with the current names.
+                // This connection checks logins against the old user names, which a different user could now take.
+                // Disconnect the client; it reconnects automatically and gets the current names.
                 "one of the client's users was renamed or deleted"
             } else {
                 continue;
@@ -249,13 +251,14 @@ impl Server {
         }
     }
 
-    /// Closes all connections, and waits until their state is wiped and recorded.
+    /// Closes all connections, and waits for a limited time until their threads have wiped the clients' secrets and
+    /// recorded their usage.
     pub fn stop(&self) {
         self.clients.disconnect_all();
     }
 }
 
-/// The allowance for a request's overhead beyond its data, in bytes.
+/// The bytes that a request may take beyond the configured `request_mib`, to allow for its headers and other arguments.
 const REQUEST_OVERHEAD: usize = 1 << 20;
 
 /// How long a new connection may wait before sending its first byte.

@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 use strongroom_base::problem::Problem;
 use strongroom_model::config::ServiceConfig;
 
-/// How long a service that cannot start keeps rejecting connections before it exits. systemd disables a socket that
-/// starts its service 20 times in 2 seconds, which reconnecting clients would otherwise cause.
+/// How long the service keeps rejecting connections after a startup failure, before it exits. Without this delay,
+/// reconnecting clients would start the service 20 times in 2 seconds, and systemd would disable the socket.
 const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the listening sockets that systemd passed to this process.
 pub fn systemd_listeners() -> Result<Vec<UnixListener>, Problem> {
     crate::take_systemd_listeners().map_err(|number| {
         Problem::new(format!("Socket {number} from systemd is not a listening Unix socket."))
-            .next("give each ListenStream= in strongroom-serve.socket the path of a socket.")
+            .next("set each ListenStream= in strongroom-serve.socket to the path of a Unix socket.")
     })
 }
 
-/// Accepts and closes connections on systemd's sockets, for a service that cannot start.
+/// Accepts and immediately closes connections on systemd's sockets for a short time. Called when the service cannot
+/// start.
 ///
-/// systemd keeps listening after the service has exited. A connection left in the backlog would block its client, and
-/// immediately restart the service. This way clients get an error, and the first connection after the problem is fixed
-/// starts the service.
+/// Otherwise a connection would stay in the socket's backlog, where it would block its client and make systemd restart
+/// the service at once. Instead, clients get an error, and the next connection tries to start the service again.
 pub fn reject_clients(sockets: &[UnixListener]) {
     let sockets: Vec<_> = sockets.iter().filter(|socket| socket.set_nonblocking(true).is_ok()).collect();
     let mut waiting: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
@@ -54,8 +54,8 @@ pub fn create_listener(config: &ServiceConfig) -> Result<UnixListener, Problem> 
     Ok(listener)
 }
 
-/// Returns the socket's file mode. If a client list is configured, access is controlled by the peer's account, so the
-/// socket is open to all. Otherwise the file mode controls access.
+/// Returns the file mode for the service's socket. With a `[[service.client]]` list it is 0666, because the service
+/// checks each peer's UID itself. Without one it is 0660, so that the socket's group controls access.
 pub fn mode(config: &ServiceConfig) -> u32 {
     if config.clients.is_empty() { 0o660 } else { 0o666 }
 }

@@ -6,8 +6,8 @@ use strongroom_model::config::variable;
 /// The exit code for a failure that a restart would not fix. The systemd unit does not restart the service after it.
 pub const EXIT_NO_RESTART: u8 = 78;
 
-/// The environment variable set by units that treat [`EXIT_NO_RESTART`] as a configuration error. Without it, such
-/// errors use the default exit code.
+/// The environment variable that Strongroom's systemd units set to indicate that they handle [`EXIT_NO_RESTART`]. If it
+/// is not set, configuration errors use the ordinary exit code instead.
 pub const SUPERVISED_VARIABLE: &str = "STRONGROOM_SUPERVISED";
 
 /// Whether this process runs under a service unit that Strongroom generated.
@@ -15,8 +15,8 @@ pub fn is_supervised() -> bool {
     variable(SUPERVISED_VARIABLE).is_some()
 }
 
-/// Sets the exit code of a bind failure to [`EXIT_NO_RESTART`] if the unit's sandbox forbids the port. Other failures
-/// are worth a retry, such as a port that is in use or an address that is not assigned yet.
+/// Sets the exit code of a failed `bind` to [`EXIT_NO_RESTART`] if the systemd sandbox forbids the port. Other
+/// failures, such as a port in use, keep their exit code, so that systemd restarts the service.
 pub fn classify_bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
     match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {

@@ -14,12 +14,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub fn protect_memory() -> Result<(), Problem> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
         Problem::new(format!("The service cannot protect its memory from its own account: {error}."))
-            .next("allow the system call prctl in its sandbox.")
+            .next("allow the prctl system call in the service's sandbox.")
     })
 }
 
-/// Starts a thread that releases deleted `-wal` and `-shm` files, so that all processes can switch to new ones. Other
-/// processes normally reopen a deleted file through /proc, but cannot access the descriptors of a non-dumpable process.
+/// Starts a thread that closes the tokens' SQLite `-wal` and `-shm` files if they get deleted, so that all processes
+/// can switch to new ones. This is needed because the service is non-dumpable: other processes cannot reopen its
+/// deleted files through /proc, as they normally would.
 pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     let watch = move || {
         loop {

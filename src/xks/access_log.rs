@@ -62,7 +62,8 @@ pub struct AccessLog {
     buffer: Mutex<LogBuffer>,
     /// The callback that writes log lines, and returns whether the write succeeded.
     print: fn(&[u8]) -> bool,
-    /// The rate limiter: a callback that returns whether another line of the given kind may be logged.
+    /// The rate limiter for unauthenticated requests. Given a description of the rejection, it returns whether another
+    /// log line may be written for it.
     is_within_limit: fn(&str) -> bool,
 }
 

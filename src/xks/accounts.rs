@@ -1,8 +1,8 @@
-//! The crypto users whose key stores the proxy serves. Each is a separate PKCS#11 application on the same token, with
-//! its own login, sessions and keys.
+//! The token users on whose behalf the XKS proxy serves key stores. Each has its own login, PKCS#11 sessions and keys
+//! on the same token.
 //!
-//! Key stores, key lists and credentials are cached for [`CACHE_TTL`], so that a change in the token, possibly made by
-//! another host of the cluster, takes effect quickly.
+//! Key stores, their keys and their credentials are cached only for [`CACHE_TTL`], so that changes take effect quickly,
+//! including those made on other hosts of the cluster.
 
 use crate::replay_cache::SignatureReplayCache;
 use crate::signature::derive_signing_key;
@@ -42,8 +42,8 @@ struct StoreCache {
     stores: Vec<Arc<ServedStore>>,
 }
 
-/// The time of the last login attempt, and the password if the token rejected it. A rejected password is not retried,
-/// because that would lock the user out.
+/// The state of the proxy's last login attempt. It remembers a rejected password, because retrying that password would
+/// lock the user out.
 #[derive(Default)]
 struct LastLogin {
     attempted_at: Option<Instant>,
@@ -72,7 +72,7 @@ pub struct ServedStore {
     pub store: XksKeyStore,
     /// Cached SigV4 signing keys by access key ID, each with the date for which it was derived.
     signing_keys: Mutex<HashMap<String, (String, Arc<Secret>)>>,
-    /// Cached keys by key ID, each with the time of its lookup.
+    /// The key store's keys that were recently looked up in the token, by XKS key ID, each with the time of the lookup.
     keys: Mutex<HashMap<String, (Instant, Arc<ListedKey>)>>,
 }
 
@@ -132,8 +132,8 @@ impl XksAccount {
         matches!(self.library().current_login(self.slot), Ok(None))
     }
 
-    /// Logs in again after the login has ended, because the user's password changed or the user was deleted and
-    /// restored.
+    /// Tries to log in again, at most once per `MIN_LOGIN_INTERVAL`. The proxy loses its login when the user's password
+    /// changes, or when the user is deleted.
     fn log_in_again(&self) -> Result<()> {
         let rejected_password = {
             let mut last = self.last_login.lock();
@@ -171,7 +171,7 @@ impl XksAccount {
         }
     }
 
-    /// Logs why requests from KMS fail, unless the same reason was logged last, and returns `UserNotLoggedIn`.
+    /// Logs why the proxy cannot log in, and returns `UserNotLoggedIn`. The same reason is not logged twice in a row.
     fn report_login_failure(&self, reason: &str) -> Result<()> {
         let mut last = self.last_login.lock();
         if last.logged_error != reason {
@@ -195,7 +195,7 @@ impl XksAccount {
         result
     }
 
-    /// Runs `f` with this user's view of the token, logging in again if necessary.
+    /// Runs `f` with a logged-in session of this user. If the user was logged out, logs in again first.
     pub(crate) fn with_user_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);
         loop {
@@ -205,8 +205,8 @@ impl XksAccount {
             };
             let view = |session| UserView { library, token, login: Arc::clone(&login), session };
             let result = self.with_session(|session| f(&view(session)));
-            // After a logout the token appears to have no stores or keys, so `f` may have returned a wrong result.
-            // Retry in that case.
+            // If the user was logged out while `f` ran, `f` saw no key stores or keys, and its result may be wrong.
+            // Loop to log in and run it again.
             if !login.has_ended() {
                 return result;
             }
@@ -271,7 +271,8 @@ impl ServedStore {
         Ok(Some(key))
     }
 
-    /// Looks up a key in the store's list, cached for at most [`CACHE_TTL`]. Returns `None` if it is not listed.
+    /// Looks up a key of this key store by its XKS key ID. Returns `None` if the key store has no such key. Keys that
+    /// are found are cached for [`CACHE_TTL`].
     pub fn key(&self, account: &XksAccount, key_id: &str) -> Result<Option<Arc<ListedKey>>> {
         if let Some((at, key)) = self.keys.lock().get(key_id)
             && at.elapsed() < CACHE_TTL
@@ -287,8 +288,8 @@ impl ServedStore {
         Ok(found)
     }
 
-    /// Checks whether every use of this key is audited. Consults only the cache, so it returns false for an uncached
-    /// key.
+    /// Returns whether every use of this key is written to the audit log. Only the cache is consulted, so an uncached
+    /// key gives false.
     pub(crate) fn is_audited(&self, key_id: &str) -> bool {
         self.keys.lock().get(key_id).is_some_and(|(_, key)| key.is_audited)
     }

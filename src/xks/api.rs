@@ -10,8 +10,8 @@ use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use zeroize::Zeroize;
 
-/// Size limits in bytes for a request body and, below, for its fields. KMS sends up to 4,300 bytes of plaintext and
-/// 8,192 bytes of additional authenticated data.
+/// The maximum size of a request body, in bytes. KMS itself sends at most 4,300 bytes of plaintext and 8,192 bytes of
+/// additional authenticated data.
 pub(crate) const MAX_BODY_LENGTH: usize = 128 << 10;
 const MAX_TEXT_LENGTH: usize = 64 << 10;
 const MAX_AAD_LENGTH: usize = 32 << 10;
@@ -63,7 +63,8 @@ impl XksErrorKind {
     }
 }
 
-/// An error response. KMS shows the reason in its user's log, so it must not contain any data from the request.
+/// An XKS API error response. AWS KMS writes `reason` to the customer's log, so it must not contain any data from the
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct XksError {
     pub kind: XksErrorKind,

@@ -23,7 +23,8 @@ use strongroom_token::session::application::ApplicationHost;
 const ACCESS_KEY_ID: &str = "AAAABBBBCCCCDDDDEEEE";
 const REGION: &str = "eu-west-1";
 const SECRET: &str = "the secret access key of the fuzz target";
-/// In a header, these placeholders stand for the current time and day.
+/// A placeholder in fuzzed headers that is replaced by the current timestamp. `DAY` is likewise replaced by the current
+/// date.
 const TIME: &str = "@TIME";
 const DAY: &str = "@DAY";
 
@@ -39,15 +40,16 @@ impl LoginPasswordSource for FixedPassword {
     }
 }
 
-/// A key store with the prefix `fuzz` and one key, `key`.
+/// The fuzz target's XKS key store. Its URI prefix is `fuzz`, and it has one key, whose XKS key ID is `key`.
 pub struct KeyStoreFixture {
     accounts: [XksAccount; 1],
-    /// Makes each signature unique, so that a repeated input is not rejected as a replay.
+    /// A request counter that is added to the signed headers, so that a repeated input gets a new signature and is not
+    /// rejected as a replay.
     requests: AtomicU64,
 }
 
 impl KeyStoreFixture {
-    /// Creates the key store for the token's default user, with the key that has this label.
+    /// Creates the key store as the token's default user, and adds the existing secret key named `label` to it.
     pub fn new(slot: SlotConfig, password: &[u8], label: &str) -> KeyStoreFixture {
         let login = (slot.default_user.clone(), Box::new(FixedPassword(password.into())) as Box<_>);
         let host = Box::leak(Box::new(ApplicationHost::new(vec![slot]).unwrap()));
@@ -66,8 +68,8 @@ impl KeyStoreFixture {
         KeyStoreFixture { accounts: [account], requests: AtomicU64::new(0) }
     }
 
-    /// Handles a request: a path, header lines, an empty line and a body. Checks that it is authenticated if and only
-    /// if it was signed, and that what it encrypts can be decrypted.
+    /// Runs one fuzz input, which consists of a path, header lines, an empty line and a body. Asserts that the request
+    /// is authenticated only if `is_signed`, and that any ciphertext in the response decrypts correctly.
     pub fn check(&self, input: &[u8], is_signed: bool) {
         let end = input.windows(2).position(|pair| pair == b"\n\n").unwrap_or(input.len());
         let (head, body) = (String::from_utf8_lossy(&input[..end]), input.get(end + 2..).unwrap_or_default());
@@ -86,7 +88,7 @@ impl KeyStoreFixture {
         }
     }
 
-    /// Returns a valid request for each operation, with a wrong signature.
+    /// Returns one well-formed request per XKS operation, as seeds for the fuzzer. Their signatures are all zeros.
     pub fn sample_requests(&self) -> Vec<String> {
         let encryption = json!({
             "requestMetadata": { "kmsRequestId": "r", "kmsOperation": "o", "awsPrincipalArn": "a", "kmsKeyArn": "k" },
@@ -105,7 +107,8 @@ impl KeyStoreFixture {
         ["health", "keys/key/metadata", "keys/key/encrypt", "keys/key/decrypt"].map(request).to_vec()
     }
 
-    /// Returns `None` if HTTP cannot carry this path or these headers.
+    /// Passes a request to the proxy, and returns the access log entry and the response. Returns `None` if the path or
+    /// headers in `head` are not valid HTTP.
     fn send(
         &self,
         head: &str,
@@ -129,7 +132,8 @@ impl KeyStoreFixture {
         Some(request.handle(&self.accounts))
     }
 
-    /// Signs every header that has a single value of plain text.
+    /// Adds a SigV4 signature to the request. It covers the body, and each header that occurs once and has a plain-text
+    /// value.
     fn sign(&self, head: &mut Parts, body: &[u8], time: &str) {
         let headers = &mut head.headers;
         headers.remove("authorization");

@@ -39,7 +39,8 @@ pub(crate) fn check_account_health(account: &XksAccount) -> Result<()> {
     })
 }
 
-/// Returns the health status of this host, given that its token works.
+/// Returns the XKS health status of this host, assuming that its self-test passed: `ACTIVE` if it is standalone or in
+/// sync with its cluster, otherwise `DEGRADED`.
 fn local_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'static str {
     let is_in_sync = |condition: &ReplicationStatus| {
         condition.connected && !condition.returning && condition.reading.is_none()

@@ -28,9 +28,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-/// The timeout for each of: the TLS handshake, the wait for the first signed request, and reading a request body.
+/// The timeout that applies separately to the TLS handshake, to the wait for a connection's first signed request, and
+/// to reading a request body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum time from one request until the next request's headers are complete. KMS keeps its connections alive.
+/// How long a keep-alive connection from KMS may stay idle: the next request's headers must be complete within this
+/// time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long the result of the `/ping` health check is cached.
 const PING_CACHE_TTL: Duration = Duration::from_secs(5);
@@ -54,7 +56,7 @@ pub struct XksProxy {
     in_flight: AtomicUsize,
     /// Set when shutdown begins: each connection closes after its next response.
     is_draining: AtomicBool,
-    /// Set late in shutdown: new requests are no longer processed.
+    /// Set in the second phase of shutdown, after `is_draining`. New requests are then no longer processed.
     is_stopped: AtomicBool,
     /// The time and result of the last health check for `/ping`.
     last_health_check: Mutex<Option<(Instant, bool)>>,
@@ -80,7 +82,8 @@ fn build_missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
 
 /// Reads a request body. Returns `None` after a timeout or a read error, which leaves the connection unusable.
 async fn read_body(mut body: Incoming) -> Option<Result<Zeroizing<Vec<u8>>, XksError>> {
-    // Copy each chunk immediately. Keeping a chunk, even of one byte, would keep its whole read buffer alive.
+    // Copy each body chunk into one buffer as it arrives. Holding on to the chunks would keep each one's whole read
+    // buffer allocated.
     let copy = async {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(MAX_BODY_LENGTH);
         let mut whole = Zeroizing::new(Vec::with_capacity(announced.min(MAX_BODY_LENGTH)));
@@ -142,7 +145,7 @@ impl XksProxy {
         loop {
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let Ok((stream, client)) = listener.accept().await else {
-                // The usual cause is a lack of file descriptors, so wait and retry.
+                // `accept` usually fails because the process has run out of file descriptors, so wait and retry.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
@@ -192,8 +195,8 @@ impl XksProxy {
         let _ = served.await;
     }
 
-    /// Handles one HTTP request. `client` holds the peer's address, and whether the peer is authorised for paths other
-    /// than `/ping`.
+    /// Handles one HTTP request. `client` is the peer's IP address, and whether the peer passed the client certificate
+    /// check; if not, it may only request `/ping`. `signed` is notified if the request has a valid signature.
     async fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
@@ -258,8 +261,8 @@ impl XksProxy {
         (entry, response)
     }
 
-    /// The health check for load balancers: whether the token works for every user. The result is cached for
-    /// [`PING_CACHE_TTL`], because `/ping` needs no authentication.
+    /// Returns whether the token's self-test passes for every configured user. This answers `/ping` for load balancers.
+    /// The result is cached for [`PING_CACHE_TTL`], because anyone can request `/ping`.
     fn is_healthy(&self) -> bool {
         let mut last_health_check = self.last_health_check.lock();
         if last_health_check.is_none_or(|(at, _)| at.elapsed() > PING_CACHE_TTL) {

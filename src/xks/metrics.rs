@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_server::metrics_endpoint::MetricsSource;
 
-/// The maximum number of distinct keys, and of distinct callers, used as label values. Further ones are aggregated as
-/// `other`.
+/// The maximum number of distinct key IDs that appear as metric labels; the same limit applies to AWS principals.
+/// Further values are reported as `other`.
 const MAX_LABEL_VALUES: usize = 1000;
 const OVERFLOW_LABEL_VALUE: &str = "other";
 

@@ -29,7 +29,7 @@ const UNKNOWN_KEY_VERSION_ERROR: XksError =
 const UNRECOGNIZED_METADATA_ERROR: XksError =
     XksErrorKind::InvalidCiphertext.because("ciphertextMetadata was not created by this proxy");
 const ONLY_PENDING_VERSION_ERROR: XksError =
-    XksErrorKind::InvalidState.because("this user has only a pending version of the key");
+    XksErrorKind::InvalidState.because("the key has no active version for this user, only a pending version");
 const GCM_NOT_ALLOWED_ERROR: XksError =
     XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS does not include AES-GCM");
 
@@ -41,7 +41,8 @@ pub(crate) struct RequestedKey<'a> {
     key: Arc<ListedKey>,
 }
 
-/// Whether a key with these CKA_ALLOWED_MECHANISMS works with KMS.
+/// Returns whether a key's CKA_ALLOWED_MECHANISMS value permits AES-GCM, which KMS requires. A missing or empty list
+/// permits it.
 pub fn allows_gcm(allowed: Option<&Result<Value>>) -> bool {
     !matches!(allowed, Some(Ok(Value::Mechanisms(list))) if !list.is_empty() && !list.contains(&CKM_AES_GCM))
 }
@@ -67,8 +68,8 @@ pub fn encrypt(
     plaintext: &[u8],
     aad: Vec<u8>,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
-    // Pass 12 zero bytes as a placeholder IV. A slot with the option `token_ivs` replaces them with an IV that it
-    // generates, and in approved mode it accepts no IV from the caller.
+    // Offer an all-zero 12-byte IV, which asks the token to generate the IV. The token does so if the slot has the
+    // option `token_ivs`; in FIPS approved mode it accepts no other IV. Otherwise a random IV is generated below.
     let mut params = build_gcm_params(&[0; 12], aad);
     let iv = match library.generate_iv(session, &mut params)? {
         Some(generated) => generated.to_vec(),
@@ -120,8 +121,8 @@ impl<'a> RequestedKey<'a> {
         }
     }
 
-    /// Runs `f` with a key of a store. If that fails because the key was rotated since it was cached, or because the
-    /// login ended, looks the key up again and retries, so that a rotation never fails a request.
+    /// Looks up a key and runs `f` with it. If `f` fails because the cached key is outdated or the proxy was logged
+    /// out, looks the key up again and retries once. This way a key rotation does not make requests fail.
     pub(crate) fn with_key_and_retry<T>(
         account: &'a XksAccount,
         store: &'a ServedStore,
@@ -144,7 +145,8 @@ impl<'a> RequestedKey<'a> {
             return result;
         }
         store.invalidate_key(key_id);
-        // Looking the key up again also restores the login, if the proxy has the current password.
+        // If the proxy was logged out, this lookup also logs in again, provided that the configured password is still
+        // correct.
         let refreshed = RequestedKey::find(account, store, key_id)?;
         let is_same = refreshed.key == requested.key
             && !matches!(&result, Err(refusal) if *refusal == LOGGED_OUT_ERROR);
@@ -217,9 +219,8 @@ impl<'a> RequestedKey<'a> {
             _ => Err(UNRECOGNIZED_METADATA_ERROR),
         };
         match decrypted {
-            // The ciphertext may come from AWS's sample proxy, whose metadata is a fixed setting
-            // (`ciphertext_metadata_b64`) rather than a version number. That proxy has only one version of each key, so
-            // try version 1.
+            // Fall back to key version 1 for ciphertexts from AWS's sample XKS proxy. That proxy has no key versions,
+            // and fills the metadata with a fixed setting (`ciphertext_metadata_b64`).
             Err(refusal)
                 if refusal.kind == XksErrorKind::InvalidCiphertext
                     && self.store.store.settings.opens_sample_proxy =>
@@ -263,8 +264,8 @@ impl<'a> RequestedKey<'a> {
         let aad_bytes = aad.unwrap_or_default();
         let mut decrypted = open(frame_aad(aad_bytes, aad_bytes.len(), &request.metadata));
         if decrypted == Err(Error::EncryptedDataInvalid) && self.store.store.settings.opens_sample_proxy {
-            // AWS's sample proxy authenticates the SHA-256 hash of the AAD, together with the length of the original
-            // AAD.
+            // Retry in the format of AWS's sample XKS proxy, which authenticates the length of the AAD and its SHA-256
+            // hash instead of the AAD itself.
             let digest = aad.map(|aad| Hash::Sha256.digest(aad)).unwrap_or_default();
             decrypted = open(frame_aad(&digest, aad_bytes.len(), &request.metadata));
         }

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
-/// How long after a request a duplicate with the same signature is still accepted. For comparison, KMS waits only 250
-/// ms for a response.
+/// How long after a request an identical request (same signature) is still accepted as a legitimate duplicate. After
+/// that it counts as a replay. This is generous: KMS waits only 250 ms for a response.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(5);
 /// The maximum number of signatures stored per second. Requests beyond this are not recorded, so they can be replayed
 /// until their timestamp expires. The cache uses about 80 MB at 10,000 requests per second, and 20 MB at KMS's default
@@ -28,8 +28,8 @@ fn unix_seconds(time: SystemTime) -> u64 {
 }
 
 impl SignatureReplayCache {
-    /// Records a verified signature, and returns true if it was first seen more than `DUPLICATE_WINDOW` ago. `date` is
-    /// the request's timestamp.
+    /// Records a verified signature, and returns true if the request is a replay: the same signature was first seen
+    /// more than `DUPLICATE_WINDOW` ago. `date` is the request's timestamp.
     pub(crate) fn is_replay(&self, signature: &[u8], date: SystemTime, now: SystemTime) -> bool {
         let Some(prefix) = signature.first_chunk() else { return false };
         let now = unix_seconds(now);

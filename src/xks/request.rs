@@ -64,8 +64,8 @@ struct RequestTarget {
     route: Route,
 }
 
-/// Finds the key store with this prefix, and returns its account's index and the store. Fails if two users have a store
-/// with the same prefix.
+/// Finds the key store with this URI path prefix. Returns the index in `accounts` of the user that owns it, and the key
+/// store. Fails if no user or more than one has such a key store.
 fn find_key_store(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<ServedStore>), XksError> {
     let (mut failure, mut found) = (UNKNOWN_PATH_ERROR, None);
     for (index, account) in accounts.iter().enumerate() {
@@ -119,7 +119,8 @@ impl Request {
         let account = &accounts[*account];
         entry.store = Some(store.store.name.clone());
         entry.operation = Some(route.operation);
-        // Truncate to the maximum length of a key ID, because an unauthenticated client can send a longer one.
+        // Log at most 128 characters, the maximum length of a key ID. The request is not authenticated yet, so its key
+        // ID may be arbitrarily long.
         entry.key = route.key_id.as_ref().map(|key_id| key_id.chars().take(128).collect());
         let body = self.body.as_ref().map_err(|refusal| *refusal)?;
         authenticate(&self.head, account, store, body)?;
@@ -161,7 +162,8 @@ fn dispatch_operation(
         return Err(XksErrorKind::Validation.because("Content-Type must be application/json"));
     }
     let body = RequestBody::read(body)?;
-    // The specification defines no ValidationException for GetHealthStatus, but AWS's test client requires one.
+    // Validate the request metadata even for GetHealthStatus. The XKS specification defines no ValidationException for
+    // that operation, but AWS's test client expects one.
     entry.caller = body.caller(route.operation)?;
     let Some(key_id) = &route.key_id else {
         return Ok(health::build_health_status_response(account).to_string().into_bytes());

@@ -24,7 +24,7 @@ pub(crate) struct SignatureHeaders<'a> {
     pub day: &'a str,
     region: &'a str,
     time: &'a str,
-    /// The parsed value of `time`.
+    /// The request's `X-Amz-Date` timestamp, parsed.
     pub date: SystemTime,
     headers: &'a str,
     pub signature: Secret,
@@ -152,7 +152,7 @@ mod tests {
 
     const TEST_REQUEST_PATH: &str = "/nile/kms/xks/v1/health";
 
-    /// Computed independently with Python's hmac and hashlib.
+    /// The SigV4 signature of the test request, computed independently with Python's hmac and hashlib.
     const EXPECTED_SIGNATURE: &str = "735ad0095914283a1dbb8ce5501828ad75ab74d4133963a9ab1c00b023db7934";
 
     fn headers(region: &str, signature: &str) -> HeaderMap {

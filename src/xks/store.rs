@@ -36,12 +36,12 @@ pub struct XksKeyStore {
 /// A key that a key store makes available to KMS, with all its versions.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ListedKey {
-    /// The number and handle of each version, newest first. All versions can decrypt, including a pending one, because
-    /// earlier builds encrypted with it.
+    /// The version number and object handle of each key version, newest first. Even a pending (not yet activated)
+    /// version may decrypt, because earlier Strongroom builds encrypted with such versions.
     pub versions: Vec<(u32, Handle)>,
     /// The number and handle of the version that is used for encryption ([`UserView::select_encryption_version`]).
     pub active: Option<(u32, Handle)>,
-    /// Whether any version has CKA_STRONGROOM_AUDIT_USE, in which case each use costs a durable write.
+    /// Whether any version of the key has CKA_STRONGROOM_AUDIT_USE. If so, each use writes an audit log entry to disk.
     pub(crate) is_audited: bool,
 }
 
@@ -80,8 +80,8 @@ impl UserView {
         self.token.find(self.access(), &template)
     }
 
-    /// Finds matching objects that this user created. Others are ignored, because any user can publish, share or
-    /// transfer an object with the same label.
+    /// Finds the matching objects that the logged-in user created. Objects of other users are ignored, because anyone
+    /// could share an object with the same label to impersonate one of these.
     fn find_owned(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
         let mut own = Vec::new();
         for object in self.find(class, terms)? {
@@ -122,7 +122,7 @@ impl UserView {
         self.token.modify(self.access(), store.object, vec![(CKA_VALUE, Value::Bytes(content))])
     }
 
-    /// Adds new credentials, and revokes all older ones except the most recent.
+    /// Adds new SigV4 credentials to a key store. The previous credentials stay valid, and any older ones are revoked.
     pub fn add_credentials(&self, store: &mut XksKeyStore, credentials: &SigV4Credentials) -> Result<()> {
         let template = vec![
             (CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)),
@@ -145,7 +145,8 @@ impl UserView {
     pub fn retain_newest_credentials(&self, store: &mut XksKeyStore, count: usize) -> Result<()> {
         let kept = count.min(store.settings.credentials.len());
         let revoked = store.settings.credentials.split_off(kept);
-        // Update the list first, so that it never refers to credentials whose key has been destroyed.
+        // Save the shortened list of access key IDs before destroying their HMAC keys, so that it never names a key
+        // that no longer exists.
         self.save(store)?;
         revoked.iter().try_for_each(|id| self.destroy_credentials(&store.name, id))
     }
@@ -168,7 +169,7 @@ impl UserView {
         self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
     }
 
-    /// The ids of the keys in a store's list.
+    /// Returns the XKS key IDs of all keys that this key store makes available to KMS, sorted.
     pub fn list_key_ids(&self, store: &XksKeyStore) -> Result<Vec<String>> {
         let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
         let mut list_key_ids = Vec::new();
@@ -179,14 +180,15 @@ impl UserView {
         Ok(list_key_ids)
     }
 
-    /// Looks up a key in a store's list, with all its versions. Returns `None` if it is not listed. If the key was
-    /// deleted, the result has no versions.
+    /// Looks up a key of this key store by its XKS key ID, with all its versions. Returns `None` if the key was never
+    /// added to the key store or was removed from it. If the key itself was deleted from the token, the result has no
+    /// versions.
     pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<ListedKey>> {
         let Some(entry) = self.find_key_entries(store, key_id)?.first().copied() else { return Ok(None) };
         let first = attribute_to_string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
-        // The first version has no series attribute until its first rotation, or if it was restored from a backup made
-        // before that.
+        // Also search by unique ID. Version 1 of a key lacks CKA_STRONGROOM_SERIES until the key is first rotated, or
+        // if it was restored from an older backup.
         let first_version = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
         found.extend(first_version.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
         let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
@@ -203,9 +205,10 @@ impl UserView {
         Ok(Some(key))
     }
 
-    /// Selects the version to encrypt with from `versions`, which are ordered newest first. This is the active version
-    /// or, if there is none, the newest retired one, whose attributes determine what it may still do. It is never a
-    /// pending version: cancelling the rotation deletes that version, which would make its ciphertexts undecryptable.
+    /// Selects the key version to encrypt with; `versions` is ordered newest first. Prefers the active version, and
+    /// falls back to the newest retired one, whose attributes may still allow encryption. A pending (not yet activated)
+    /// version is never selected, because cancelling the rotation would delete it and make its ciphertexts
+    /// undecryptable.
     pub fn select_encryption_version(
         &self,
         versions: impl Iterator<Item = Handle>,
@@ -221,7 +224,8 @@ impl UserView {
         Ok(newest_retired)
     }
 
-    /// Adds a key to a store's list, and returns the unique ID of its first version.
+    /// Makes a token key available to KMS through this key store, under the XKS key ID `key_id`. Returns the
+    /// CKA_UNIQUE_ID of the key's first version.
     pub fn add_key(&self, store: &XksKeyStore, key_id: &str, key: Handle) -> Result<String> {
         let ids = self.attributes(key, &[CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID])?;
         let series = attribute_to_string(ids.first());
@@ -235,7 +239,7 @@ impl UserView {
         Ok(first)
     }
 
-    /// Removes a key from a store's list. Returns false if it was not listed.
+    /// Removes a key from a key store, but not from the token. Returns false if the key store had no key with this ID.
     pub fn remove_key(&self, store: &XksKeyStore, key_id: &str) -> Result<bool> {
         let entries = self.find_key_entries(store, key_id)?;
         self.destroy(&entries)?;
@@ -256,13 +260,13 @@ impl UserView {
         match found[..] {
             [key] => Ok(key),
             [] => Err(Problem::new(format!("There is no secret key {name}."))
-                .next("`strongroom key list` shows the available keys.")),
+                .next("run `strongroom key list` to see the available keys.")),
             _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
                 .next("specify the key by its id; `strongroom key list` shows the ids.")),
         }
     }
 
-    /// Deletes a store with its list and credentials.
+    /// Deletes a key store, its credentials and its references to keys. The keys themselves stay in the token.
     pub fn delete_store(&self, store: &XksKeyStore) -> Result<()> {
         let mut objects = vec![store.object];
         for key_id in self.list_key_ids(store)? {

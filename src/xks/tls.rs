@@ -46,7 +46,7 @@ pub struct ReloadingTlsAcceptor {
 
 fn invalid_file_error(path: &Path, error: impl std::fmt::Display) -> Problem {
     Problem::new(format!("{} cannot be used: {error}.", path.display()))
-        .next("name PEM files with --certificate, --private-key and --client-ca.")
+        .next("specify valid PEM files with --certificate, --private-key and --client-ca.")
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
@@ -90,8 +90,8 @@ impl TlsFiles {
         for certificate in read_certificates(path)? {
             roots.add(certificate).map_err(|error| invalid_file_error(path, error))?;
         }
-        // Allow connections without a certificate, for the health checks of load balancers. `http` serves them only
-        // `/ping`.
+        // Accept TLS connections without a client certificate, so that load balancers can run health checks. The `http`
+        // module allows such connections to request only `/ping`.
         let inner =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).allow_unauthenticated();
         let inner = inner.build().map_err(|error| invalid_file_error(path, error))?;
@@ -104,8 +104,9 @@ impl ReloadingTlsAcceptor {
     pub fn new(config: &KmsConfig) -> Result<ReloadingTlsAcceptor, Problem> {
         let (Some(certificate), Some(private_key)) = (config.certificate.clone(), config.private_key.clone())
         else {
-            return Err(Problem::usage("KMS connects by HTTPS only, and there is no certificate.")
-                .next("name one with --certificate and --private-key, or in [kms] of the configuration."));
+            return Err(Problem::usage("AWS KMS connects by HTTPS only, and no TLS server certificate is configured.")
+                .next("specify a certificate with --certificate and --private-key, or in the [kms] section of the \
+                 configuration."));
         };
         let (client_ca, client_names) = (config.client_ca.clone(), config.client_names.clone());
         let files = TlsFiles { certificate, private_key, client_ca, client_names };
@@ -137,7 +138,8 @@ impl ReloadingTlsAcceptor {
                         log::info!("the updated certificate files are now in use");
                     }
                     Err(failure) => {
-                        log::warn!("the previous certificate stays in use: {}", failure.to_line(&[]))
+                        log::warn!("the changed TLS certificate files cannot be loaded, so the previous certificate stays in \
+                         use: {}", failure.to_line(&[]))
                     }
                 }
             }

@@ -121,8 +121,8 @@ fn list_item_limit_is_enforced() {
     );
 }
 
-/// Runs `f` with a session of a client that may log in as `users`. The token has the officer `so`, and the users `user`
-/// and `bob` with one key each.
+/// Starts an admin server, and runs `f` with a client session to it. The client may log in only as one of `users` (any
+/// user if empty). The token has the officer `so`, and the users `user` and `bob` with one key each.
 fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
     let directory = tempfile::tempdir().unwrap();
     let host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
@@ -134,8 +134,8 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
         let served = scope.spawn(|| {
             let counts = ConnectionCounters::for_current_thread();
             let client = listener.accept().unwrap().0;
-            // During a slow call, the client probes the service's health over a second connection. A listener that
-            // never responds would make the service look hung, so close it.
+            // Close the listener, so that the client's health probe (a second connection, made during slow calls) fails
+            // at once. An unanswered probe would make the service look hung.
             drop(listener);
             std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
             let caller = Caller::local(Default::default(), u32::MAX, users);

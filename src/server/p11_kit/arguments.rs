@@ -52,10 +52,11 @@ macro_rules! signature {
 }
 pub(super) use signature;
 
-/// Expands the next argument kind, or the next result kind once no arguments are left, and recurses. `$given`
-/// accumulates the C function's arguments, and `$told` the values to encode as results.
+/// Generates the handler of one p11-kit call by recursing over its signature: first the arguments, then the results.
+/// `$given` collects the arguments for the C function, and `$told` the values to send back.
 macro_rules! run {
-    // The common step: binds a fresh `value`, which supplies one or more arguments and may also be a result.
+    // Shared helper rule: evaluates `$made` into a new variable, adds it to the C arguments and optionally to the
+    // results, then recurses.
     (@ $x:ident $name:ident ($($given:expr,)*) ($($told:ident)*) $arguments:tt $results:tt
         $value:ident = $made:expr; ($($new:expr),*) ($($result:ident)?)) => {{
         #[allow(unused_mut)]
@@ -80,7 +81,8 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.request.data()?;
             (value.pointer(), value.length) ())
     };
-    // A per-message parameter. p11-kit sends the raw structure, whose pointers are meaningless in this process.
+    // The parameter of a message-based call such as C_EncryptMessage. p11-kit sends the raw C structure, whose pointers
+    // are invalid in this process, so it is skipped and NULL is passed.
     ($x:ident $name:ident $given:tt $told:tt (client_pointers $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results _value = $x.request.data()?; (null_mut(), 0) ())
     };
@@ -113,7 +115,7 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.list()?;
             (value.pointer(), &raw mut value.count) (value))
     };
-    // A list whose capacity and count are separate arguments.
+    // An output list for C_FindObjects, which takes the capacity and the result count as separate arguments.
     ($x:ident $name:ident $given:tt $told:tt (counted_fu $($more:tt)*) $results:tt) => {
         run!(@ $x $name $given $told ($($more)*) $results value = $x.list()?;
             (value.pointer(), value.count, &raw mut value.count) (value))
@@ -129,8 +131,8 @@ macro_rules! run {
     ($x:ident $name:ident ($($given:expr,)*) $told:tt () ([$fixed:expr] $($more:tt)*)) => {
         run!($x $name ($($given,)* $fixed,) $told () ($($more)*))
     };
-    // These result kinds need no further code, because their values were already added to the results when their output
-    // buffers were read.
+    // Array and template results (`ay`, `au`, `aAu`) need no code here, because the rule for the matching output buffer
+    // has already added them to the results.
     ($x:ident $name:ident $given:tt $told:tt () (ay)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (au)) => { run!($x $name $given $told () ()) };
     ($x:ident $name:ident $given:tt $told:tt () (aAu)) => { run!($x $name $given $told () ()) };
@@ -144,7 +146,8 @@ macro_rules! run {
         run!(@ $x $name $given $told () () value = <$structure as OutputStructure>::zeroed(); (&raw mut value) (value))
     };
 
-    // C_Initialize and C_Finalize apply to the client's application, not to the whole library.
+    // C_Initialize and C_Finalize affect only this client's sessions and logins, not the library that all clients
+    // share.
     ($x:ident C_Initialize ($($given:expr,)*) () () ()) => {{
         let _ = ($($given,)*);
         let code = $x.client.initialize();

@@ -10,7 +10,7 @@ use strongroom_base::error::Error;
 use strongroom_model::object::attribute::{self, AttributeShape};
 use zeroize::Zeroizing;
 
-/// The maximum number of attributes in a template. This and `MAX_TEMPLATE_DEPTH` match the limits of the pkcs11 crate.
+/// The maximum number of attributes in a template. It matches the limit in the pkcs11 crate.
 const MAX_ATTRIBUTES: usize = 256;
 const MAX_TEMPLATE_DEPTH: usize = 3;
 
@@ -92,7 +92,8 @@ fn wire_format(kind: CK_ATTRIBUTE_TYPE, version: u8) -> WireFormat {
     }
 }
 
-/// The owned memory that an attribute's pointer refers to, unless it points into the request.
+/// The memory that a `CK_ATTRIBUTE`'s `pValue` points to. `Nothing` if the pointer is NULL or points into the request
+/// buffer.
 enum AttributeStorage {
     Nothing,
     Bytes(Zeroizing<Vec<u8>>),
@@ -126,8 +127,9 @@ impl Template {
         Template::read_with(exchange, 0, read_value)
     }
 
-    /// Reads a template of output buffers. Its encoding varies between clients, but it is the last argument, so the
-    /// correct variant is the one that consumes the whole request.
+    /// Reads the template of a C_GetAttributeValue request, which describes output buffers. p11-kit versions encode
+    /// nested templates in three ways, so each is tried. The right one consumes the whole request, because the template
+    /// is the last argument.
     pub(crate) fn read_output_buffers(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
         let (request, left) = (exchange.request, exchange.memory_budget);
         let mut variants = [NestedListEncoding::NonNull, NestedListEncoding::All, NestedListEncoding::None]
@@ -178,7 +180,8 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
         return Ok((entry, AttributeStorage::Nothing));
     }
     let length = request.uint32()? as usize;
-    // A number shorter than its type is passed on unchanged, so that the C function reports the error.
+    // If the client gave a length that is too short for the attribute's type, keep that length, so that the PKCS#11
+    // function reports the error.
     let cut = |bytes: &[u8]| {
         bytes.get(..length).map(|bytes| AttributeStorage::Bytes(Zeroizing::new(bytes.to_vec())))
     };
@@ -212,9 +215,8 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
     Ok(attribute_with_storage(kind, memory))
 }
 
-/// When a client requests a nested template such as CKA_WRAP_TEMPLATE, its output buffer may be followed by a list of
-/// the nested attributes. This type says when that list is sent, which varies even between clients with the same
-/// protocol version.
+/// How a p11-kit client describes the output buffer for a nested template such as CKA_WRAP_TEMPLATE: with or without a
+/// list of the nested attributes. This depends on the p11-kit release, not only on the protocol version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NestedListEncoding {
     /// The client sends the attribute list only for buffers that are not NULL. p11-kit does this since 0.25.6.
@@ -227,7 +229,8 @@ enum NestedListEncoding {
     None,
 }
 
-/// Reads an attribute with a buffer for its value. A length of 0 stands for NULL.
+/// Reads an attribute type and a buffer length from a C_GetAttributeValue request, and allocates that buffer. A length
+/// of 0 means a NULL buffer.
 fn read_output_buffer(
     exchange: &mut Exchange<'_, '_, '_>,
     depth: usize,

@@ -17,9 +17,9 @@ use strongroom_pkcs11::LIST_3_2;
 pub(crate) struct Call {
     pub number: u32,
     pub name: &'static str,
-    /// The signature of the arguments.
+    /// The p11-kit type signature of the call's arguments, such as `uay`.
     pub request: &'static str,
-    /// The signature of the results.
+    /// The p11-kit type signature of the call's results.
     pub(crate) response_signature: &'static str,
     run: fn(&mut Exchange<'_, '_, '_>) -> Result<()>,
 }

@@ -23,8 +23,8 @@ pub(crate) struct Exchange<'a, 'b, 'c> {
     pub version: u8,
     /// How many more bytes of output buffers the client may request in this call.
     pub(crate) memory_budget: usize,
-    /// Whether the request's mechanism had a parameter. The response to C_DeriveKey must repeat this flag. `None` if
-    /// the mechanism never takes a parameter.
+    /// Whether the mechanism in the request had a parameter, which the response to C_DeriveKey must echo. `None` if the
+    /// request carried no such flag, as for a mechanism that never takes a parameter.
     pub(crate) has_parameter: Option<bool>,
     pub call: &'static Call,
     /// The request's first argument. In every call that takes a mechanism, this is the session handle.
@@ -46,7 +46,8 @@ impl Exchange<'_, '_, '_> {
         if flags & CKF_DONT_BLOCK == 0 { Err(Error::FunctionNotSupported.into()) } else { Ok(flags) }
     }
 
-    /// Reads a token label. Old clients also send the memory that follows it, which is ignored.
+    /// Reads the 32-byte token label of C_InitToken. Old p11-kit clients send extra bytes after the label, which are
+    /// ignored.
     pub(crate) fn label(&mut self) -> Result<[CK_UTF8CHAR; 32]> {
         let bytes = self.request.array()?.ok_or(Error::ArgumentsBad)?;
         let mut label = [b' '; 32];
@@ -60,8 +61,8 @@ impl Exchange<'_, '_, '_> {
         Ok(Zeroizing::new(heap::try_zeroed_vec(length)?))
     }
 
-    /// Reads the size of a byte buffer and allocates it. The size is capped at the remaining budget, since no result is
-    /// larger.
+    /// Reads the size of the client's output buffer, and allocates a buffer of that size. The size is capped at this
+    /// call's remaining memory budget, which no result exceeds.
     pub(crate) fn output_buffer(&mut self) -> Result<OutputBuffer> {
         let requested = self.request.uint32()?;
         let length =
@@ -73,8 +74,8 @@ impl Exchange<'_, '_, '_> {
         })
     }
 
-    /// Allocates a buffer that the call fills completely. Fails if the buffer exceeds the memory budget, because the
-    /// client would mistake a shorter result for a complete one.
+    /// Allocates an output buffer of exactly the requested size, as C_GenerateRandom needs. Fails with `HostMemory` if
+    /// it exceeds the memory budget, because the client would not notice a shorter result.
     pub(crate) fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
         let mut requested = self.request;
         let (requested, output_buffer) = (requested.uint32()?, self.output_buffer()?);
@@ -85,7 +86,8 @@ impl Exchange<'_, '_, '_> {
         }
     }
 
-    /// Allocates the signature buffer, which exists only for the last part of a message.
+    /// Allocates the signature buffer of C_SignMessageNext. The buffer is NULL unless the request is for the last part
+    /// of the message.
     pub(crate) fn final_output_buffer(&mut self) -> Result<FinalOutputBuffer> {
         let is_last = self.request.byte()? != 0;
         let mut output_buffer = self.output_buffer()?;
@@ -104,7 +106,8 @@ impl Exchange<'_, '_, '_> {
         Ok(UlongBuffer { numbers: vec![0; count], count: count as CK_ULONG })
     }
 
-    /// Cancels the operation that C_EncryptInit started.
+    /// Cancels the encryption that the current call has just started. Does nothing unless the current call is
+    /// C_EncryptInit.
     pub(crate) fn cancel_encryption(&self) {
         if let ("C_EncryptInit", Some(start)) = (self.call.name, LIST_3_2.C_EncryptInit) {
             // SAFETY: C_EncryptInit accepts a NULL mechanism, which cancels the operation, and takes no other pointer.

@@ -28,7 +28,7 @@ use wire::Writer;
 /// The highest supported protocol version.
 const MAX_PROTOCOL_VERSION: u8 = 2;
 
-/// The PKCS#11 application that a client's C_Initialize starts and its C_Finalize ends.
+/// The server-side PKCS#11 state of one p11-kit client, from its C_Initialize to its C_Finalize.
 pub trait Application {
     fn initialize(&self) -> CK_RV;
     fn finalize(&self) -> CK_RV;
@@ -64,7 +64,8 @@ pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) 
     Ok(())
 }
 
-/// A connection's application state. Dropping it finalises the application, however the connection ended.
+/// The state of one p11-kit connection. Dropping it finalises the client's PKCS#11 state, even if the client never
+/// called C_Finalize.
 struct Client<'a> {
     application: &'a dyn Application,
     is_initialized: bool,

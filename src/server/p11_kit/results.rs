@@ -23,7 +23,7 @@ impl CallResult for CK_ULONG {
     }
 }
 
-/// If no data is returned, the response carries the required length.
+/// Sends the output bytes. For a length query or `CKR_BUFFER_TOO_SMALL`, sends only the required length.
 impl CallResult for OutputBuffer {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
         code == CKR_BUFFER_TOO_SMALL
@@ -53,9 +53,8 @@ impl CallResult for FinalOutputBuffer {
     }
 }
 
-/// The key handle that C_DeriveKey returns, as encoded since protocol version 2. The handle is preceded by the return
-/// value and by the mechanism parameter. The protocol sends the parameter back because IBM's mechanisms modify it;
-/// Strongroom's mechanisms do not.
+/// The result of C_DeriveKey in p11-kit protocol version 2: the return code, the mechanism parameter, and the new key's
+/// handle. The parameter is part of it because IBM's mechanisms modify theirs; Strongroom's do not.
 pub(crate) struct DerivedKeyResult(pub CK_OBJECT_HANDLE);
 
 impl CallResult for DerivedKeyResult {

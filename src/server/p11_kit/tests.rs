@@ -66,7 +66,8 @@ fn encode_frame(number: u32, request: &[u8]) -> Vec<u8> {
     [&number.to_be_bytes(), &[0; 4], &(request.len() as u32).to_be_bytes()[..], request].concat()
 }
 
-/// Sends `sent` as a client and disconnects. Returns the server's result and the bytes that it sent back.
+/// Writes the bytes `sent` to a p11-kit server as a client, then disconnects. Returns the server's result and the bytes
+/// that it sent back.
 fn exchange_bytes(
     sent: &[u8],
     application: &CountingApplication,
@@ -206,7 +207,7 @@ fn sample_requests() -> Vec<(Vec<u8>, u8)> {
         ),
         (request(42, &[&session, &pss[..], &session].concat()), 1),
         (request(29, &[&session, &gcm[..], &session].concat()), 2),
-        // CKM_SHA512_T, whose parameter p11-kit leaves out.
+        // A C_DigestInit request with CKM_SHA512_T. p11-kit does not send this mechanism's parameter.
         (request(37, &[&session[..], b"\0\0\0\x50\xff\xff\xff\xff"].concat()), 1),
         (request(43, &[&session[..], b"\x01\0\0\0\x04data\0\0\0\x40"].concat()), 0),
     ]

@@ -96,7 +96,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a presence byte, followed by the array if it is present, or else by its length only.
+    /// Reads a pointer-and-length argument. On the wire it is a flag byte, followed by the byte array if the pointer
+    /// was not NULL, or only by the length if it was NULL.
     pub(crate) fn data(&mut self) -> Result<ByteArgument<'a>> {
         if self.byte()? == 0 {
             return Ok(ByteArgument { bytes: None, length: self.uint32()? as CK_ULONG });
@@ -150,7 +151,8 @@ impl Writer {
         self.raw(&[byte]);
     }
 
-    /// Writes a length, count or type as 32 bits. All values that this server writes fit.
+    /// Writes a length, count or type as a big-endian 32-bit integer. The server never has a value that exceeds 32
+    /// bits.
     pub(crate) fn uint32(&mut self, number: usize) {
         self.raw(&(number as u32).to_be_bytes());
     }
