@@ -13,14 +13,14 @@ use strongroom_model::token::Role;
 #[derive(Clone, Copy, Debug)]
 pub struct SessionInfo {
     pub slot: u64,
-    /// A CKS_ constant.
+    /// The session state, as a PKCS#11 CKS_ constant such as CKS_RW_USER_FUNCTIONS.
     pub state: u64,
     /// The CKF_SERIAL_SESSION flag, plus CKF_RW_SESSION for a read-write session.
     pub flags: u64,
 }
 
 impl Library {
-    /// Locks a session's state; waits for another call on the same session.
+    /// Locks a session's state. Blocks while another call is using the same session.
     pub(super) fn lock_session_state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
         self.sessions.lock(handle)
     }
@@ -37,7 +37,8 @@ impl Library {
     pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
         let slot = self.slot(slot)?;
         slot.token.check_ready()?;
-        // Hold the lock until the session is counted, to exclude a concurrent officer login.
+        // Hold the login lock until the new session is counted. Otherwise an officer could log in concurrently without
+        // noticing a new read-only session.
         let login = slot.login.read();
         if !read_write && login.as_ref().is_some_and(|login| login.role == Role::Officer) {
             return Err(Error::SessionReadWriteSoExists);
@@ -71,8 +72,8 @@ impl Library {
             counts.all == 0
         };
         if last {
-            // Another thread may have opened a session meanwhile. In that case the login, and the operations that
-            // depend on it, are kept.
+            // Log out only if the slot still has no sessions, because another thread may have opened one in the
+            // meantime.
             slot.log_out_if(|_, counts| counts.all == 0);
         }
         Ok(())
@@ -81,7 +82,7 @@ impl Library {
     pub fn close_all_sessions(&self, slot: u64) -> Result<()> {
         let slot = self.slot(slot)?;
         for handle in self.sessions.handles(Some(slot.id)) {
-            // Fails if another thread closes the session at the same time.
+            // Ignore the error, which only means that another thread closed the session first.
             let _ = self.close_session(handle);
         }
         Ok(())
@@ -102,7 +103,8 @@ impl Library {
         let state = match (session.write, role) {
             (false, Some(Role::User)) => CKS_RO_USER_FUNCTIONS,
             (false, _) => CKS_RO_PUBLIC_SESSION,
-            // The appliance user (AU) is the host's internal login, and is never used by a session.
+            // `Role::Appliance` is the host's internal identity and never logs in through a session, so treat it as not
+            // logged in.
             (true, None | Some(Role::Appliance)) => CKS_RW_PUBLIC_SESSION,
             (true, Some(Role::User)) => CKS_RW_USER_FUNCTIONS,
             (true, Some(Role::Officer)) => CKS_RW_SO_FUNCTIONS,

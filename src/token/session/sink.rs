@@ -58,22 +58,24 @@ impl LogSink {
         }
     }
 
-    /// Writes a line. Never fails: a call must not fail because of a lost line.
+    /// Writes a line to the log or trace. Errors are ignored, because a PKCS#11 call must not fail just because a line
+    /// was lost.
     pub(crate) fn write(&self, line: &str) {
         let _ = match self {
             LogSink::StandardError => write_to_standard_error(line.as_bytes()),
             LogSink::File { path, mode, file, file_id: opened_id } => {
                 let is_same =
                     |now: Result<Metadata>| now.is_ok_and(|now| device_and_inode(&now) == *opened_id);
-                // Log rotation renames the file, so reopen it by path. In a chroot the path may not resolve.
+                // Reopens the log file by path, which is needed after log rotation has renamed it. This can fail inside
+                // a chroot.
                 let reopen_and_write =
                     || open(path, *mode).and_then(|mut file| file.write_all(line.as_bytes()));
                 if !is_same(file.metadata()) {
                     reopen_and_write()
                 } else if is_same(std::fs::metadata(path)) || reopen_and_write().is_err() {
-                    // If the write fails (for example on a full disk), fall back to standard error. Our descriptor is
-                    // still valid, so the application has not closed and reused its descriptors, and writing to
-                    // standard error is safe.
+                    // Write through the original descriptor, and fall back to standard error if that fails (for example
+                    // on a full disk). The fallback is safe: our descriptor is intact, so the application has not
+                    // closed and reused its descriptors.
                     (&*file).write_all(line.as_bytes()).or_else(|_| write_to_standard_error(line.as_bytes()))
                 } else {
                     Ok(())
@@ -107,7 +109,8 @@ mod tests {
         sink.write("third\n");
         assert_eq!(std::fs::read_to_string(&old).unwrap(), "first\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "second\nthird\n");
-        // The path is no longer writable, so the line goes to the open descriptor.
+        // Delete the directory, so that the log cannot be reopened. The next line then goes to the descriptor that is
+        // already open.
         std::fs::remove_dir_all(directory.path()).unwrap();
         sink.write("fourth\n");
     }

@@ -22,7 +22,8 @@ impl Slot {
         Slot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
-    /// A fresh slot for a forked child: see [`Token::for_forked_child`].
+    /// Returns a new slot with the same configuration but no login or sessions, for use in a forked child. See
+    /// [`Token::for_forked_child`].
     pub(crate) fn for_forked_child(&self) -> Slot {
         Slot::from_token(self.token.for_forked_child())
     }
@@ -65,16 +66,16 @@ impl Slot {
         should_end
     }
 
-    /// Ends the login and wipes the application's state, so that the slot can be reused. The token stays open for other
-    /// applications.
+    /// Logs out and wipes one service client's state, so that this slot can be reused for the next client. The token
+    /// file stays open for other clients.
     pub(crate) fn reset_for_next_application(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();
         self.token.reset_application_state();
     }
 
-    /// Ends the login and wipes everything that the slot holds. Called when the library is finalised, and when a
-    /// forked child starts afresh.
+    /// Logs out and wipes all of the slot's state. Called by C_Finalize, and by C_Initialize in a forked child for the
+    /// slots that it inherited.
     pub(crate) fn close(&self) {
         self.log_out();
         *self.counts.write() = SessionCounts::default();

@@ -26,7 +26,7 @@ pub(super) struct Session {
 /// The mutable state of a session: its active operations and its object search.
 #[derive(Default)]
 pub(super) struct SessionState {
-    /// The session that this state belongs to; `None` while the cell is free.
+    /// The session that this state belongs to, or `None` while this entry of the session table is unused.
     pub session: Option<Session>,
     pub operations: SessionOperations,
     /// Search results not yet returned, in reverse order.
@@ -40,8 +40,8 @@ impl SessionState {
         self.session.ok_or(Error::SessionHandleInvalid)
     }
 
-    /// Checks that a call's mechanism is enabled, and records whether the call is an approved service. A slot with
-    /// `approved_only` rejects unapproved services.
+    /// Checks that a call's mechanism is enabled, and records whether the call is approved under FIPS 140-3. If the
+    /// slot is configured with `approved_only`, an unapproved call is rejected.
     pub(crate) fn check_fips_approval(&mut self, service: &FipsService<'_>) -> Result<()> {
         let session = self.session()?;
         let allowed = session.slot.token.relaxed_rules();
@@ -56,7 +56,7 @@ impl SessionState {
 }
 
 impl Session {
-    /// Locks the session's state again.
+    /// Locks and returns this session's mutable state. Returns `SessionHandleInvalid` if the session has been closed.
     pub(crate) fn state(&self) -> Result<MutexGuard<'static, SessionState>> {
         self.table.lock(self.handle)
     }
@@ -66,9 +66,9 @@ impl Session {
         self.table.is_open(self.handle)
     }
 
-    /// Stores the objects created by a call that started under `initial_login`. Returns `UserNotLoggedIn` if that login
-    /// has since ended, because private objects would outlive the logout, or `SessionHandleInvalid` if the session was
-    /// closed.
+    /// Stores newly created objects through the given closure. `initial_login` is the login under which the creating
+    /// call began. Returns `UserNotLoggedIn` if that login has ended, so that private objects cannot outlive a logout.
+    /// Returns `SessionHandleInvalid` if the session was closed.
     pub(crate) fn store_new_objects<T: AsRef<[Object]>, U>(
         &self,
         initial_login: &Option<Arc<Login>>,
@@ -95,7 +95,8 @@ impl Session {
         Ok(stored)
     }
 
-    /// Atomically stores new objects, as `Token::insert_all` does. Also fails as [`Session::store_new_objects`] does.
+    /// Stores new objects atomically and returns their handles. Fails if the caller logged out or the session was
+    /// closed after the creating call began.
     pub(crate) fn insert(
         &self,
         initial_login: &Option<Arc<Login>>,
@@ -140,7 +141,8 @@ impl Session {
         strongroom_crypto::IS_FIPS_BUILD || self.slot.token.relaxed_rules().is_approved_only()
     }
 
-    /// [`SessionState::check_fips_approval`] for this session.
+    /// Checks that a call's mechanism is enabled, and tracks its FIPS 140-3 approval if required. See
+    /// [`SessionState::check_fips_approval`].
     pub(crate) fn check_fips_approval(&self, service: &FipsService<'_>) -> Result<()> {
         if self.tracks_fips_approval() {
             return self.state()?.check_fips_approval(service);

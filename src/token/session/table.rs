@@ -10,31 +10,35 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
 use strongroom_crypto::guarded::heap;
 
-/// The low bits of a handle hold the cell's index plus one.
+/// The number of low bits of a session handle that hold its index in the session table, plus one.
 const HANDLE_INDEX_BITS: u32 = 24;
-/// The number of cells allocated at first. It is small because most applications open only a few sessions, and the
-/// service keeps a separate table for each application.
+/// The number of session table entries in the first allocation. It is small because most programs open only a few
+/// sessions, and the service has a separate table for each client.
 const INITIAL_CELL_COUNT: u64 = 8;
-/// Further cells are allocated one row at a time, to bound the allocation in any one call.
+/// The number of entries (cells) that the session table allocates at a time when it grows. This bounds the allocation
+/// in any one call.
 const CELLS_PER_ROW: u64 = 512;
 const MAX_ROWS: usize = 2048;
 const _: () = assert!(
     CELLS_PER_ROW * (MAX_ROWS as u64) < 1 << HANDLE_INDEX_BITS,
     "every session index must fit into a handle"
 );
-/// Rows are never freed, so a new one is allocated only if this much memory remains available.
+/// The amount of memory that must be available before the session table grows, because the table never frees its
+/// allocations.
 const MIN_FREE_MEMORY_BYTES: usize = 32 << 20;
 
 pub(super) struct SessionCell<T> {
-    /// The session's handle; 0 while there is none.
+    /// The handle of the session in this table entry, or 0 if the entry is free.
     handle: AtomicU64,
     /// The slot id, so that sessions can be filtered without taking their locks.
     slot: AtomicU64,
     /// Whether it is a read-write session.
     write: AtomicBool,
-    /// The table's fork count when the session was opened.
+    /// The process's fork count when the session was opened. If the current count differs, the session was inherited
+    /// from a parent process.
     forks: AtomicU64,
-    /// How many sessions used this cell before. Changes under the state's lock.
+    /// How many sessions have used this table entry before. It forms the upper bits of the session handle, and changes
+    /// only while `state` is locked.
     reuse_count: AtomicU64,
     /// For a free cell: the index of the next free cell plus one, or 0 at the end of the list.
     next_free: AtomicU64,
@@ -52,15 +56,16 @@ type Row<T> = OnceLock<Box<[SessionCell<T>]>>;
 /// Maps session handles to per-session state `T`.
 pub(super) struct SessionTable<T> {
     initial_cells: Row<T>,
-    /// The lazily allocated rows of cells. The first `INITIAL_CELL_COUNT` cells of row 0 are unused, because `initial_cells`
-    /// serves those indices.
+    /// The session table's entries, in rows that are allocated on demand. The first `INITIAL_CELL_COUNT` entries of row
+    /// 0 are unused, because `initial_cells` holds those indices.
     rows: OnceLock<Box<[Row<T>]>>,
     free: RwLock<FreeList>,
     /// The number of forks between the original process and this one.
     forks: AtomicU64,
 }
 
-/// The list of free cells. It is linked through the cells, so that closing a session never allocates.
+/// The list of unused session table entries. The links are stored in the entries themselves, so closing a session never
+/// allocates.
 pub(super) struct FreeList {
     /// The index of the first cell that has never been used.
     used: u64,
@@ -81,8 +86,9 @@ impl<T: Default> SessionCell<T> {
         }
     }
 
-    /// Locks the cell. In a forked child, a session that another parent thread held during the fork stays locked
-    /// forever, so this returns `FunctionFailed` instead of hanging.
+    /// Locks this session's state; `forks` is the current fork count. A lock that another thread held during `fork()`
+    /// is never released in the child. For an inherited session, this therefore returns `FunctionFailed` instead of
+    /// blocking.
     fn lock(&self, forks: u64) -> Result<MutexGuard<'_, T>> {
         if self.forks.load(Ordering::Relaxed) == forks {
             Ok(self.state.lock())
@@ -121,13 +127,14 @@ impl<T: Default> SessionTable<T> {
     /// Locks a session's state, waiting for any other call on the same session.
     pub(crate) fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
         let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
-        // Check the handle before locking. If the cell has been reused by another session, this call must not block on
+        // Check the handle before locking. If another session now uses this table entry, this call must not block on
         // that session's lock.
         if cell.handle.load(Ordering::Acquire) != handle {
             return Err(Error::SessionHandleInvalid);
         }
         let state = cell.lock(self.fork_count())?;
-        // The session may have been closed, and the cell reused, while this call waited.
+        // Check the handle again: while this call waited for the lock, the session may have been closed and its table
+        // entry reused.
         if cell.handle.load(Ordering::Acquire) == handle {
             Ok(state)
         } else {
@@ -141,8 +148,8 @@ impl<T: Default> SessionTable<T> {
         let (index, cell, mut held) = loop {
             let index = self.allocate_cell()?;
             let cell = self.cell(index).ok_or(Error::GeneralError)?;
-            // In a forked child, even a free cell can stay locked forever: a thread of the parent may have held the
-            // lock during the fork, while looking up a closed session. Such a cell is skipped and leaked.
+            // Skip (and leak) a free table entry that cannot be locked. This happens in a forked child if another
+            // thread of the parent held the entry's lock during `fork()`.
             if let Ok(held) = cell.lock(self.fork_count()) {
                 break (index, cell, held);
             }
@@ -209,18 +216,18 @@ impl<T: Default> SessionTable<T> {
     /// Ends all sessions.
     pub(crate) fn clear(&self) {
         for handle in self.handles(None) {
-            // Fails if another thread closes the session at the same time.
+            // Ignore the error, which only means that another thread closed the session first.
             let _ = self.remove(handle);
         }
     }
 
-    /// The handles of all sessions, or of those of one slot.
+    /// Returns the handles of the open sessions on `slot`, or on all slots if it is `None`.
     pub(crate) fn handles(&self, slot: Option<u64>) -> Vec<u64> {
         let used = self.free.read().used;
         (0..used)
             .filter_map(|index| self.cell(index))
-            // The handle is read before the slot. In the other order, a cell that is reused in between would show a
-            // new session under the old slot.
+            // Read each entry's handle before its slot ID. Otherwise, if the entry were reused between the two reads,
+            // the new session's handle would be paired with the old session's slot.
             .map(|cell| (cell.handle.load(Ordering::Acquire), cell.slot.load(Ordering::Relaxed)))
             .filter(|(handle, cell_slot)| *handle != 0 && slot.is_none_or(|slot| *cell_slot == slot))
             .map(|(handle, _)| handle)

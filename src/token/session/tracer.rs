@@ -49,7 +49,7 @@ fn start_tracing(path: &Path) {
     }
 }
 
-/// Writes one line. Never fails: a call must not fail because of its trace.
+/// Writes one line to the PKCS#11 call trace. Errors are ignored, because tracing must never make a call fail.
 pub fn write(line: &str) {
     if let Some(Some(sink)) = TRACE_SINK.get() {
         sink.write(line);

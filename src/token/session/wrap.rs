@@ -21,7 +21,8 @@ pub struct KeyToWrap {
     pub key: Handle,
 }
 
-/// A wrap request that has passed the policy checks. Shared by all wrapping functions.
+/// A request to wrap a key, after it has passed the access control and key protection checks. C_WrapKey and
+/// C_WrapKeyAuthenticated both use it.
 struct AuthorizedWrap<'a> {
     token: &'a Token,
     access: Access<'a>,
@@ -34,7 +35,8 @@ struct AuthorizedWrap<'a> {
 }
 
 impl<'a> AuthorizedWrap<'a> {
-    /// Checks the wrap request against the policy. For the meaning of `generates_nonce`, see [`KeyUse`].
+    /// Checks that the caller may wrap this key with this wrapping key. `generates_nonce` is true if the token, rather
+    /// than the caller, chooses the nonce.
     fn new(
         session: Session,
         login: &'a Option<Arc<Login>>,
@@ -88,8 +90,8 @@ impl Library {
         Ok(iv)
     }
 
-    /// C_WrapKey with a token-generated nonce. Like [`Library::wrap_key_authenticated`], but appends the tag to the
-    /// wrapped key.
+    /// Implements C_WrapKey with a token-generated nonce. The output is the wrapped key followed by the authentication
+    /// tag. Returns `false` if the call was only a length query.
     pub fn wrap_key_and_tag(
         &self,
         session: u64,

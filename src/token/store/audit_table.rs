@@ -8,7 +8,8 @@ use crate::audit::AuditTip;
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 
-/// The end of the audit log, as recorded in two places: the authenticated state row and the `audit` table.
+/// The end of the audit log according to two sources, which differ only if the file was altered: the MAC-protected
+/// state row, and the `audit` table itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AuditLogEnd {
     /// The last entry according to the authenticated state row.
@@ -21,7 +22,7 @@ pub struct AuditLogEnd {
 pub(crate) type AuditLine = (u64, Option<Vec<u8>>);
 
 impl WriteTransaction<'_> {
-    /// The end of the log as this transaction sees it.
+    /// Returns the sequence number and hash of the last audit entry, including entries that this transaction appended.
     pub(crate) fn audit_tip(&self) -> AuditTip {
         self.state.log
     }
@@ -61,7 +62,7 @@ impl WriteTransaction<'_> {
         removed.map(|lines| lines as u64).map_err(sql_error)
     }
 
-    /// The lines that this transaction added.
+    /// Returns the audit log lines that this transaction has appended.
     pub fn audit_lines(&self) -> &[Vec<u8>] {
         &self.audit_lines
     }

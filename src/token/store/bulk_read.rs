@@ -10,16 +10,16 @@ use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
 use rusqlite::Connection;
 use strongroom_base::error::{Error, Result};
 
-/// The number of records read per transaction. Purging deleted data must wait for open read transactions, so a long
-/// listing is split into short ones.
+/// The number of records that a bulk read loads per transaction. Long listings use several short transactions, because
+/// an open reader prevents deleted data from being purged from SQLite's WAL.
 const RECORDS_PER_TRANSACTION: usize = 1000;
 
-/// The result of reading one record.
+/// The result of reading one record: the record with its SQLite row ID, or `None` if it does not exist.
 type LoadResult = Result<Option<(RecordRow, RowId)>>;
 
 impl Store {
-    /// Loads the records with these ids and passes each to `visit`, in bucket order. As with [`Store::load`], a missing
-    /// record yields `None` and a tampered one `DeviceError`.
+    /// Loads the records with these IDs and passes each result to `visit`, in no particular order. The result is `None`
+    /// for a missing record, and `DeviceError` for one that was tampered with.
     pub(crate) fn load_many(
         &self,
         kind: RecordKind,
@@ -29,10 +29,12 @@ impl Store {
         ids.sort_unstable_by_key(|id| (digest::bucket_number_of(*id), id.0));
         let mut checked = None;
         for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
-            // `visit` may also read the file, so it is called after the transaction ends.
+            // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
+            // the token file itself.
             let rows = self.read(|connection| {
                 self.check_root(connection)?;
-                // Discard the cached bucket, because other connections may have written since the last transaction.
+                // Discard the cached integrity check of the last digest bucket, because other connections may have
+                // changed it since the previous transaction.
                 checked = None;
                 let row = |id: &Id| self.load_with_cached_bucket(connection, kind, *id, &mut checked);
                 Ok(chunk.iter().map(row).collect::<Vec<_>>())
@@ -42,7 +44,8 @@ impl Store {
         Ok(())
     }
 
-    /// Loads and verifies one record. `checked` caches the most recently verified bucket and the result of that check.
+    /// Loads one record and verifies its integrity. Records are verified in groups (digest buckets), and `checked`
+    /// caches the result for the most recent bucket.
     fn load_with_cached_bucket(
         &self,
         connection: &Connection,

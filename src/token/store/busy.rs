@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 
-/// How long a write waits for the lock by default.
+/// How long a write waits for SQLite's write lock on the token file by default.
 const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The busy timeout for writes that can be postponed.
 const SHORT_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,8 +43,8 @@ pub fn with_short_timeout<T>(change: impl FnOnce() -> T) -> T {
     change()
 }
 
-/// Converts an error from starting a transaction. `SQLITE_BUSY` becomes `FunctionFailed`, with a message that names the
-/// process holding the lock.
+/// Converts an error from SQLite's `BEGIN` into a PKCS#11 error. `SQLITE_BUSY` becomes `FunctionFailed`, with a message
+/// that names the process holding the write lock.
 pub(crate) fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
         return sql_error(error);

@@ -17,31 +17,32 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_crypto::Secret;
 
-/// Minimum number of entries kept in the change log, so that other processes can catch up.
+/// The minimum number of entries kept in the table of recent record changes, which other processes read to update their
+/// caches.
 const MIN_CHANGE_LOG_LENGTH: i64 = 10_000;
 /// The change log is pruned in batches of this size. Pruning one entry at a time would rebalance its B-tree on every
 /// commit.
 const CHANGE_LOG_PRUNE_BATCH: i64 = 1_000;
 
-/// Record version numbers are divided into ranges of this size. When a record changes owner, its version jumps to the
-/// start of the next range.
+/// The size of the range of version numbers that a record uses under one owner. When the owner changes, the version
+/// jumps to the next range, so that the new owner's writes win replication conflicts.
 const VERSIONS_PER_OWNER: u64 = 1 << 32;
 
-/// A counter that invalidates cached account data, stored with the state digest root at which it was last checked. When
-/// the counter changes, account records may have changed.
+/// Tracks when cached account data becomes invalid. It holds the token file's last seen integrity hash (the state
+/// digest root), and a counter that changes whenever account records may have changed.
 #[derive(Default)]
 pub(crate) struct AccountGeneration(Mutex<(DigestSum, u64)>);
 
-/// Returns a new generation number. The counter is process-wide, because a login can outlive the `Store` on which it
-/// was created.
+/// Returns a new, unique value for the counter that invalidates cached account data. The counter is process-wide,
+/// because a login can outlive the `Store` that created it.
 fn next_generation() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
 }
 
 impl AccountGeneration {
-    /// Returns the account generation for this state digest root. If the root differs from the last one seen, another
-    /// process has written to the file, so a new generation starts.
+    /// Returns the counter that invalidates cached account data. `root` is the token file's current integrity hash. If
+    /// it differs from the last one seen, another process has written to the file, and the counter advances.
     fn for_root(&self, root: DigestSum) -> u64 {
         let mut last = locked(&self.0);
         if last.1 == 0 || last.0 != root {
@@ -50,7 +51,8 @@ impl AccountGeneration {
         last.1
     }
 
-    /// Records a root that this process has written. Starts a new generation only if accounts `changed`.
+    /// Records the token file's integrity hash (`root`) after a write by this process. The account cache counter
+    /// advances only if the write `changed` an account.
     fn record_write(&self, root: DigestSum, changed: bool) {
         let mut last = locked(&self.0);
         *last = (root, if changed { next_generation() } else { last.1 });
@@ -62,28 +64,31 @@ pub struct WriteTransaction<'a> {
     pub(super) connection: &'a Connection,
     pub(super) keys: &'a StoreKeys,
     pub(super) state: StateRow,
-    /// Whether the file has a valid state row. A file without one is new, and must be initialised with
-    /// `reset_to_new_token`.
+    /// Whether the token file has a valid `state` row, which holds its integrity hash. A file without one is new, and
+    /// must be initialised with `reset_to_new_token`.
     has_state: bool,
     pub(super) removed: bool,
     /// This host's member id, if the token is part of a cluster.
     pub(super) member: Option<Id>,
     /// Whether the changes must be replicated to the other members.
     pub(super) outgoing: bool,
-    /// The records that this transaction put into the outbox.
+    /// The headers of the records that this transaction queued for replication to the other cluster members.
     pub(super) pending: Vec<RecordHeader>,
-    /// Whether this transaction may use the reserved disk space: see `Store::write_from_reserve`.
+    /// Whether this transaction may use the disk space that is set aside for writes on a full disk. See
+    /// `Store::write_from_reserve`.
     pub(super) uses_reserve: bool,
     /// Lines that this transaction added to the audit log.
     pub(super) audit_lines: Vec<Vec<u8>>,
-    /// Modified records with their old digest elements. The new elements are computed before the commit.
+    /// The records that this transaction modified, each with its previous digest element (the record's HMAC). The new
+    /// HMACs are computed just before the commit.
     modified_records: Vec<(RecordKind, Id, DigestSum)>,
     /// The ids and buckets of the records in `modified_records`, for fast lookup in large transactions.
     pub(super) modified_ids: HashSet<(RecordKind, Id)>,
     modified_buckets: HashSet<u16>,
     /// Whether `state` has changes that are not yet saved to the state row.
     state_dirty: bool,
-    /// The account generation ([`AccountGeneration::for_root`]), and whether this transaction modifies accounts.
+    /// The current value of the counter that invalidates cached account data, and whether this transaction modifies any
+    /// account.
     pub(super) account_generation: (u64, bool),
 }
 
@@ -102,13 +107,13 @@ pub(crate) fn with_write_transaction<T>(
 
 /// The side effects of a write transaction, which the caller acts on after the commit.
 pub(crate) struct WriteEffects {
-    /// The root of the state digest before and after.
+    /// The token file's integrity hash (the state digest root) before and after the transaction.
     pub roots: (DigestSum, DigestSum),
     /// Whether any data was deleted.
     pub removed: bool,
     /// The records that must be replicated to the other members.
     pub pending: Vec<RecordHeader>,
-    /// Whether at least one record changed while the token is not in a cluster.
+    /// Whether the transaction changed a record of a standalone token, meaning one that is not in a cluster.
     pub(crate) changed_standalone: bool,
     /// Whether audit entries were appended.
     pub(crate) audit_appended: bool,
@@ -141,7 +146,7 @@ pub(crate) fn run_in_transaction<T>(
         state_dirty: false,
     };
     let before = change.state.root;
-    // A new file has no state row yet. In that case `f` must call `reset_to_new_token` first; every other operation
+    // Run the caller's changes. On a new token file, `f` must call `reset_to_new_token` first, or every other operation
     // fails.
     let result = f(&mut change)?;
     change.write_state()?;
@@ -172,13 +177,14 @@ impl WriteTransaction<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Returns whether this transaction uses the reserved disk space (`Store::write_from_reserve`). If so, callers
+    /// Returns whether the disk is full and this transaction is using the space set aside for that case. If so, callers
     /// should skip optional writes.
     pub(crate) fn is_using_reserve(&self) -> bool {
         self.uses_reserve
     }
 
-    /// Loads and verifies a record as this transaction sees it, along with its stored digest element.
+    /// Loads and verifies a record, including this transaction's changes. Returns the record and its stored HMAC
+    /// (digest element), or `None` if it does not exist.
     fn load_with_digest_element(&self, kind: RecordKind, id: Id) -> Result<Option<(Record, Vec<u8>)>> {
         let bucket = self.check_bucket(id)?;
         let Some((record, element)) = select_record(self.connection, kind, id)? else { return Ok(None) };
@@ -192,8 +198,8 @@ impl WriteTransaction<'_> {
         Ok(Some((record, element)))
     }
 
-    /// Verifies the digest bucket that contains `id`. Returns `None` if this transaction has already modified the
-    /// bucket, because the bucket was verified before that modification.
+    /// Verifies the integrity of the digest bucket (group of records) that contains `id`. Returns `None` without
+    /// checking if this transaction has already verified and modified that bucket.
     fn check_bucket(&self, id: Id) -> Result<Option<digest::VerifiedBucket>> {
         match self.modified_buckets.contains(&digest::bucket_number_of(id)) {
             true => Ok(None),
@@ -201,8 +207,8 @@ impl WriteTransaction<'_> {
         }
     }
 
-    /// Returns the account generation, which stays the same while no account record changes. `None` once this
-    /// transaction has changed one.
+    /// Returns a counter that changes whenever an account record may have changed, for validating cached account data.
+    /// Returns `None` if this transaction has modified an account.
     pub(crate) fn account_generation(&self) -> Option<u64> {
         (!self.account_generation.1).then_some(self.account_generation.0)
     }
@@ -214,8 +220,8 @@ impl WriteTransaction<'_> {
         Ok(found)
     }
 
-    /// Resets the tracking of modified records after all records were deleted, and schedules their removal from the
-    /// WAL.
+    /// Clears this transaction's list of modified records, after all records were deleted. Also arranges for the
+    /// deleted data to be purged from the WAL after the commit.
     pub(super) fn reset_modified_records(&mut self) {
         self.removed = true;
         self.account_generation.1 = true;
@@ -224,7 +230,8 @@ impl WriteTransaction<'_> {
         self.modified_buckets.clear();
     }
 
-    /// Marks a record as about to be modified, and saves its current digest element. Verifies the record on first use.
+    /// Verifies a record and marks it as about to be modified, so that the integrity digest is updated at commit.
+    /// Returns its current header, or `None` if it does not exist yet.
     pub(super) fn mark_modified(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
         self.check_state()?;
         let stored = self.load_with_digest_element(kind, id)?;
@@ -267,11 +274,11 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Bulk-inserts complete records. Their ids must be distinct and not yet in the file, and their keys and terms must
-    /// be sorted as in the file.
+    /// Inserts many complete records at once. Their IDs must be distinct and not yet in the file. Each record's wrapped
+    /// keys must be sorted by user ID, and its search terms sorted too.
     ///
-    /// Each bucket sum is updated only once. Terms are scattered across the index, so they are inserted in sorted
-    /// order. Each page of a large file is thus written once, not once per record.
+    /// For speed, each digest bucket is updated only once, and all search terms are inserted in sorted order. Each
+    /// database page is thus written once, not once per record.
     pub(crate) fn bulk_insert(&mut self, rows: &[&RecordRow]) -> Result<()> {
         self.check_state()?;
         self.account_generation.1 = true;
@@ -333,7 +340,8 @@ impl WriteTransaction<'_> {
         self.write_terms(header.id, header.owner, terms)
     }
 
-    /// Writes a record's row. Its digest element is filled in at the end of the transaction.
+    /// Writes a record's row in the `records` table. The row's HMAC (digest element) is filled in at the end of the
+    /// transaction.
     pub(super) fn insert_record_row(&self, header: &RecordHeader, body: &[u8]) -> Result<()> {
         self.insert_with_element(header, body, b"")
     }
@@ -360,13 +368,14 @@ impl WriteTransaction<'_> {
         written.map(drop).map_err(sql_error)
     }
 
-    /// Indexes an object's terms in an additional scope, so that searches in that scope also find it.
+    /// Adds an object's search terms to the index of another user (`scope`), so that this user's searches also find the
+    /// object.
     pub(crate) fn add_terms(&mut self, object: Id, scope: Id, terms: &[IndexTerm]) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         self.write_terms(object, scope, terms)
     }
 
-    /// Removes a term of an object from a scope, if it is there.
+    /// Removes one of an object's search terms from the index of a user (`scope`), if it is present.
     pub(crate) fn remove_term(&mut self, object: Id, scope: Id, term: &IndexTerm) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         let query = "DELETE FROM terms WHERE term = ? AND object = ?";
@@ -394,16 +403,16 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Stores a value that is local to this file. It is not a record and is not covered by the state digest. The caller
-    /// must encrypt it.
+    /// Stores a named value in this token file's `meta` table. The value is neither replicated nor covered by the
+    /// integrity digest, and the caller must encrypt it.
     pub fn set_local(&mut self, name: &str, value: &[u8]) -> Result<()> {
         let insert = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
         self.connection.execute(insert, params![name, value]).map_err(sql_error)?;
         Ok(())
     }
 
-    /// Stores an object's data key, wrapped for a grantee. If this replaces an existing wrapped key, the old one is
-    /// purged like deleted data.
+    /// Stores an object's encryption key (data key), wrapped for the user `grantee`. If this replaces an existing
+    /// wrapped key, the old one is securely erased.
     pub(crate) fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {
         if !self.modified_ids.contains(&(RecordKind::Object, object)) {
             self.mark_modified(RecordKind::Object, object)?;
@@ -417,7 +426,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Deletes a grantee's wrapped data key, and overwrites it in the file.
+    /// Deletes the copy of an object's encryption key that is wrapped for the user `grantee`, and overwrites it in the
+    /// file.
     pub fn remove_key(&mut self, object: Id, grantee: Id) -> Result<()> {
         self.mark_modified(RecordKind::Object, object)?;
         self.removed = true;
@@ -457,7 +467,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Computes the new digest elements of the modified records, and writes the state row and the change log.
+    /// Updates the integrity digest for the records that this transaction modified, and saves it. Also logs the
+    /// changes, so that other processes can update their caches.
     pub(super) fn write_state(&mut self) -> Result<()> {
         if self.modified_records.is_empty() && !self.state_dirty {
             return if self.audit_lines.is_empty() {
@@ -498,7 +509,8 @@ impl WriteTransaction<'_> {
         self.state.save(self.connection, self.keys)
     }
 
-    /// Replaces a record's element in the digest (zero means no record), and logs the change for other processes.
+    /// Replaces a record's `old` HMAC with its `new` one in the integrity digest, and logs the change for other
+    /// processes. A zero value means that the record does not exist.
     fn update_digest(&mut self, (kind, id): (RecordKind, Id), old: DigestSum, new: DigestSum) -> Result<()> {
         self.state_dirty = true;
         self.state.replace_element(self.connection, self.keys, id, old, new)?;

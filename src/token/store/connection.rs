@@ -16,8 +16,8 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
 
-/// Read-locked while a connection is in use, and write-locked around a fork: SQLite's locks and mappings must not be
-/// carried into a child.
+/// Prevents `fork()` while a SQLite connection is in use, because a child must not inherit SQLite's locks and memory
+/// mappings. Users of a connection take the read lock, and the fork handler takes the write lock.
 pub(crate) static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
 /// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
@@ -37,7 +37,8 @@ pub(crate) fn wait_for_writer(attempts: i32) -> bool {
 }
 
 thread_local! {
-    // Const-initialised and without a destructor, so that it is usable during thread exit.
+    // Whether the current thread expects disk-full errors, and so does not log them. The variable has no destructor, so
+    // it stays usable during thread exit.
     static EXPECTS_FULL_DISK: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -123,13 +124,14 @@ pub(crate) fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> R
     connection.pragma_update(None, "wal_autocheckpoint", pages).map_err(sql_error)
 }
 
-/// Makes earlier unsynced commits durable.
+/// Syncs the WAL to disk, which makes all earlier unsynced commits durable.
 pub(crate) fn sync_wal(connection: &Connection) -> Result<()> {
-    // A synced commit also makes everything before it in the WAL durable.
+    // Commit a no-op update. Syncing this commit also makes all earlier commits in the WAL durable.
     connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql_error)
 }
 
-/// Closes a connection without a checkpoint, which would take too long before a fork.
+/// Closes a SQLite connection without checkpointing the WAL. This is used before `fork()`, where a checkpoint would
+/// take too long.
 pub(crate) fn close_without_checkpoint(connection: Option<Connection>) {
     if let Some(connection) = connection {
         let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);

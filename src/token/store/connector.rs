@@ -22,11 +22,12 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::SlotConfig;
 
-/// Attempt limit and retry interval for a read-only process that is waiting for the files to be readable.
+/// The maximum number of attempts to open the token file. A read-only process retries while other processes are
+/// changing the file.
 const MAX_OPEN_ATTEMPTS: u32 = 500;
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// After this many failed attempts, the file is read without the WAL index. A writer was probably killed while updating
-/// the index, leaving it unusable.
+/// The number of attempts to use SQLite's WAL index before reading the token file without it. The index can stay
+/// unusable if a writer was killed while updating it.
 const MAX_WAL_INDEX_ATTEMPTS: u32 = 50;
 
 /// Opens and reopens connections to one token file.
@@ -36,17 +37,18 @@ pub(crate) struct Connector {
     resolved_path: PathBuf,
     /// Device and inode of the file that was originally opened.
     file: Option<FileId>,
-    /// Whether the most recent reader was opened read-only.
+    /// Whether the most recently opened read connection lacks write access to the token file.
     is_reader_read_only: AtomicBool,
     /// Whether the OS denied the last attempt to open the file for writing, regardless of its permission bits.
     write_denied: AtomicBool,
-    /// Makes sure that no other copy of this library has the file open in this process.
+    /// This library's claim on the token file. It prevents a second copy of the library, loaded into the same process,
+    /// from opening the file.
     claim: LibraryClaim,
 }
 
 impl Connector {
-    /// Opens the file and checks its format, and returns the reader used for that. Returns `TokenNotRecognized` if it
-    /// is not a token file or has a newer format.
+    /// Opens the token file and checks its format. Returns the connector and an open read connection, or
+    /// `TokenNotRecognized` if the file is not a token file or has a newer format.
     pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
         location::check_location_is_safe(config)?;
         let mut connector = Connector::for_path(&config.path);
@@ -83,8 +85,8 @@ impl Connector {
         check_no_leftover_wal(path)?;
         let temp_path = temp_path_for(path);
         let result = (|| {
-            // Give the new file the same owner as the seal key file, so that this user can still open the token after
-            // root restores it.
+            // Give the new token file the same owner as the seal key file (the key that unlocks it). The token then
+            // stays accessible to that owner when root restores it from a backup.
             create_file(&temp_path, 0o600, config.seal.file()).map_err(failed)?;
             let connection = open_with_vfs(&temp_path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
@@ -99,7 +101,8 @@ impl Connector {
             connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
             connection.close().map_err(|(_, e)| sql_error(e))?;
             fs::File::open(&temp_path).and_then(|file| file.sync_all()).map_err(failed)?;
-            // An empty file may be in the way, for example from `mktemp`. It holds no data.
+            // Remove any empty file at the destination, such as one created by `mktemp`, so that the new token file can
+            // be linked there.
             if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
                 fs::remove_file(path).map_err(failed)?;
             }
@@ -133,8 +136,8 @@ impl Connector {
         location::check_not_moved(&self.path, self.file)
     }
 
-    /// If the WAL in use has been unlinked or replaced, returns its proper path and a path through which it can still
-    /// be read.
+    /// If the WAL file in use has been deleted or replaced, returns two paths: where the WAL should be, and a path
+    /// through which the deleted file can still be read.
     pub(crate) fn unlinked_wal(&self) -> Option<(PathBuf, PathBuf)> {
         vfs::find_unlinked_wal(self.file?)
     }
@@ -149,7 +152,8 @@ impl Connector {
         match write_access_error(&self.resolved_path) {
             None => self.write_denied.load(Ordering::Relaxed),
             Some(Errno::ROFS) => true,
-            // A process that has dropped privileges can still write through the descriptors that it opened earlier.
+            // The permissions deny writing, but a process that has dropped privileges can still write through
+            // descriptors that it opened earlier.
             Some(_) => self.is_reader_read_only(),
         }
     }
@@ -159,13 +163,13 @@ impl Connector {
         &self.resolved_path
     }
 
-    /// The disk space reserved for this token.
+    /// Returns the disk space that is set aside so that essential writes to this token still succeed on a full disk.
     pub(crate) fn disk_reserve(&self) -> DiskReserve {
         DiskReserve::of(&self.resolved_path)
     }
 
-    /// Returns whether the most recent reader was opened read-only. If so, no connection in this process can write,
-    /// because SQLite shares one WAL index among them.
+    /// Returns whether the most recently opened read connection lacks write access. If so, no connection in this
+    /// process can write, because they all share that connection's read-only mapping of the WAL index.
     pub(crate) fn is_reader_read_only(&self) -> bool {
         self.is_reader_read_only.load(Ordering::Relaxed)
     }
@@ -173,8 +177,8 @@ impl Connector {
     /// Opens a connection. `vfs` names the built-in SQLite VFS to use when the file is read without locks.
     fn connect(&self, file: &Path, mode: OpenFlags, vfs: Option<&str>) -> Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI | mode;
-        // Registering the custom VFS also installs the file descriptor checks. Connections that use a built-in VFS need
-        // these checks too.
+        // Register our SQLite VFS even if this connection uses a built-in one. Registration also installs the hooks
+        // that detect closed file descriptors, which every connection needs.
         vfs::register_and_get_name()?;
         // Detect file descriptors that the application has closed, so that SQLite does not reuse one from its cache.
         vfs::check_descriptors();
@@ -191,14 +195,15 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Opens the most capable read connection available to this process. Also works on a full or read-only disk.
+    /// Opens a read connection to the token file, with write access if possible and read-only otherwise. It also works
+    /// on a full or read-only disk.
     pub(crate) fn reader(&self) -> Result<Reader> {
         let may_write = write_access_error(&self.resolved_path).is_none();
         let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
         let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
-        // Limit the page cache to 16,000 KiB, which is enough for ten thousand keys. The cache grows on demand. This
-        // pragma reads the file and so can fail; the error is ignored because `format::check` will report a better one.
+        // Limit the page cache to 16,000 KiB, which is enough for ten thousand keys. Ignore errors: if the file is
+        // unreadable, the later format check reports that more clearly.
         let _ = reader.connection().pragma_update(None, "cache_size", -16_000);
         Ok(reader)
     }
@@ -233,7 +238,8 @@ impl Connector {
     /// if neither is possible right now.
     fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<Reader>> {
         if let Some(unreadable) = reader::find_unreadable_wal_file(&self.resolved_path) {
-            // Another process may have just created this file and not yet set its mode.
+            // Retry for a while before failing, because another process may have just created the WAL file and not yet
+            // set its permissions.
             return if attempt < MAX_WAL_INDEX_ATTEMPTS {
                 Ok(None)
             } else {
@@ -264,7 +270,8 @@ impl Connector {
     /// Opens a read-only reader that uses the existing WAL index. Returns `None` if SQLite cannot use that index right
     /// now.
     fn open_reader_with_shared_index(&self) -> Result<Option<Reader>> {
-        // This parameter stops SQLite from creating a WAL index, which other processes might be unable to write.
+        // `readonly_shm=1` stops SQLite from creating a WAL index file, which other users' processes might lack
+        // permission to write.
         let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
         let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
         let reader = Reader::with_shared_index(&self.resolved_path, connection);

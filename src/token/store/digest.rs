@@ -20,7 +20,7 @@ use strongroom_crypto::hash::Context;
 
 const BUCKET_COUNT: u16 = 4096;
 
-/// A number modulo 2^256.
+/// A 256-bit sum of record HMACs, computed modulo 2^256. The token file's integrity digest is built from these sums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DigestSum([u64; 4]);
 
@@ -73,7 +73,8 @@ pub(crate) fn bucket_number_of(id: Id) -> u16 {
     u16::from_be_bytes([id.0[0], id.0[1]]) % BUCKET_COUNT
 }
 
-/// Returns a bucket's contribution to the root, which is zero for an empty bucket.
+/// Returns the HMAC that one bucket (group of records) adds to the root of the integrity digest. An empty bucket adds
+/// zero.
 fn root_contribution(keys: &StoreKeys, bucket: u16, sum: DigestSum) -> DigestSum {
     if sum == DigestSum::default() {
         return sum;
@@ -82,7 +83,7 @@ fn root_contribution(keys: &StoreKeys, bucket: u16, sum: DigestSum) -> DigestSum
     DigestSum::from_array(&hash)
 }
 
-/// Computes a record's digest element, which covers everything stored for the record.
+/// Computes a record's digest element: an HMAC over its header, body, wrapped keys and search terms.
 pub(crate) fn compute_element(
     connection: &Connection,
     keys: &StoreKeys,
@@ -131,7 +132,8 @@ impl AttachmentHasher {
     }
 }
 
-/// Like [`element`], for a record in memory. Its keys and terms must be sorted as in the file.
+/// Computes the HMAC (digest element) of a record that is already in memory. Its wrapped keys must be sorted by user
+/// ID, and its search terms sorted too.
 pub(crate) fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<DigestSum> {
     let mut attached = AttachmentHasher::new();
     for (grantee, wrapped) in &row.keys {
@@ -147,13 +149,13 @@ pub(crate) fn compute_row_element(keys: &StoreKeys, row: &RecordRow) -> Result<D
     attached.compute_element(keys, &row.record)
 }
 
-/// Computes the root from these bucket sums.
+/// Computes the root of the token file's integrity digest from pairs of bucket number and bucket sum.
 pub(crate) fn compute_root(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16, DigestSum)>) -> DigestSum {
     sums.into_iter()
         .fold(DigestSum::default(), |root, (bucket, sum)| root.plus(root_contribution(keys, bucket, sum)))
 }
 
-/// The sum of a bucket as stored in the table `digest`.
+/// Reads the stored sum of a bucket's record HMACs from the `digest` table. An absent bucket has the sum zero.
 fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
     let mut statement =
         connection.prepare_cached("SELECT sum FROM digest WHERE bucket = ?").map_err(sql_error)?;
@@ -161,10 +163,10 @@ fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
     Ok(sum.unwrap_or_default())
 }
 
-/// The digest elements of a bucket's records, verified against the bucket's sum.
+/// The HMACs (digest elements) of all records in one bucket, after verifying them against the bucket's stored sum.
 ///
 /// They are read from the index `records_by_bucket`, whereas records are read from the table. A rolled-back table page
-/// holds an old record with a matching old element, so a record is current only if its element also appears here.
+/// holds an old record with a matching old HMAC, so a record is current only if its HMAC also appears here.
 pub(crate) struct VerifiedBucket(Vec<DigestSum>);
 
 impl VerifiedBucket {
@@ -182,8 +184,8 @@ fn build_altered_record_error(id: Id) -> Error {
     Error::DeviceError.because(format_args!("record {id} was altered"))
 }
 
-/// Verifies the bucket of `id` against its stored sum. Returns `DeviceError` if a record was deleted, added or rolled
-/// back.
+/// Verifies that the HMACs of all records in the same digest bucket as `id` add up to the bucket's stored sum. Returns
+/// `DeviceError` if a record was deleted, added or rolled back.
 pub(crate) fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBucket> {
     let bucket = bucket_number_of(id);
     let mut statement =
@@ -203,8 +205,8 @@ pub(crate) fn check_bucket(connection: &Connection, id: Id) -> Result<VerifiedBu
     Ok(VerifiedBucket(elements))
 }
 
-/// Checks that the bucket index contains the record's stored digest element. Used instead of
-/// [`VerifiedBucket::check_contains`] when the bucket was not read, or the transaction has modified it.
+/// Checks that a record's stored HMAC also appears in the `records_by_bucket` index, which detects a rolled-back table
+/// page. Use it when no [`VerifiedBucket`] is available.
 pub(crate) fn check_element_is_indexed(connection: &Connection, id: Id, stored: &[u8]) -> Result<()> {
     let query = "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND element = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
@@ -215,7 +217,7 @@ pub(crate) fn check_element_is_indexed(connection: &Connection, id: Id, stored: 
     }
 }
 
-/// Confirms that a record not found by primary key is also absent from its bucket, so that a corrupt index cannot hide
+/// Confirms through a second index that a record really does not exist, so that a corrupt primary key index cannot hide
 /// it.
 pub(crate) fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
     let query =
@@ -229,7 +231,7 @@ pub(crate) fn check_absent(connection: &Connection, kind: RecordKind, id: Id) ->
     Ok(())
 }
 
-/// Verifies a record against its stored digest element.
+/// Recomputes a record's HMAC (digest element), and returns `DeviceError` if it differs from `stored`.
 pub(crate) fn check_element(
     connection: &Connection,
     keys: &StoreKeys,
@@ -242,7 +244,8 @@ pub(crate) fn check_element(
     Ok(())
 }
 
-/// As [`check_element`], for a record that was read with its keys and terms.
+/// Recomputes the HMAC of a record whose wrapped keys and search terms are already in memory. Returns `DeviceError` if
+/// it differs from `stored`.
 pub(crate) fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
     if compute_row_element(keys, row)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", row.record.header.id)));
@@ -250,7 +253,7 @@ pub(crate) fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]
     Ok(())
 }
 
-/// The root, computed from the table `digest`.
+/// Computes the root of the token file's integrity digest from the bucket sums in the `digest` table.
 pub(crate) fn compute_root_from_table(connection: &Connection, keys: &StoreKeys) -> Result<DigestSum> {
     let mut statement = connection.prepare_cached("SELECT bucket, sum FROM digest").map_err(sql_error)?;
     let mut rows = statement.query([]).map_err(sql_error)?;
@@ -316,7 +319,8 @@ impl StateRow {
         Ok(())
     }
 
-    /// Replaces an element in the bucket of `id`, updating both the `digest` table and the root.
+    /// Replaces the `old` HMAC of record `id` with the `new` one, updating both its bucket's sum and the root of the
+    /// integrity digest.
     pub(crate) fn replace_element(
         &mut self,
         connection: &Connection,

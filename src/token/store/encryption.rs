@@ -17,22 +17,25 @@ const SALT_LENGTH: usize = 16;
 const TAG_LENGTH: usize = 16;
 const ZERO_NONCE: [u8; 12] = [0; 12];
 
-/// The HKDF info string for deriving the record body key from an epoch's secret.
+/// The HKDF info string for deriving the key that encrypts record bodies.
 pub(super) const BODY_KEY_INFO: &[u8] = b"strongroom record bodies";
 
-/// The file key, the token's secrets, and the keys derived from them.
+/// All keys of an open token file: the file key, the token's secrets that it encrypts, and the keys derived from those
+/// secrets.
 pub struct StoreKeys {
     pub token: Id,
-    /// The file key. Each seal stores a wrapped copy of it.
+    /// The file key, which encrypts the token's secrets. The token file stores one wrapped copy for each key or
+    /// passphrase that can open it.
     pub file: Secret,
     audit_key: Secret,
     index: KeyedHmac,
     pub digest: KeyedHmac,
     pub state: KeyedHmac,
     pub(super) account_generation: AccountGeneration,
-    /// The body key for records that belong to no epoch.
+    /// The key for record bodies that must stay readable in every epoch (generation of cluster keys), such as cluster
+    /// membership records.
     pub(super) epoch_independent_key: Secret,
-    /// The HMAC key that authenticates key slots.
+    /// The HMAC key that authenticates the key slots, which are the wrapped copies of the file key.
     pub(crate) key_slot_mac_key: Secret,
     pub(super) initial_ring: CachedRing,
 }
@@ -73,13 +76,14 @@ impl StoreKeys {
         Some(derive::hkdf_sha256(&self.token.0, secret, purpose.as_bytes(), 32))
     }
 
-    /// Derives a secret for use outside `store`. It is the same in all epochs.
+    /// Derives a 32-byte secret for `purpose` from the token's root secret, for use by other modules. Rotating the
+    /// cluster keys does not change it.
     pub(crate) fn derive_secret(&self, purpose: &[u8]) -> Secret {
         let purpose = [b"strongroom above: ", purpose].concat();
         derive::hkdf_sha256(&self.token.0, &self.ring().root, &purpose, 32)
     }
 
-    /// Computes the blind index entry for a term in an owner's scope.
+    /// Computes the keyed hash under which a search term is stored in the index of the user `owner` (a blind index).
     pub(crate) fn index_entry(&self, owner: Id, (kind, value): &IndexTerm) -> [u8; 16] {
         let hash = self.index.sha256(&[&owner.0, &kind.to_le_bytes(), value]);
         let mut index_entry = [0; 16];
@@ -133,8 +137,8 @@ pub(crate) fn encrypt_record(
     encrypt_bytes(select_body_key(keys, header, key)?, &build_record_aad(keys, header), plain)
 }
 
-/// Re-encrypts a body for a new epoch. The salt is derived from the header and content, so that all hosts produce the
-/// same ciphertext for the same record, while different inputs get different salts.
+/// Encrypts a record body deterministically, for re-encryption after a cluster key rotation. The salt is derived from
+/// the header and content, so all hosts produce the same ciphertext for the same record.
 pub(crate) fn encrypt_record_deterministic(
     keys: &StoreKeys,
     header: &RecordHeader,
@@ -179,12 +183,14 @@ pub(crate) fn decrypt_record(keys: &StoreKeys, record: &Record, key: BodyKey<'_>
     }
 }
 
-/// Like `decrypt_record`, for a body under one of the token's own keys, but does not log failures.
+/// Decrypts a record body that is encrypted under a token-wide key rather than a per-object key. Returns `None` on
+/// failure, without logging.
 pub(crate) fn try_decrypt_record(keys: &StoreKeys, record: &Record) -> Option<Secret> {
     decrypt_bytes(keys.body_key_for(&record.header)?, &build_record_aad(keys, &record.header), &record.body)
 }
 
-/// Like `decrypt_record`, but removes only the outer layer of a double-encrypted body.
+/// Removes one layer of encryption from a record body. Most bodies have only one; a private object that an officer
+/// restored from a backup has two.
 pub(crate) fn decrypt_outer_layer(keys: &StoreKeys, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
     let base = select_body_key(keys, &record.header, key)?;
     let opened = decrypt_bytes(base, &build_record_aad(keys, &record.header), &record.body);
@@ -203,8 +209,8 @@ pub(super) fn decrypt_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Op
     Some(plain)
 }
 
-/// Encrypts a message for every host that has the given epoch's secret, or the root secret if the epoch is `None`. Each
-/// purpose uses a separate key.
+/// Encrypts a message under a key derived for `purpose`. The key comes from the secret of the given epoch (generation
+/// of cluster keys), or from the token's root secret if the epoch is `None`.
 pub(crate) fn encrypt_for_purpose(
     keys: &StoreKeys,
     (purpose, epoch): (&str, Option<u32>),

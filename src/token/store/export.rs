@@ -19,7 +19,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 
-/// Identifies a token and its exported state: token id, key ring and state row.
+/// The first item of a token export: the token's ID, its secrets, and the integrity data for verifying the rest of the
+/// export.
 #[derive(Clone)]
 pub struct TokenIdentity {
     pub token: Id,
@@ -33,9 +34,9 @@ pub struct TokenIdentity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordRow {
     pub record: Record,
-    /// The data key wrapped for each grantee, sorted by grantee.
+    /// The object's encryption key (data key), wrapped once for each user who has access. Sorted by user ID.
     pub keys: Vec<(Id, Vec<u8>)>,
-    /// The record's blind index entries, sorted.
+    /// The keyed hashes of the record's search terms, sorted.
     pub terms: Vec<[u8; 16]>,
 }
 
@@ -47,8 +48,8 @@ pub enum ExportedRow {
     Line(u64, Vec<u8>),
 }
 
-/// Verifies exported rows: the records against the state digest, and the sequence numbers and end of the audit log. Can
-/// also decrypt bodies that are under the token's own keys.
+/// Verifies the integrity of a token export: its records against the token's digest, and its audit log against the
+/// recorded last entry. It can also decrypt records that are encrypted under token-wide keys.
 pub(crate) struct ExportVerifier {
     keys: StoreKeys,
     state: StateRow,
@@ -78,7 +79,7 @@ impl ExportVerifier {
         self.state.log
     }
 
-    /// The last audit line verified so far.
+    /// Returns the sequence number and hash of the last audit line verified so far.
     pub(crate) fn verified_tip(&self) -> AuditTip {
         self.log
     }
@@ -101,7 +102,7 @@ impl ExportVerifier {
         Ok(verified_audit_line)
     }
 
-    /// Decrypts a body that is under one of the token's own keys.
+    /// Decrypts a record body that is encrypted under a token-wide key, as opposed to a private object's own key.
     pub(crate) fn decrypt_body(&self, record: &Record) -> Result<Secret> {
         encryption::decrypt_record(&self.keys, record, BodyKey::Seal)
     }
@@ -111,7 +112,8 @@ impl ExportVerifier {
         row.terms.contains(&self.keys.index_entry(row.record.header.owner, term))
     }
 
-    /// Checks that the rows seen match the state row exactly. Returns `DeviceError` otherwise.
+    /// Checks that the exported records and audit log were complete and unaltered, by comparing them with the token's
+    /// authenticated state. Returns `DeviceError` otherwise.
     pub(crate) fn finish(self) -> Result<()> {
         if self.log != self.state.log {
             return Err(
@@ -128,7 +130,8 @@ impl ExportVerifier {
     }
 }
 
-/// Attempt limit and retry interval for truncating the WAL after an export. Readers usually finish quickly.
+/// The maximum number of attempts to truncate the WAL after an export. An attempt fails while readers are active, but
+/// they usually finish quickly.
 const MAX_TRUNCATE_ATTEMPTS: u32 = 50;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -141,7 +144,7 @@ impl Store {
         self.export_rows(visit)
     }
 
-    /// Like `export`, for a caller that already holds the fork gate.
+    /// Passes a consistent snapshot of all rows to `visit`. The caller must already hold `FORK_LOCK` for reading.
     fn export_rows(&self, visit: &mut dyn FnMut(ExportedRow) -> Result<()>) -> Result<()> {
         self.connector.check_not_moved()?;
         let exported = self.connector.reader()?.read(|connection| self.export_rows_from(connection, visit));
@@ -225,8 +228,8 @@ impl Store {
         }
     }
 
-    /// Atomically creates a file for the token in `identity`, with a new file key under the seal in `config`.
-    /// `populate` imports the rows. An existing file is never modified.
+    /// Atomically creates a token file for the exported token `identity`, protected by the seal key or passphrase in
+    /// `config`. `populate` imports the rows. An existing file is never modified.
     pub fn restore(
         config: &SlotConfig,
         identity: &TokenIdentity,
@@ -242,8 +245,8 @@ impl Store {
         )
     }
 
-    /// Atomically creates a copy of another store, with a new file key under the seal in `config`. `finalize` may
-    /// modify the copy in the same transaction. An existing file is never modified.
+    /// Atomically creates a copy of the store `from`, protected by the seal key or passphrase in `config`. `finalize`
+    /// may modify the copy in the same transaction. An existing file is never modified.
     pub fn copy(
         config: &SlotConfig,
         from: &Store,
@@ -278,8 +281,8 @@ impl Store {
     }
 }
 
-/// Returns whether `sequence` may follow `end` in the audit log. A pruned log may start at any number; the hash chain
-/// shows whether the pruning was legitimate.
+/// Returns whether an audit entry numbered `sequence` may follow the entry `end`. The first entry may have any positive
+/// number, because older entries may have been pruned.
 fn is_next_sequence(end: AuditTip, sequence: u64) -> bool {
     if end == AuditTip::default() { sequence > 0 } else { sequence == end.sequence + 1 }
 }

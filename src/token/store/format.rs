@@ -20,7 +20,7 @@ const CURRENT_FORMAT_VERSION: i64 = version_after_migrations(MIGRATIONS);
 pub(crate) const TABLES_CLEARED_ON_INIT: &[&str] =
     &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
 
-/// SQL that brings a file from one format to the next. The first migration leads from 4 to 5.
+/// The SQL scripts that each upgrade a token file by one format version. The first one would upgrade version 4 to 5.
 const MIGRATIONS: &[&str] = &[];
 
 const SCHEMA: &str = "
@@ -80,7 +80,8 @@ fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
     }
     let transaction =
         Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql_error)?;
-    // Another process may have migrated the file meanwhile.
+    // Read the format version again inside the transaction, because another process may have migrated the file in the
+    // meantime.
     let applied = usize::try_from(read_version(&transaction)? - FIRST_FORMAT_VERSION).unwrap_or(usize::MAX);
     for migration in migrations.get(applied..).unwrap_or_default() {
         transaction.execute_batch(migration).map_err(sql_error)?;
@@ -105,7 +106,8 @@ pub(crate) fn check_format_supported(connection: &Connection, path: &Path) -> Re
     if application != APPLICATION_ID {
         return Err(unrecognized("not a Strongroom token file"));
     }
-    // `auto_vacuum` adds pointer-map pages, which `vfs` would mistake for B-tree pages.
+    // Reject files that use `auto_vacuum`. It adds pointer-map pages, which our SQLite VFS would mistake for B-tree
+    // pages.
     if pragma("auto_vacuum").map_err(sql_error)? != 0 {
         return Err(unrecognized(
             "the file was rewritten by SQLite with auto_vacuum, which token files do not support: set auto_vacuum \

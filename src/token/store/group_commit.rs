@@ -19,7 +19,7 @@ use strongroom_base::lock::{MutexGuard, locked};
 /// Maximum number of writes in one commit.
 const MAX_GROUP_SIZE: u32 = 64;
 
-/// The write connection and its uncommitted group.
+/// The SQLite write connection, and the writes in its open transaction that are waiting for a shared commit.
 pub(crate) struct Writer {
     pub connection: Connection,
     open_group: Option<CommitGroup>,
@@ -28,20 +28,20 @@ pub(crate) struct Writer {
 /// The writes in the open transaction, which are waiting to be committed.
 struct CommitGroup {
     write_count: u32,
-    /// The root of the state digest before the first change and after the last.
+    /// The token file's integrity hash (the state digest root) before the group's first write and after its last.
     roots: (DigestSum, DigestSum),
     removed: bool,
     signal: Arc<CommitSignal>,
 }
 
-/// The result of a group's commit, for which its threads wait.
+/// Delivers the result of a shared commit to all threads whose writes it contains.
 #[derive(Default)]
 struct CommitSignal {
     result: Mutex<Option<Result<()>>>,
     ready: Condvar,
 }
 
-/// One write that has been applied to a group, and may not be committed yet.
+/// A write that has been added to the shared transaction, but may not be committed yet.
 struct AppliedWrite<T> {
     result: T,
     effects: change::WriteEffects,
@@ -54,8 +54,8 @@ struct RollbackGuard<'a> {
     succeeded: bool,
 }
 
-/// A thread's exclusive access to the writer. Dropping it commits the open transaction, unless a queued thread will do
-/// so.
+/// A thread's exclusive access to the write connection. Dropping it commits the open transaction, unless another thread
+/// is waiting to add its own write and commit both.
 struct WriterGuard<'a> {
     store: &'a Store,
     slot: MutexGuard<'a, Option<Writer>>,
@@ -83,8 +83,8 @@ impl Writer {
         self.connection.prepare_cached(command)?.execute([]).map(drop)
     }
 
-    /// Applies a write to the open group, or starts a new group. A failed write is rolled back without affecting the
-    /// others in the group.
+    /// Runs one write in the shared transaction, and begins that transaction if necessary. A failed write is rolled
+    /// back without affecting the other writes in the transaction.
     fn apply_write<T>(
         &mut self,
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
@@ -122,7 +122,8 @@ impl Drop for RollbackGuard<'_> {
             .and_then(|()| self.writer.execute_sql("RELEASE one"))
             .is_err()
         {
-            // On a full disk SQLite rolls back the whole transaction, including the group's other writes.
+            // The savepoint is gone, because on a full disk SQLite rolls back the whole transaction. Fail the other
+            // threads' writes in it too.
             let _ = self.writer.execute_sql("ROLLBACK");
             if let Some(group) = self.writer.open_group.take() {
                 group.signal.complete(Err(Error::DeviceMemory));
@@ -152,7 +153,7 @@ impl WriterGuard<'_> {
         self.slot.as_mut().ok_or(Error::GeneralError)
     }
 
-    /// Commits the open group and reports the result to its threads.
+    /// Commits the shared transaction, and reports the result to every thread that has a write in it.
     fn commit(&mut self) {
         let Some(writer) = &mut *self.slot else { return };
         let Some(group) = writer.open_group.take() else { return };
@@ -222,7 +223,7 @@ impl Store {
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
         let mut writer_guard = WriterGuard { store: self, slot: self.writer.lock() };
-        // First commit any open group, because other threads' writes in it must be synced to disk.
+        // Commit other threads' pending writes before turning off syncing, because those writes must be synced to disk.
         writer_guard.commit();
         let writer = writer_guard.writer()?;
         connection::set_synchronous(&writer.connection, false)?;
@@ -239,7 +240,8 @@ impl Store {
         let changed = changed?;
         changed.signal.wait()?;
         if changed.effects.audit_appended {
-            // The new audit entries may already have been read, so they must survive a power failure.
+            // Sync after all if audit entries were appended. Other processes may already have read them, so they must
+            // survive a power failure.
             connection::sync_wal(connection)?;
         }
         Ok(changed)
@@ -261,8 +263,8 @@ impl Store {
         self.checkpoint_unlinked_wal_after_write(connection);
     }
 
-    /// Declares whether more [`CommitMode::Ordered`] commits follow immediately. If so, the WAL may grow larger and is
-    /// checkpointed less often.
+    /// Turns bulk mode on or off. In bulk mode, unsynced ([`CommitMode::Ordered`]) commits let the WAL grow larger
+    /// between checkpoints, which speeds up a long series of writes.
     pub fn set_bulk_mode(&self, bulk: bool) {
         self.bulk_mode.store(bulk, Ordering::Relaxed);
     }

@@ -18,10 +18,11 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, derive};
 
 const KEY_RING_ROW_NAME: &str = "ring";
-/// The epoch of a new token.
+/// The number of a new token's first epoch (generation of cluster keys).
 pub(crate) const FIRST_EPOCH: u32 = 1;
 
-/// The token's secrets, as sent to a new member and stored in a backup.
+/// The token's secrets: a permanent root secret, and one secret for each epoch (generation of cluster keys). They are
+/// sent to new cluster members and stored in backups.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeyRing {
     pub root: Secret,
@@ -92,14 +93,15 @@ impl CachedRing {
     }
 }
 
-/// Returns whether this record is encrypted independently of any epoch. Member and epoch records are, because every
-/// member must be able to read them even if it lacks some epoch secrets.
+/// Returns whether this record's encryption is unaffected by cluster key rotation. This holds for membership and
+/// rotation records, which every host must be able to read even if it lacks the newest keys.
 fn is_epoch_independent(header: &RecordHeader) -> bool {
     let kind = if header.kind == RecordKind::Gone { header.flags } else { header.kind as u32 };
     kind == RecordKind::Member as u32 || kind == RecordKind::Epoch as u32
 }
 
-/// Returns whether the body is encrypted under its epoch's secret. Private objects use their own data keys instead.
+/// Returns whether a record's body is encrypted under the key of an epoch (generation of cluster keys). Private objects
+/// have their own keys instead.
 pub(super) fn uses_epoch_key(header: &RecordHeader) -> bool {
     !is_epoch_independent(header) && (header.kind != RecordKind::Object || header.owner == Id::NONE)
 }
@@ -117,12 +119,14 @@ impl StoreKeys {
         &self.cached_ring().ring
     }
 
-    /// Returns the epoch for a record that is being written now.
+    /// Returns the number of the epoch (generation of cluster keys) to store in the header of a record that is written
+    /// now.
     pub(crate) fn epoch_for_write(&self, header: &RecordHeader) -> u32 {
         if is_epoch_independent(header) { FIRST_EPOCH } else { self.ring().current_epoch() }
     }
 
-    /// Returns the token key that encrypts this record's body, or `None` if this file lacks the secret of its epoch.
+    /// Returns the token-wide key that encrypts this record's body, or `None` if this file lacks the key generation
+    /// (epoch) that the header names.
     pub(super) fn body_key_for(&self, header: &RecordHeader) -> Option<&Secret> {
         let is_independent = is_epoch_independent(header) || header.is_double_encrypted();
         if is_independent {
@@ -132,7 +136,8 @@ impl StoreKeys {
         }
     }
 
-    /// Returns whether a body is encrypted under an epoch before the current one.
+    /// Returns whether a record is still encrypted under an old epoch (generation of cluster keys), and so needs
+    /// re-encryption.
     fn is_stale(&self, header: &RecordHeader) -> bool {
         uses_epoch_key(header) && header.epoch < self.ring().current_epoch()
     }
@@ -146,8 +151,8 @@ impl StoreKeys {
         Ok(keys)
     }
 
-    /// Reloads the key ring if it has changed. If the file now holds a different token, its ring cannot be decrypted
-    /// and is ignored. The error is reported later, when the state row is read.
+    /// Reloads the token's secrets (the key ring) if they have changed in the file. If the token was reinitialised,
+    /// they cannot be decrypted and the old ones are kept; a later integrity check reports the error.
     pub(super) fn refresh(&self, connection: &Connection) -> Result<()> {
         let row = read_meta(connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
         let cached_ring = self.cached_ring();
@@ -190,7 +195,8 @@ fn build_tampered_ring_error() -> Error {
     Error::DeviceError.because("the token's key ring was altered")
 }
 
-/// SQL condition for records whose bodies are encrypted under an epoch before `?1`.
+/// The SQL condition that selects records still encrypted under an epoch (generation of cluster keys) older than
+/// parameter `?1`.
 const OLD_EPOCH_SQL_CONDITION: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 4 AND flags NOT IN (5, 6) OR kind = 3 AND owner = x'00000000000000000000000000000000')";
 
 /// The position of a re-encryption scan over the records. A scan starts at the default value.
@@ -203,14 +209,14 @@ impl WriteTransaction<'_> {
         decrypt_ring_row(self.keys.token, &self.keys.file, &row).ok_or_else(build_tampered_ring_error)
     }
 
-    /// The number of the current epoch.
+    /// Returns the number of the current epoch (generation of cluster keys).
     pub fn current_epoch(&self) -> u32 {
         self.keys.ring().current_epoch()
     }
 
-    /// Installs a backup's epoch secrets during a full restore, overwriting local secrets with the same epoch number.
-    /// The backup may come from a clone of this token that generated a different secret for that number, and the
-    /// backup's records need the clone's secret.
+    /// Installs the epoch secrets (generations of cluster keys) from a backup during a full restore. They overwrite
+    /// local secrets with the same number: the backup may come from a copy of this token that rotated its keys
+    /// independently.
     pub(crate) fn replace_epochs(&mut self, epochs: &BTreeMap<u32, Secret>) -> Result<()> {
         let mut ring = self.ring()?;
         ring.epochs.extend(epochs.iter().map(|(number, secret)| (*number, secret.clone())));
@@ -219,7 +225,8 @@ impl WriteTransaction<'_> {
         self.keys.refresh(self.connection)
     }
 
-    /// Adds the secrets of new epochs. Records are then encrypted under the highest epoch.
+    /// Adds the secrets of new epochs (generations of cluster keys) to the key ring. Records written afterwards are
+    /// encrypted under the newest epoch.
     pub fn add_epochs(&mut self, learned: impl IntoIterator<Item = (u32, Secret)>) -> Result<()> {
         let mut ring = self.ring()?;
         for (number, secret) in learned {
@@ -229,8 +236,9 @@ impl WriteTransaction<'_> {
         self.keys.refresh(self.connection)
     }
 
-    /// Re-encrypts up to `limit` records of earlier epochs, starting at `from`. Returns the next cursor, or `None` when
-    /// done. Content and version are unchanged, and all hosts produce identical bytes.
+    /// Re-encrypts up to `limit` records under the current cluster key, starting at `from`. Returns the cursor for the
+    /// next batch, or `None` when no records are left. Content and version are unchanged, and all hosts produce
+    /// identical bytes.
     pub fn reencrypt_batch(
         &mut self,
         from: ReencryptCursor,
@@ -242,7 +250,7 @@ impl WriteTransaction<'_> {
         Ok(found.last().map(|(row, ..)| ReencryptCursor(*row)))
     }
 
-    /// Re-encrypts one record if it belongs to an earlier epoch.
+    /// Re-encrypts one record under the current cluster key, if it still uses an older one.
     pub fn reencrypt_record(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         let Some(record) = self.load(kind, id)? else { return Ok(()) };
         if !self.keys.is_stale(&record.header) {
@@ -257,8 +265,8 @@ impl WriteTransaction<'_> {
         )
     }
 
-    /// Deletes the secrets of earlier epochs and returns their numbers. Deletes nothing while any record still needs
-    /// one.
+    /// Deletes the secrets of old epochs (generations of cluster keys), and returns their numbers. Deletes nothing
+    /// while any record is still encrypted under one of them.
     pub fn drop_old_epochs(&mut self) -> Result<Vec<u32>> {
         let mut ring = self.ring()?;
         let current_epoch = ring.current_epoch();
@@ -293,7 +301,8 @@ fn stale_records(
 }
 
 impl Store {
-    /// Returns the token's secrets, for a new member. An officer must authorise their release.
+    /// Returns the token's secrets (the key ring). They may be sent to a new cluster member only with an officer's
+    /// approval.
     pub fn ring(&self) -> &KeyRing {
         self.keys.ring()
     }
@@ -318,7 +327,7 @@ impl Store {
         self.read(|connection| Ok(super::replica::load_header_by_id(connection, id)?.is_some()))
     }
 
-    /// Counts the records still encrypted under an earlier epoch.
+    /// Counts the records that are still encrypted under an old epoch (generation of cluster keys).
     pub fn stale_records(&self) -> Result<u64> {
         if self.keys.ring().epochs.len() < 2 {
             return Ok(0);
@@ -331,18 +340,20 @@ impl Store {
         })
     }
 
-    /// Returns whether a record's body is encrypted under an epoch before the current one.
+    /// Returns whether a record is still encrypted under an old epoch (generation of cluster keys), and so needs
+    /// re-encryption.
     pub fn is_stale(&self, header: &RecordHeader) -> bool {
         self.keys.is_stale(header)
     }
 
-    /// Returns whether this file has the epoch key needed for a record's body.
+    /// Returns whether this token file has the generation of cluster keys (epoch) needed to decrypt a record. True for
+    /// records that need none.
     pub fn has_epoch_key_for(&self, header: &RecordHeader) -> bool {
         !uses_epoch_key(header) || self.keys.body_key_for(header).is_some()
     }
 
-    /// Reloads the key ring if the record's epoch is unknown, since another process may have started it. Called before
-    /// decryption.
+    /// Reloads the key ring if a record is encrypted under an unknown epoch (generation of cluster keys), since another
+    /// process may have rotated the keys. Called before decryption.
     pub(super) fn ensure_epoch_loaded(&self, record: &Record) -> Result<()> {
         let header = &record.header;
         if uses_epoch_key(header) && self.keys.body_key_for(header).is_none() {

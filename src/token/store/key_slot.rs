@@ -19,15 +19,16 @@ use strongroom_crypto::{Secret, random};
 use strongroom_model::config::{SealConfig, SlotConfig};
 
 const KEY_SLOT_FORMAT_VERSION: u8 = 2;
-/// Byte offsets of the nonce and the HMAC in a row.
+/// The byte offset of the nonce in an encoded key slot (a wrapped copy of the file key).
 const NONCE_OFFSET: usize = 42;
 const MAC_OFFSET: usize = 102;
 const ARGON2_MEMORY_KIB: u32 = 65536;
 const ARGON2_PASSES: u32 = 3;
-/// Attempt limit for rereading the rows and the key while a rotation is changing both.
+/// The maximum number of attempts to unlock the token file. Retries are needed if the seal key is being rotated at the
+/// same time.
 const MAX_UNLOCK_ATTEMPTS: usize = 20;
 
-/// A derived wrapping key with its KDF parameters, ready to be written as a key slot.
+/// A key that wraps the token's file key, with the KDF parameters that derived it from a seal key or passphrase.
 pub struct KeySlotKey {
     key: Secret,
     kdf: KdfParameters,
@@ -42,7 +43,7 @@ struct KdfParameters {
     passes: u32,
 }
 
-/// A key slot as stored in the file.
+/// A key slot as stored in the token file: one copy of the file key, wrapped under a seal key or passphrase.
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeySlotRow {
     pub number: u32,
@@ -55,12 +56,13 @@ pub struct KeySlotFields {
     pub provider: SealProvider,
     /// Creation time in Unix seconds.
     pub created_at: u64,
-    /// The number of the slot that this one replaces, or 0.
+    /// The number of the key slot that this one replaces in a seal key rotation, or 0 if it replaces none.
     pub(crate) replaces: u32,
     kdf: KdfParameters,
 }
 
-/// An unlocked key slot: the file key, with the row and key material that yielded it.
+/// The result of unlocking a token file: the file key, the key slot that held it, and the seal key or passphrase that
+/// unwrapped it.
 pub struct UnlockedKeySlot {
     file_key: Secret,
     pub(super) row: KeySlotRow,
@@ -96,7 +98,8 @@ impl KeySlotKey {
         self.kdf.provider
     }
 
-    /// Encodes a row that wraps the file key of `keys`.
+    /// Wraps the file key in `keys`, and returns the encoded key slot numbered `number`. `replaces` is the number of
+    /// the slot that it supersedes, or 0.
     fn wrap_file_key(&self, keys: &StoreKeys, number: u32, replaces: u32) -> Result<Vec<u8>> {
         let created_at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let mut row = vec![KEY_SLOT_FORMAT_VERSION, self.kdf.provider as u8];
@@ -165,8 +168,8 @@ impl KeySlotRow {
         (self.u32_at(2)? == self.number && has_valid_costs).then_some(fields)
     }
 
-    /// Returns whether the slot that this one replaces is still among `rows`. If so, a seal rotation is in progress or
-    /// was interrupted.
+    /// Returns whether this key slot replaces another that still exists in `rows`. If so, a rotation of the seal key
+    /// (which unlocks the token file) is in progress or was interrupted.
     pub(crate) fn is_pending_replacement(&self, rows: &[KeySlotRow]) -> bool {
         let replaces = self.fields().map_or(0, |fields| fields.replaces);
         replaces != 0 && rows.iter().any(|row| row.number == replaces)
@@ -239,13 +242,14 @@ pub(crate) fn key_slot_rows(connection: &Connection) -> Result<Vec<KeySlotRow>> 
 struct SlotSnapshot {
     rows: Vec<KeySlotRow>,
     material: Secret,
-    /// The raw bytes of a passphrase file, which older builds used without decoding. Tried if `material` opens no slot.
+    /// The raw bytes of the passphrase file, without text decoding. Older builds used these as the passphrase, so they
+    /// are tried if `material` unlocks no key slot.
     undecoded: Option<Secret>,
 }
 
 impl SlotSnapshot {
-    /// Tries each slot in turn. An error on one slot, such as running out of memory for Argon2id, does not stop the
-    /// others from being tried.
+    /// Tries to unwrap the file key from each key slot in turn. Returns the key and its slot, or `None` if no slot
+    /// opens. An error on one slot, such as Argon2id running out of memory, does not stop the search.
     fn try_unwrap_file_key(&self, provider: SealProvider, token: Id) -> Result<Option<(Secret, KeySlotRow)>> {
         let mut failed = None;
         let materials = std::iter::once(&self.material).chain(&self.undecoded);
@@ -266,8 +270,8 @@ fn build_no_key_slot_error() -> Error {
     Error::DeviceError.because("the token file contains no seal (wrapped file key)")
 }
 
-/// Unlocks the slot that the configured key or passphrase opens, if any. `rows` reads the current slots. Returns
-/// `TokenNotRecognized` if the key or passphrase is missing or invalid.
+/// Unwraps the file key with the configured seal key or passphrase. `rows` reads the current key slots. Returns `None`
+/// if no slot opens, and `TokenNotRecognized` if the key or passphrase cannot be loaded.
 pub(crate) fn unlock_with_configured_key(
     rows: impl Fn() -> Result<Vec<KeySlotRow>>,
     token: Id,
@@ -282,7 +286,8 @@ pub(crate) fn unlock_with_configured_key(
         if let Some((file_key, row)) = snapshot.try_unwrap_file_key(SealProvider::of(config), token)? {
             return Ok(Some(UnlockedKeySlot { file_key, row, material: snapshot.material }));
         }
-        // The key and the slots are not read atomically, and a rotation may be changing both.
+        // Read the seal key and the key slots again, and retry if they changed. A concurrent rotation may have replaced
+        // one of them between the two reads.
         let now = read()?;
         if now == snapshot {
             break;
@@ -299,8 +304,8 @@ pub(crate) fn unseal(connection: &Connection, config: &SlotConfig) -> Result<Sto
     let fits = |row: &KeySlotRow| {
         row.fields().is_some_and(|fields| fields.provider == SealProvider::of(&config.seal))
     };
-    // Load the configured key only if the token has a seal of that kind. Otherwise the error would report a missing key
-    // instead of the mismatch between token and configuration.
+    // Try the configured key file or passphrase only if the token has a key slot of the same kind. This way, a wrong
+    // kind is reported as a configuration mismatch rather than as a missing key.
     let opened = match present.iter().any(fits) {
         true => unlock_with_configured_key(|| key_slot_rows(connection), token, &config.seal)?,
         false => None,

@@ -16,8 +16,8 @@ use std::path::Path;
 /// the other as still using the file.
 const MAX_CHECKPOINT_ATTEMPTS: usize = 10;
 
-/// Checkpoints a file that this process has closed. Does nothing if there is no WAL, or if another process is using the
-/// file.
+/// Checkpoints the WAL of a token file that this process has just closed. Does nothing if there is no WAL, or if
+/// another process is using the file.
 pub(crate) fn checkpoint_if_unused(path: &Path) {
     for _ in 0..MAX_CHECKPOINT_ATTEMPTS {
         if !has_wal(path) || is_in_use(path) {
@@ -25,7 +25,7 @@ pub(crate) fn checkpoint_if_unused(path: &Path) {
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let Ok(connection) = open_with_vfs(path, flags) else { return };
-        // A connection that has read from the WAL checkpoints it on close.
+        // Run a query, because SQLite checkpoints on close only if the connection has read the database.
         let read = connection.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0));
         if read.is_err() || connection.is_readonly("main").unwrap_or(true) {
             return;

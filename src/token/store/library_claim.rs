@@ -22,14 +22,16 @@ use strongroom_base::lock::locked;
 use strongroom_base::warning::print_warning;
 use strongroom_crypto::random;
 
-/// The markers that this copy of the library holds, by name.
+/// The marker memfds, by name, with which this loaded copy of the library has claimed token files against other copies
+/// in the same process.
 static HELD_CLAIM_MARKERS: Mutex<Vec<(String, Arc<Marker>)>> = Mutex::new(Vec::new());
 
-/// The maximum number of attempts to claim a file. A retry is needed when two library copies claim it at the same time
-/// and both back off.
+/// The maximum number of attempts to claim a token file for this loaded copy of the library. If two copies in one
+/// process try at the same time, both back off and retry.
 const MAX_CLAIM_ATTEMPTS: usize = 10;
 
-/// A memfd whose name marks a token file as claimed.
+/// An empty memfd whose name tells other copies of this library in the same process that a token file is already in
+/// use.
 struct Marker {
     file: Option<File>,
     /// Device and inode of the memfd. An application that closes all descriptors may reuse the descriptor number for
@@ -78,7 +80,8 @@ impl Drop for Marker {
     }
 }
 
-/// A reference to this library copy's claim on a file. The claim is released with its last reference.
+/// A shared reference to this library's claim on a token file. The claim stops a second loaded copy of the library from
+/// opening that file, and is released with its last reference.
 #[derive(Default)]
 pub(crate) struct LibraryClaim(Mutex<Option<ClaimRef>>);
 
@@ -89,10 +92,10 @@ struct ClaimRef {
 }
 
 impl LibraryClaim {
-    /// Claims the file currently at `path` for the current process (a forked child must claim it again). Returns
-    /// `TokenNotRecognized` if another copy of the library in this process has claimed it.
+    /// Claims the token file at `path` for this loaded copy of the library. Returns `TokenNotRecognized` if another
+    /// copy in the same process has already claimed it. A forked child must call this again.
     pub(crate) fn acquire(&self, path: &Path) -> Result<()> {
-        // If the file is missing, opening it will give a better error.
+        // Succeed if the token file is missing: the caller's attempt to open it will give a clearer error.
         let Ok(file) = fs::metadata(path) else { return Ok(()) };
         let name = marker_name(file.dev(), file.ino());
         let mut claim = locked(&self.0);
@@ -125,7 +128,8 @@ impl LibraryClaim {
     }
 }
 
-/// Creates a marker with this name. Returns `None` if another copy of the library has one.
+/// Claims a token file by creating a marker memfd with this name. Returns `None` if another copy of the library in this
+/// process already has a memfd of that name.
 fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
     for _ in 0..MAX_CLAIM_ATTEMPTS {
         let marker = Marker::create(name)?;
@@ -142,13 +146,13 @@ fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
 
 impl Drop for LibraryClaim {
     fn drop(&mut self) {
-        // All connections are closed by now.
+        // This library's SQLite connections through this claim are already closed, so the final WAL checkpoint can run.
         release(self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take(), checkpoint_if_unused);
     }
 }
 
-/// Releases a reference to a claim. Releasing the last reference calls `on_last_close` and then removes the marker.
-/// Both happen under the `HELD_CLAIM_MARKERS` lock, so no other thread can reuse the marker in between.
+/// Releases one reference to a claim on a token file. The last release calls `on_last_close` and then closes the marker
+/// memfd. Both happen under the `HELD_CLAIM_MARKERS` lock, so no other thread can reuse the marker in between.
 fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
     let Some(ClaimRef { name, marker, path }) = claim else { return };
     let mut held = locked(&HELD_CLAIM_MARKERS);
@@ -168,7 +172,7 @@ fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
     drop(marker);
 }
 
-/// Held during a fork, so that the child finds the list complete and unlocked.
+/// Locks the list of claimed token files during `fork()`, so that the child inherits the list in a consistent state.
 pub(crate) struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
 
 pub(crate) fn fork_guard() -> ForkGuard {
@@ -189,11 +193,12 @@ fn build_already_claimed_error(path: &Path) -> Error {
     Error::TokenNotRecognized.because(text)
 }
 
-/// Returns the marker name, which is the same for all library copies in this process. It includes the PID and process
-/// start time, because a forked child inherits its parent's markers and PIDs are reused.
+/// Returns the name of the memfd that marks a token file as claimed. It includes the file's device and inode, and the
+/// PID and process start time, because a forked child inherits its parent's memfds and PIDs are reused.
 fn marker_name(device: u64, inode: u64) -> String {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The command name, in parentheses, may contain spaces; the start time is the 20th field after it.
+    // Extract the process start time from `/proc/self/stat`. It is the 20th field after the parenthesised command name,
+    // which may itself contain spaces.
     let start =
         stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19)).unwrap_or_default();
     format!("{}{start} {device:x}:{inode:x}", marker_name_prefix())

@@ -22,7 +22,7 @@ pub(crate) fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()>
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
         Ok(_) => "the token file was replaced by another file; programs that use it must be restarted",
         Err(error) if error.kind() == ErrorKind::NotFound => "the token file was removed",
-        // A process that has changed its uid may no longer be able to see the file.
+        // Ignore other errors, because a process that has changed its uid may no longer be able to see the token file.
         Err(_) => return Ok(()),
     };
     Err(Error::DeviceRemoved.because(format_args!("{}: {reason}", path.display())))
@@ -100,8 +100,8 @@ fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
     ancestors.filter_map(|directory| real_path(directory).ok()).find(|directory| directory.is_dir())
 }
 
-/// Reports a setup error. If logging is off, the reason is printed to standard error for the administrator. Each reason
-/// is printed only once, because clients keep retrying.
+/// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
+/// instead, but only once, because clients keep retrying.
 pub(crate) fn report_setup_error(error: Error, reason: String) -> Error {
     static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut reported = locked(&REPORTED_REASONS);

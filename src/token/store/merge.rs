@@ -15,19 +15,19 @@ pub(crate) struct Precedence {
     restore_count: u32,
     /// A tombstone wins over a live record.
     is_tombstone: bool,
-    /// The stricter version wins. For an object, this value encodes its restrictions, which can be added but never
-    /// lifted. For a user, it encodes the number of password changes and unlocks, and whether the account is locked.
+    /// The version with more restrictions wins. For an object, this value encodes its permanent restrictions. For a
+    /// user, it encodes the number of password changes and unlocks, and whether the account is locked.
     strictness: u32,
     version: u64,
-    /// Re-encryption for a later epoch keeps the record's content and version, so the epoch breaks that tie.
+    /// The version encrypted under the newer epoch (generation of cluster keys) wins. This tie-breaker is needed
+    /// because re-encryption does not change the version number.
     epoch: u32,
     author: Id,
-    /// The version with fewer grantees (users who hold the object's data key) wins. Deleting an account removes that
-    /// user's wrapped data keys. It cannot increment the objects' versions, because writing a new version needs the
-    /// data key. This field makes the removal win anyway.
+    /// The version that fewer users can decrypt wins. This lets the removal of a deleted user's access win a conflict,
+    /// although that removal cannot increment the object's version number.
     grantees: Reverse<usize>,
-    /// The version with more search terms wins. Removing a deleted account's wrapped key, or rewrapping a data key for
-    /// a user's new keys, does not increment the version but adds a term to the object.
+    /// The version with more search terms wins. Some changes cannot increment the version number, and add a search term
+    /// so that they win: removing a deleted user's access, and rewrapping the object's key for a user's new key.
     terms: usize,
     /// SHA-256 of the whole record, as the final tie-breaker. A host whose file was rolled back may write the same
     /// version number twice.
@@ -133,7 +133,8 @@ mod tests {
         assert_wins(&object(1, 1, back(0)), &object(9, 9, 63));
         assert_wins(&record(RecordKind::Gone, 2, 1, back(3), 0), &object(9, 9, back(63)));
         assert_wins(&object(2, 1, back(0)), &object(1, 9, back(0) | 1 << 19));
-        // Of two concurrent changes, the one in etcd wins, unless the other is newer or stricter.
+        // Of two concurrent changes, the one already in etcd wins, unless the local one has a higher version number or
+        // more restrictions.
         assert_eq!(
             resolve_conflict_with_unreplicated(&object(2, 2, 1), &object(2, 1, 1)),
             MergeOutcome::TakeRemote
@@ -184,7 +185,8 @@ mod tests {
             host: u8,
             record: u8,
         },
-        /// A host receives any message sent so far, so delivery may be reordered, duplicated or omitted.
+        /// A host receives an arbitrary one of the messages sent so far. This models reordered, duplicated and lost
+        /// messages.
         Deliver {
             host: u8,
             message: u16,
@@ -292,7 +294,8 @@ mod tests {
             }
             for (name, row) in &model.sent {
                 let end = &model.hosts[0][name];
-                // A deleted record never reappears without a restore, and strictness never decreases.
+                // Check that a deleted record never reappears without a restore, and that a record never loses a
+                // restriction.
                 let (end, row) = (&end.record.header, &row.record.header);
                 prop_assert!(end.restore_count() >= row.restore_count());
                 if end.restore_count() == row.restore_count() {

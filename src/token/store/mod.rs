@@ -104,11 +104,13 @@ pub(crate) struct ChangeSet {
     /// The current position in the change log. Pass it to the next call.
     pub upto: u64,
     pub records: Vec<(RecordKind, Id)>,
-    /// Set if the change log does not reach back to that position. The caller must then discard all cached records.
+    /// Whether the change log has been pruned beyond the requested position. The caller must then discard all cached
+    /// records.
     pub reset: bool,
 }
 
-/// A record, its row id, and its data key wrapped for one grantee, if any.
+/// A record, its SQLite row ID, and its encryption key wrapped for the requested user (`None` if that user has no
+/// access).
 pub(crate) type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 
 /// The durability of a transaction that has returned `Ok`.
@@ -116,12 +118,12 @@ pub(crate) type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
 pub(crate) enum CommitMode {
     /// Survives `kill -9` and power failure.
     Durable,
-    /// Survives `kill -9`. A power failure may lose the most recent such commits, but never loses one while keeping a
-    /// later commit of any kind. For data that can be fetched again from elsewhere.
+    /// The commit is not synced to disk, but survives `kill -9`. A power failure may lose the latest commits, always
+    /// from the end. Use this for data that can be fetched again.
     Ordered,
 }
 
-/// The result of `verify`.
+/// The result of checking a whole token file's integrity with `Store::verify`.
 #[derive(Clone, Debug, Default)]
 pub struct IntegrityReport {
     pub records: u64,
@@ -144,7 +146,7 @@ const WAL_HOLDS_DELETED_DATA: u8 = 2;
 /// Attempt limit for a read that has to restart because other processes changed the file.
 const MAX_READ_ATTEMPTS: u32 = 100;
 
-/// Sentinel for "no data version".
+/// The placeholder for `Store::confirmed_version` while no SQLite `data_version` has been confirmed.
 const NO_DATA_VERSION: i64 = -1;
 
 /// Returns the next value of a process-wide counter of opened connections.
@@ -160,13 +162,15 @@ pub struct Store {
     writer: Mutex<Option<Writer>>,
     /// Number of threads waiting to write.
     waiting_writers: AtomicU32,
-    /// The state digest root that was most recently verified against all buckets.
+    /// The token file's integrity hash (the state digest root) as of its last full check. The check is skipped while
+    /// the hash is unchanged.
     verified_root: Mutex<Option<DigestSum>>,
     /// The serial number of the read connection ([`next_connection_serial`]).
     reader_serial: AtomicU32,
-    /// Distinguishes the stores that a process opens over time.
+    /// An ID that distinguishes this `Store` from every other one that the process has opened.
     instance_id: u32,
-    /// The data version at which the file was last confirmed to hold the opened token, or [`NO_DATA_VERSION`].
+    /// The value of [`Store::data_version`] when the file was last checked for reinitialisation by another process, or
+    /// [`NO_DATA_VERSION`].
     confirmed_version: AtomicI64,
     /// Whether the WAL may still hold deleted data. The value is [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
     /// [`WAL_HOLDS_DELETED_DATA`].
@@ -189,8 +193,8 @@ impl Store {
         self.instance_id
     }
 
-    /// Runs `f` in one read transaction. Retries if another process changed the file meanwhile and SQLite could not
-    /// isolate the reader from that.
+    /// Runs `f` in one read transaction. `f` may run again if another process changes the file during the read, which
+    /// SQLite cannot prevent for some read-only connections.
     fn read<T>(&self, mut f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
         self.with_reader(|reader| reader.read(&mut f))
     }
@@ -244,7 +248,8 @@ impl Store {
         Ok(Some((record, row)))
     }
 
-    /// Verifies the state digest root against all buckets, unless this root was the last one verified.
+    /// Verifies the token file's integrity hash (the state digest root) against the `digest` table. Skips the check if
+    /// the hash is unchanged since the last one.
     fn check_root(&self, connection: &Connection) -> Result<()> {
         let root = digest::StateRow::load(connection, &self.keys)?.root;
         if *self.verified_root.lock() != Some(root) {
@@ -258,7 +263,8 @@ impl Store {
         Ok(())
     }
 
-    /// Like `load`, but also returns the row id and the data key wrapped for `grantee`.
+    /// Loads and verifies a record. Also returns its SQLite row ID, and its encryption key wrapped for the user
+    /// `grantee`.
     pub(crate) fn load_with_key(
         &self,
         kind: RecordKind,
@@ -285,12 +291,14 @@ impl Store {
         self.read(|connection| search::list_private_objects(connection, &self.keys, user, own_length, shared))
     }
 
-    /// Like `find`, but returns only the ids. Twice as fast for large results.
+    /// Returns the IDs of the records that have all the search `terms` in one of the `scopes` (per-user indexes). For
+    /// large results, it is twice as fast as `find`, which returns headers.
     pub(crate) fn find_ids(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<Id>> {
         self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
     }
 
-    /// Returns a value that changes with every commit by any process, and after a fork. Takes 2 microseconds.
+    /// Returns a value that changes whenever any process commits to the token file, and after a fork. It takes about 2
+    /// microseconds.
     pub(crate) fn data_version(&self) -> Result<i64> {
         let version = self.with_reader(Reader::data_version)?;
         // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
@@ -330,8 +338,8 @@ impl Store {
         self.read(|connection| verify::verify(connection, &self.keys, progress))
     }
 
-    /// Closes the connections so that a fork inherits none; the next use opens them again. The
-    /// caller holds [`FORK_LOCK`] for writing.
+    /// Closes the SQLite connections so that a forked child inherits none. They are reopened on next use. The caller
+    /// must hold the write lock on [`FORK_LOCK`].
     pub(crate) fn close_for_fork(&self) {
         self.checkpoint_unlinked_wal_before_close();
         connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
@@ -362,8 +370,8 @@ impl ReadRecords for Store {
         self.ensure_epoch_loaded(record)?;
         let ring = self.keys.ring();
         encryption::decrypt_record(&self.keys, record, key).or_else(|error| {
-            // Reload the key ring and retry, because another process may have restored a backup that has a different
-            // secret for the same epoch.
+            // Decryption failed, so reload the token's keys and retry. Another process may have replaced them by
+            // restoring a backup.
             self.refresh()?;
             if std::ptr::eq(ring, self.keys.ring()) {
                 return Err(error);
@@ -375,8 +383,8 @@ impl ReadRecords for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Checkpoint while the connections are still open, because an unlinked WAL is lost when the last connection
-        // closes.
+        // If the WAL file was deleted while in use, checkpoint it now. Its commits would be lost when the last
+        // connection closes.
         self.checkpoint_unlinked_wal_before_close();
         self.close_connections_and_refill_reserve();
     }

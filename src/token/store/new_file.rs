@@ -9,9 +9,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::Path;
 use strongroom_base::error::Result;
 
-/// Creates a file. If `owner_from` is set, the file gets the same owner as that path, so that the token's owner can
-/// open files created by root. Fails if the path exists, because it could be a symlink planted to make root write
-/// elsewhere.
+/// Creates a new file. If `owner_from` is set, the file gets that path's owner, so that files created by root stay
+/// accessible to the token's owner. Fails if the path exists, which prevents symlink attacks.
 pub(crate) fn create_file(path: &Path, mode: u32, owner_from: Option<&Path>) -> std::io::Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     copy_owner(&file, owner_from);
@@ -26,7 +25,7 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
     }
     directory.parent().map_or(Ok(()), |parent| create_directory(parent, owner_from))?;
     match DirBuilder::new().mode(0o700).create(directory) {
-        // Another process created it first.
+        // Another process created the directory concurrently, which counts as success.
         Err(_) if directory.is_dir() => return Ok(()),
         created => created.map_err(|e| io_error(directory, &e))?,
     }
@@ -54,6 +53,6 @@ fn grant_group_access(path: &Path) {
         .is_ok_and(|directory| directory.mode() & SETGID_GROUP_WRITABLE == SETGID_GROUP_WRITABLE);
     let Some(file) = fs::metadata(path).ok().filter(|_| is_shared) else { return };
     let mode = file.mode() & 0o7777;
-    // Ignore failure: a file owned by another user stays as it is.
+    // Ignore a failure to change the permissions, which happens if another user owns the file.
     let _ = fs::set_permissions(path, Permissions::from_mode(mode | (mode & 0o700) >> 3));
 }

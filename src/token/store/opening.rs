@@ -49,9 +49,9 @@ impl Store {
         )
     }
 
-    /// Creates the token, sealed with the key or passphrase in `material`. After locking an existing file, this reads
-    /// the configured key or passphrase again, and returns `FunctionFailed` if it differs from `material`. A difference
-    /// means that another process has rotated the seal key, so the new token could not be opened later.
+    /// Creates the token, protected by the seal key or passphrase in `material`. Returns `FunctionFailed` if another
+    /// process has rotated the configured seal key since `material` was read, because the new token could then never be
+    /// opened.
     pub(super) fn create_with_seal_material(
         config: &SlotConfig,
         keys: StoreKeys,
@@ -103,8 +103,8 @@ impl Store {
         let _gate = FORK_LOCK.read();
         for _ in 0..MAX_READ_ATTEMPTS {
             let (connector, reader) = Connector::open(config)?;
-            // Unseal outside a transaction, because unsealing must see new commits if the seal key is being rotated
-            // concurrently.
+            // Unwrap the token's keys outside a transaction, so that a concurrent rotation of the seal key is visible
+            // when unwrapping retries.
             let keys = key_slot::unseal(reader.connection(), config);
             if reader.is_up_to_date() {
                 let store = Store::from_parts(connector, keys?);

@@ -23,7 +23,7 @@ use strongroom_base::lock::locked;
 static HELD_FILE_LOCKS: Mutex<Vec<HeldLock>> = Mutex::new(Vec::new());
 
 struct HeldLock {
-    /// The PID that took the lock. A forked child inherits the list, but none of the locks.
+    /// The PID of the process that took the lock. A forked child inherits this entry, but not the lock itself.
     process: u32,
     file_id: (u64, u64),
     /// Distinguishes successive locks that this process takes on one file.
@@ -111,7 +111,8 @@ impl Drop for ProcessLock {
     }
 }
 
-/// Held during a fork, so that the child finds the list complete and unlocked.
+/// Locks the list of this process's file locks during `fork()`, so that the child inherits the list in a consistent
+/// state.
 pub(crate) struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
 pub(crate) fn fork_guard() -> ForkGuard {

@@ -22,11 +22,11 @@ use strongroom_model::config::{
 const KEY_FILE_HEADER: &str =
     "# Strongroom seal key. Whoever has this and the token's file can try passwords. Keep a copy.\n";
 
-/// The kind of secret that protects a key slot. The discriminant is stored in the file.
+/// The kind of secret that unlocks a token file: a key or a passphrase. The discriminant is stored in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum SealProvider {
-    /// 32 random bytes, from a key file or a credential.
+    /// A key of 32 random bytes, read from a key file or a systemd credential.
     Key = 1,
     Passphrase = 2,
 }
@@ -43,7 +43,7 @@ impl SealProvider {
         [SealProvider::Key, SealProvider::Passphrase].into_iter().find(|provider| *provider as u8 == number)
     }
 
-    /// The name in commands and in the audit log.
+    /// Returns the name of this kind of secret, as used in CLI commands and in the audit log.
     pub fn name(self) -> &'static str {
         match self {
             SealProvider::Key => "key",
@@ -84,7 +84,8 @@ pub(crate) fn describe_source(config: &SealConfig) -> String {
 pub(crate) fn load_key_material(config: &SealConfig) -> Result<Secret> {
     match config {
         SealConfig::KeyFile(path) => read_key_file(path, forbidden_mode_bits),
-        // systemd grants the service's user access through an ACL, which shows up in the group permission bits.
+        // Allow group permission bits on a systemd credential. systemd grants the service's user access through an ACL,
+        // which shows up in those bits.
         SealConfig::Credential { name, directory } => {
             read_key_file(&credential_path(name, directory.as_deref())?, |_| 0o007)
         }
@@ -242,7 +243,7 @@ impl StagedSealKey {
                 )));
             }
         };
-        // If the path is a symlink, its target is replaced.
+        // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
         let target = super::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
         let successor = StagedSealKey { material, temp_path: temp_path_for(&target), target };
         successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;

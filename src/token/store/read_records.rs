@@ -14,7 +14,8 @@ pub trait RecordSource {
     fn keys(&self) -> &StoreKeys;
     /// Runs `f` on a connection, in one transaction. `f` may be called more than once.
     fn with_connection<T>(&self, f: impl FnMut(&Connection) -> Result<T>) -> Result<T>;
-    /// Returns whether the transaction has modified this record, in which case its digest element is not yet computed.
+    /// Returns whether the open transaction has modified this record. If so, the record's stored HMAC is out of date
+    /// until the commit.
     fn is_modified_in_transaction(&self, kind: RecordKind, id: Id) -> bool;
 }
 
@@ -32,13 +33,13 @@ pub trait ReadRecords: RecordSource {
         self.keys().token
     }
 
-    /// Derives a token-specific secret for `purpose`. It is the same in all epochs.
+    /// Derives a token-specific secret for `purpose`. Rotating the cluster keys does not change it.
     fn derived_secret(&self, purpose: &[u8]) -> Secret {
         self.keys().derive_secret(purpose)
     }
 
-    /// Loads the record with this id, of any kind, with its wrapped keys and terms, and verifies it against its digest
-    /// element.
+    /// Loads the record with this ID, whatever its kind, together with its wrapped keys and search terms, and verifies
+    /// its HMAC.
     fn full_record(&self, id: Id) -> Result<Option<RecordRow>> {
         let Some((full_record, element)) =
             self.with_connection(|connection| load_row_by_id(connection, id))?
@@ -56,15 +57,15 @@ pub trait ReadRecords: RecordSource {
         self.with_connection(|connection| list_headers(connection, kind))
     }
 
-    /// Returns the headers of the records of a kind that have all `terms` in one of the `scopes`. With no terms,
-    /// returns all records in those scopes. Put the most selective term first. The blind index holds only hashes, so
-    /// the caller must check the terms again on the decrypted object.
+    /// Returns the headers of the records of a kind that have all search `terms` in one of the `scopes` (per-user
+    /// indexes). With no terms, returns all records in those scopes. Put the most selective term first. The index holds
+    /// only hashes, so the caller must check the terms again on the decrypted object.
     fn find(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<RecordHeader>> {
         self.with_connection(|connection| find(connection, self.keys(), kind, scopes, terms))
     }
 
-    /// Returns whether an object has a term in a scope. A match is also verified against the state digest, to detect a
-    /// term injected into the file.
+    /// Returns whether an object is indexed under a search term for the user `scope`. A match is also verified against
+    /// the integrity digest, to detect a term injected into the file.
     fn has_term(&self, object: Id, scope: Id, term: &IndexTerm) -> Result<bool> {
         let has = self.with_connection(|connection| {
             let query = "SELECT 1 FROM terms WHERE term = ? AND object = ?";
@@ -74,7 +75,8 @@ pub trait ReadRecords: RecordSource {
         Ok(has && self.load(RecordKind::Object, object)?.is_some())
     }
 
-    /// Returns whether an already loaded record, from this or another file of the token, has a term in a scope.
+    /// Returns whether an already loaded record is indexed under a search term for the user `scope`. The record may
+    /// come from another file of the same token.
     fn row_has_term(&self, row: &RecordRow, scope: Id, term: &IndexTerm) -> bool {
         row.terms.contains(&self.keys().index_entry(scope, term))
     }
@@ -85,14 +87,16 @@ pub trait ReadRecords: RecordSource {
         self.with_connection(|connection| change::query_ids(connection, query, [object.0]))
     }
 
-    /// Returns the objects whose data key `grantee` has. Scans the data keys of all objects.
+    /// Returns the IDs of the objects whose encryption key is wrapped for the user `grantee`. This scans the wrapped
+    /// keys of all objects.
     fn objects_granted_to(&self, grantee: Id) -> Result<Vec<Id>> {
         self.with_connection(|connection| {
             change::query_ids(connection, "SELECT object FROM keys WHERE holder = ?", [grantee.0])
         })
     }
 
-    /// Loads an object's data key, wrapped for `grantee`.
+    /// Loads an object's encryption key (data key), wrapped for the user `grantee`. Returns `None` if that user has no
+    /// access.
     fn load_key(&self, object: Id, grantee: Id) -> Result<Option<Vec<u8>>> {
         self.with_connection(|connection| change::load_key(connection, object, grantee))
     }

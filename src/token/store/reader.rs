@@ -96,7 +96,8 @@ impl TokenFilesSnapshot {
         self.wal.is_some_and(|wal| wal.length > 0)
     }
 
-    /// Returns whether the next change to any of the files will be detectable.
+    /// Returns whether all files were last changed long enough ago that any further change will give them a different
+    /// timestamp.
     pub(crate) fn is_next_change_detectable(&self) -> bool {
         [self.token, self.wal, self.index]
             .iter()
@@ -174,7 +175,8 @@ impl Reader {
         super::vfs::is_revoked(&self.connection)
     }
 
-    /// Returns whether this reader can still detect commits, and has missed none.
+    /// Returns whether this read connection still reflects the token file's current state. If not, it may have missed
+    /// commits and must be reopened.
     pub(crate) fn is_up_to_date(&self) -> bool {
         match &self.detection {
             ChangeDetection::OwnWalIndex => true,
@@ -200,8 +202,8 @@ impl Reader {
         self.is_up_to_date().then_some(result)
     }
 
-    /// Returns SQLite's `data_version`, which changes with each commit by another connection. `None` has the same
-    /// meaning as for `read`.
+    /// Returns SQLite's `data_version`, which changes with each commit by another connection. Returns `None` if this
+    /// connection is out of date and must be reopened.
     pub(crate) fn data_version(&self) -> Option<Result<i64>> {
         let version = (|| {
             let mut statement = self.connection.prepare_cached("PRAGMA data_version")?;

@@ -13,11 +13,13 @@ pub enum RecordKind {
     Token = 1,
     User = 2,
     Object = 3,
-    /// A tombstone for a record deleted in a cluster. Its flags hold the former kind.
+    /// A tombstone, which marks a record as deleted so that the deletion replicates. Its flags hold the deleted
+    /// record's kind.
     Gone = 4,
     /// A member of the cluster.
     Member = 5,
-    /// Starts an epoch. Holds the epoch's secret, encrypted for each member.
+    /// A record that starts a new epoch (generation of cluster keys). It holds the epoch's secret, encrypted for each
+    /// cluster member.
     Epoch = 6,
 }
 
@@ -51,17 +53,17 @@ pub struct RecordHeader {
     pub id: Id,
     /// The record's version number. It starts at 1 and increases with each change.
     pub version: u64,
-    /// The epoch in which the record was last encrypted, set by the store. With `BodyKey::Seal`, the body's key is
-    /// derived from this epoch's secret.
+    /// The epoch (generation of cluster keys) in which the record was last encrypted. The store sets this field. For
+    /// `BodyKey::Seal`, it selects the key that encrypts the body.
     pub epoch: u32,
-    /// The member that wrote this version; the token's own id on a single host.
+    /// The ID of the cluster member that wrote this version, or the token's own ID if it is not in a cluster.
     pub author: Id,
-    /// The owner of a private object, or `Id::NONE` for a record without an owner. This is also the scope of the
-    /// record's search terms. A shared object also has terms in its grantees' scopes.
+    /// The user who owns a private object, or `Id::NONE` for a record without an owner. The record's search terms are
+    /// indexed under this ID, and also under each user that it is shared with.
     pub owner: Id,
-    /// Bit fields that hold the first two criteria of conflict resolution. The version with the greater
-    /// [`RecordHeader::restore_count`] wins. On a tie, the version with the greater [`RecordHeader::strictness`] wins;
-    /// the `token` module computes that value from a key's restrictions or a user's lock state.
+    /// Bit fields for resolving replication conflicts. The version that was restored more often
+    /// ([`RecordHeader::restore_count`]) wins. On a tie, the more restricted version ([`RecordHeader::strictness`])
+    /// wins, such as a locked user or a key with fewer permissions.
     pub flags: u32,
 }
 
@@ -76,14 +78,13 @@ pub struct Record {
 /// The key that a body is encrypted under.
 #[derive(Clone, Copy)]
 pub enum BodyKey<'a> {
-    /// The token's own key for the record's epoch.
+    /// The token-wide key of the record's epoch (generation of cluster keys). It is available without a login.
     Seal,
-    /// A data key of 32 bytes, stored wrapped for each user who may open the record.
+    /// A private object's own 32-byte key (data key). It is stored wrapped for each user who may open the object.
     Data(&'a Secret),
 }
 
-/// A search term, consisting of an attribute type and its value. The file stores only a keyed hash of the term and its
-/// scope.
+/// A search term: a PKCS#11 attribute type and its value. The token file stores only a keyed hash of it.
 pub(crate) type IndexTerm = (u64, Vec<u8>);
 
 /// The columns of a [`RecordHeader`], in the order that [`read_header_from_row`] reads them.
