@@ -60,7 +60,8 @@ fn list_valid_mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Pa
     kinds.into_iter().map(|kind| (kind, ParameterImage::of(&valid(kind)))).collect()
 }
 
-/// Mutates a valid parameter at random, and writes it into the region.
+/// Randomly mutates the valid mechanism parameter, writes it into the memory `region`, and returns a mechanism that
+/// points to it.
 fn mutated_mechanism(
     valid: &ParameterImage,
     region: &mut ParameterRegion,
@@ -73,8 +74,8 @@ fn mutated_mechanism(
     }
     image.cap_iterations(kind);
     let length = image.length() as CK_ULONG;
-    // The mechanism may also accept a longer structure, with pointers where this one has integers. So a size that is a
-    // multiple of the word size must not exceed this structure's.
+    // Do not claim a larger, word-aligned size. The module might take it for a different struct layout, and dereference
+    // integers as pointers.
     let harmless = |size: &CK_ULONG| *size <= length || !size.is_multiple_of(size_of::<usize>() as CK_ULONG);
     let size = match rng.next_below(8) {
         0 => Some(rng.next_below(200) as CK_ULONG).filter(harmless).unwrap_or(length),
@@ -91,7 +92,7 @@ struct FuzzTarget {
     kind: CK_MECHANISM_TYPE,
     valid: ParameterImage,
     call: &'static Call,
-    /// The kind of key that the function accepts with the good parameter.
+    /// The kind of key that the function accepts with the valid parameter, or `None` if it accepts no test key.
     key: Option<KeyKind>,
 }
 
@@ -135,7 +136,7 @@ fn storm() {
         ),
         build_fuzz_targets(of_messages, &messages::CALLS, (&keys, session), &mut region),
     ];
-    // Counts the functions and mechanisms that work with one of the keys.
+    // Count the (function, mechanism) pairs that accept one of the test keys.
     let usable = subjects.iter().flatten().filter(|subject| subject.key.is_some()).count();
     assert!(usable > 300, "only {usable} functions and mechanisms have a key that fits");
     let (begun, mut cases, mut accepted) = (Instant::now(), 0u64, 0u64);

@@ -1,4 +1,5 @@
-//! ML-DSA through the C interface: sizes, parameters, seeds, import, wrapping, restarts.
+//! Tests ML-DSA through the PKCS#11 interface: sizes, parameters, seeds, import, wrapping, and use from a second
+//! process.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
@@ -148,11 +149,11 @@ fn context_and_hedge_parameters_are_applied() {
             sign(module, session, mechanism_with(CKM_HASH_ML_DSA, &mut hashed), pair.private, &[0; 20]);
         assert_eq!(made, refused, "{hash:#x}");
     }
-    // The session can still be used.
+    // After the rejected parameters, signing in the same session must still work.
     assert!(with_context(CKH_HEDGE_PREFERRED, b"").is_ok());
 }
 
-/// The template of an imported key.
+/// Builds the C_CreateObject template for a key of this class, key type and parameter set.
 fn import_template(
     class: CK_OBJECT_CLASS,
     key_type: CK_KEY_TYPE,
@@ -265,7 +266,7 @@ fn wrap_and_unwrap_round_trip() {
     }
 }
 
-/// Another process, the `strongroom` command, signs and verifies with keys that this process made on the token.
+/// Token keys generated in this process must also work in another process, here the `strongroom` CLI.
 #[test]
 fn token_keys_work_in_another_process() {
     let at = fixture();

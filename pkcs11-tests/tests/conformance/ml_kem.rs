@@ -61,7 +61,7 @@ fn encapsulation_and_decapsulation_agree() {
                 assert_eq!(read_attribute(session, key, never), [0], "{never:#x}");
             }
         }
-        // With an empty template, the key cannot be read.
+        // With an empty template, the decapsulated key is sensitive by default.
         let kept = module.decapsulate(session, pair.private, &[], &ciphertext).expect("decapsulate");
         assert_eq!(module.attribute(session, kept, CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
         // A modified ciphertext yields a different key instead of an error (implicit rejection).
@@ -88,7 +88,7 @@ fn failed_encapsulation_creates_no_key() {
         call!(module, C_EncapsulateKey, session, mechanism, public, start, 1, out, length, key)
     };
     let (mut out, mut length, mut key) = ([0; 2000], 0, 0);
-    // A length query, a short buffer and a NULL handle pointer each create no key.
+    // C_EncapsulateKey must create no key on a length query, with a short buffer, or with a NULL handle pointer.
     assert_eq!(encapsulate(CKM_ML_KEM, pair.public, null_mut(), &mut length, null_mut()), CKR_OK);
     assert_eq!(length, 1088);
     let (start, mut short) = (out.as_mut_ptr(), 1087);
@@ -166,7 +166,7 @@ fn encapsulation_templates_are_enforced() {
     assert_eq!(refused, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// After `strongroom key rotate`, the retired version can still decapsulate, but cannot encapsulate.
+/// After an ML-KEM key is rotated, the old key pair can still decapsulate, but can no longer encapsulate.
 #[test]
 fn retired_version_only_decapsulates() {
     let at = fixture();

@@ -122,7 +122,7 @@ fn check_accounts_and_logins(module: &Module) {
     assert_eq!(session_state(module, session), CKS_RW_PUBLIC_SESSION);
     check_key_import_without_login(module, session, &secret);
 
-    // The user's name is given in the PIN, or to C_LoginUser.
+    // A user name can be passed either in the PIN, as `name:password`, or as an argument of C_LoginUser.
     module.login(session, CKU_USER, b"user:user-1234").expect("user:password");
     assert_eq!(module.login(session, CKU_USER, PIN), Err(CKR_USER_ALREADY_LOGGED_IN));
     let read_only = module.session(CKF_SERIAL_SESSION).expect("read-only session");

@@ -150,8 +150,8 @@ fn private_key_exposes_public_key_info() {
     }
 }
 
-/// OpenSSH and older tools name the curve by a PrintableString, newer ones by its OID; the point may
-/// be raw or in an OCTET STRING.
+/// OpenSSH and older tools encode CKA_EC_PARAMS as a PrintableString curve name; newer tools use the OID. CKA_EC_POINT
+/// may be raw bytes or a DER OCTET STRING. All combinations must work.
 #[test]
 fn ed25519_accepts_all_curve_and_point_encodings() {
     let (at, session) = open_session();
@@ -179,7 +179,7 @@ fn ed25519_accepts_all_curve_and_point_encodings() {
     }
 }
 
-/// OpenSSH looks for keys with CKA_SIGN first, then for any.
+/// Searching by CKA_SIGN must work: OpenSSH searches for signing keys first, and only then for any key.
 #[test]
 fn keys_are_found_by_usage_attributes() {
     let (at, session) = open_session();
@@ -208,8 +208,8 @@ fn mechanism_list_is_compatible_with_java() {
         assert_eq!(call!(at.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
         assert!(u32::try_from(kind).is_ok(), "{kind:#x}");
         assert!(i32::try_from(info.ulMaxKeySize).is_ok(), "{kind:#x}");
-        // Java does not know HSS. It is verify-only, because a stateful key restored from an older copy would reuse a
-        // one-time signature.
+        // Exempt HSS, which Java does not support anyway. The token only verifies HSS, because restoring a stateful
+        // private key from a backup would reuse one-time signatures.
         let signs = info.flags & CKF_SIGN != 0 || kind == CKM_HSS;
         assert!(
             info.flags & CKF_VERIFY == 0 || signs,
@@ -230,7 +230,7 @@ fn seeds_and_empty_random_are_accepted() {
     assert_ne!(seed, [1; 64]);
 }
 
-/// Oracle keeps data objects beside its master keys, and finds both by long labels.
+/// Oracle TDE stores data objects alongside its master keys, and searches for both by long labels.
 #[test]
 fn oracle_tde_objects_are_found_by_label() {
     let (at, session) = open_session();
@@ -269,7 +269,8 @@ fn oracle_tde_objects_are_found_by_label() {
     }
 }
 
-/// nginx, Apache and BIND log in, then fork their workers.
+/// A forked child must be able to sign with the parent's login, because nginx, Apache and BIND log in and then fork
+/// their workers.
 #[test]
 fn child_can_sign_after_login_and_fork() {
     let (at, session) = open_session();

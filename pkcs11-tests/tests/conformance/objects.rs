@@ -44,7 +44,7 @@ fn function_tables_are_complete_and_consistent() {
     assert_eq!(get(std::ptr::null(), &mut version, 0, &mut found), CKR_FUNCTION_FAILED);
 }
 
-/// This token has no asynchronous calls: each is finished when it returns.
+/// The token does not support the asynchronous sessions of PKCS#11 3.2: every call completes before it returns.
 #[test]
 fn async_operations_are_not_supported() {
     let (at, session) = (fixture(), fixture().open());
@@ -226,7 +226,8 @@ fn objects_are_found_changed_copied_and_destroyed() {
     }
 }
 
-/// Applications written for AWS CloudHSM count the matches before they allocate a buffer for the handles.
+/// C_FindObjects with a NULL buffer returns the number of matches. Applications written for AWS CloudHSM use this to
+/// size their handle buffer.
 #[test]
 fn null_buffer_counts_matches_without_consuming_them() {
     let (at, session) = (fixture(), fixture().open());
@@ -429,7 +430,7 @@ fn invalid_handles_and_pointers_return_standard_errors() {
     assert_eq!(call!(module, C_DigestUpdate, session, byte.as_mut_ptr(), 1), CKR_OK);
     assert_eq!(call!(module, C_SessionCancel, session, CKF_DIGEST), CKR_OK);
     assert_eq!(call!(module, C_DigestUpdate, session, byte.as_mut_ptr(), 1), CKR_OPERATION_NOT_INITIALIZED);
-    // Unaligned structures, as packed clients pass them.
+    // The module must accept unaligned pointers, which applications with packed structs pass.
     let mut memory = [0u8; 64];
     let unaligned = memory.as_mut_ptr().wrapping_add(1).cast::<CK_MECHANISM>();
     // SAFETY: the write is within the bounds of `memory`.

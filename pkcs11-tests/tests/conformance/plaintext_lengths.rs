@@ -13,7 +13,7 @@ const FILL_BYTE: u8 = 0xee;
 struct DecryptSession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
-    /// The keys that encrypt and decrypt.
+    /// The encryption key and the decryption key, in that order.
     keys: [CK_OBJECT_HANDLE; 2],
 }
 
@@ -126,7 +126,7 @@ fn exact_size_plaintext_buffer_is_accepted() {
 /// one. Otherwise one context-specific login would reveal the lengths of many plaintexts.
 #[test]
 fn always_authenticate_key_does_not_leak_plaintext_lengths() {
-    // Use the same fixture as the other test, because a process can load only one configuration.
+    // Use `relaxed_fixture` like the other test in this file, because a process can load only one module configuration.
     let (at, session) = (relaxed_fixture(), relaxed_fixture().open());
     let (module, mut kind) = (&at.module, mechanism(CKM_RSA_PKCS));
     let (public, private) =

@@ -22,7 +22,7 @@ fn generate_always_authenticate_pair(
     at.module.generate_pair(session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private).expect("a pair")
 }
 
-/// Every error ends an operation, except a buffer that is too short (§5.11.2 and similar).
+/// Any error except CKR_BUFFER_TOO_SMALL terminates the active operation (PKCS#11 3.2 §5.11.2 and similar).
 #[test]
 fn null_pointer_terminates_operation() {
     let (at, session) = open_fixture_session();
@@ -33,7 +33,7 @@ fn null_pointer_terminates_operation() {
     let (mut ecb, mut hash, mut ecdsa) =
         (mechanism(CKM_AES_ECB), mechanism(CKM_SHA256), mechanism(CKM_ECDSA_SHA256));
     for _ in 0..2 {
-        // Each operation can start only because the error terminated the previous one.
+        // Each Init call below succeeds only if the previous CKR_ARGUMENTS_BAD terminated the operation.
         check(call!(module, C_EncryptInit, session, &mut ecb, aes)).expect("C_EncryptInit");
         assert_eq!(call!(module, C_Encrypt, session, data, 32, out, null_mut()), CKR_ARGUMENTS_BAD);
         check(call!(module, C_EncryptInit, session, &mut ecb, aes)).expect("C_EncryptInit");
@@ -163,7 +163,7 @@ fn key_wrap_accepts_keys_of_any_length() {
         let back = unwrap_key(at, session, (&mut kind, under), &sealed, &output).expect("C_UnwrapKey");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE).expect("check value");
         assert_eq!(check_value(back), check_value(secret), "{length}");
-        // A length that would truncate more than the padding is rejected.
+        // Unwrapping is rejected if CKA_VALUE_LEN would cut off key bytes and not just the zero padding.
         let short = [&secret_of[..], &[number(CKA_VALUE_LEN, 1)]].concat();
         let cut = unwrap_key(at, session, (&mut kind, under), &sealed, &short);
         assert_eq!(cut, Err(CKR_WRAPPED_KEY_INVALID), "{length}");
@@ -223,7 +223,7 @@ fn wrap_parameters_support_token_generated_nonce() {
         aad[0] ^= 1;
         let other = unwrap_key(at, session, (&mut with, under), &sealed, &output);
         assert_eq!(other, Err(CKR_WRAPPED_KEY_INVALID), "modified associated data should be rejected");
-        // These parameters are for wrapping only.
+        // C_EncryptInit must reject CK_GCM_WRAP_PARAMS and CK_CCM_WRAP_PARAMS, which are for key wrapping only.
         assert_eq!(call!(module, C_EncryptInit, session, &mut with, key), CKR_MECHANISM_PARAM_INVALID);
     }
 }

@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 
 const DATA: &[u8] = &[0x5a; 300];
 
-/// A session for one test.
+/// A PKCS#11 session that belongs to one test and is closed on drop.
 struct TestSession {
     fixture: &'static Fixture,
     session: CK_SESSION_HANDLE,
@@ -108,7 +108,7 @@ impl Drop for TestSession {
     }
 }
 
-/// Every mechanism of the module that has this flag.
+/// Returns the mechanisms whose `CK_MECHANISM_INFO.flags` include `flag`.
 fn list_mechanisms_with_flag(flag: CK_FLAGS) -> Vec<CK_MECHANISM_TYPE> {
     let module = &fixture().module;
     let mut count = 0;
@@ -137,7 +137,8 @@ fn digest_state_can_be_cloned_as_java_does() {
             assert_eq!(one.save_state().err(), Some(CKR_STATE_UNSAVEABLE), "{kind:#x}");
             continue;
         }
-        // Save the state after this many bytes. The cases include no data, and the block boundaries 64, 128 and 136.
+        // `cut` is the number of bytes hashed before the state is saved. The values include 0 and the hash block sizes
+        // 64, 128 and 136.
         for cut in [0, 1, 63, 64, 65, 128, 136, 200, 300] {
             one.digest_init(kind);
             one.digest_update(&DATA[..cut]).expect("update");
@@ -169,8 +170,8 @@ fn saved_state_is_reusable_and_replaces_the_active_operation() {
     }
 }
 
-/// pkcs11-provider 1.0 copies each signing operation into another session, and finishes only the original. It then
-/// reuses the session with the copy for the next signature, so a new Init must replace the copy.
+/// A new C_SignInit must replace a restored operation that was never continued. OpenSSL's pkcs11-provider 1.0 relies on
+/// this: it copies each signing operation into a second session, abandons the copy, and reuses that session.
 #[test]
 fn new_init_replaces_a_restored_operation_that_was_not_continued() {
     let (run, other) = (TestSession::new(), TestSession::new());
@@ -293,7 +294,7 @@ fn altered_states_are_refused() {
     }
     let module = &run.fixture.module;
     assert_eq!(call!(module, C_SetOperationState, run.session, null_mut(), 40, 0, 0), CKR_ARGUMENTS_BAD);
-    // A refused state does not change the running operation.
+    // The failed C_SetOperationState calls must not have changed the active digest.
     assert_eq!(run.digest_final().expect("final"), run.digest(CKM_SHA256, b"data"));
 }
 
@@ -311,12 +312,12 @@ fn two_states_cannot_be_spliced() {
     assert_eq!(one.len(), two.len());
     let cut = one.len() - 32;
     assert_eq!(run.restore_state(&[&one[..cut], &two[cut..]].concat()), Err(CKR_SAVED_STATE_INVALID));
-    // The states of SHA-512 and SHA-512/256 have the same size.
+    // Splice a SHA-512 state with a SHA-512/256 state. They have the same size, so a length check would not catch this.
     let (one, two) = (state(CKM_SHA512, b"x"), state(CKM_SHA512_256, b"x"));
     assert_eq!(run.restore_state(&[&one[..11], &two[11..]].concat()), Err(CKR_SAVED_STATE_INVALID));
 }
 
-/// Some mechanisms buffer all input, so their state would be as long as the data. SHAKE's state cannot be exported.
+/// C_GetOperationState fails for mechanisms that buffer all their input, and for SHAKE, whose state cannot be exported.
 #[test]
 fn unsaveable_operations_return_state_unsaveable() {
     let run = TestSession::new();
@@ -407,7 +408,7 @@ fn signature_resumes_when_restored_with_its_key() {
     }
 }
 
-/// For full-length and truncated MACs, the state reveals nothing about the key, and can only be restored with the same
+/// The saved state of an HMAC or CMAC operation reveals nothing about the key, and can only be restored with the same
 /// key.
 #[test]
 fn mac_resumes_when_restored_with_its_key() {
@@ -433,7 +434,8 @@ fn mac_resumes_when_restored_with_its_key() {
             run.sign_init(kind, key);
             run.sign_update(&DATA[..cut]);
             let state = run.save_state().expect("save");
-            // Each save encrypts the state afresh, so that comparing states reveals nothing.
+            // Saving the same MAC state twice must give different bytes, because the state is encrypted with fresh
+            // randomness.
             assert_ne!(run.save_state().expect("save"), state, "{kind:#x}");
             run.sign_update(b"this way");
             other.restore_state_with_keys(&state, 0, key).expect("restore");

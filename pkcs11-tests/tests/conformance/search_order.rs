@@ -40,7 +40,8 @@ fn read_object_name(module: &Module, session: CK_SESSION_HANDLE, object: CK_OBJE
     }
 }
 
-/// Returns the names of the search results. Consecutive built-in objects are collapsed into one.
+/// Runs a search, and returns the name (CKA_ID or CKA_APPLICATION) of each result. The token's profile objects have no
+/// name, and a run of them yields a single placeholder.
 fn find_object_names(module: &Module, session: CK_SESSION_HANDLE, template: &[Attribute]) -> Vec<String> {
     let found = module.find(session, template).expect("a search");
     let mut names: Vec<_> =
@@ -72,7 +73,8 @@ fn create_as_bob(exclusive: &ExclusiveFixture) {
     assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
 }
 
-/// Creates keys and data objects in turn, modifies the oldest ones, and returns all names.
+/// Creates `count` objects, alternating between keys and data objects, and then modifies the oldest two. Returns their
+/// names in creation order.
 fn create_user_objects(module: &Module, session: CK_SESSION_HANDLE, count: usize) -> Vec<String> {
     let names: Vec<_> = (0..count).map(|number| format!("own {number}")).collect();
     let classes = [CKO_SECRET_KEY, CKO_DATA].into_iter().cycle();
@@ -90,7 +92,8 @@ fn create_user_objects(module: &Module, session: CK_SESSION_HANDLE, count: usize
     names
 }
 
-/// Checks searches with and without a template, each before and after the process has decrypted the objects.
+/// Checks the order of search results for several templates. Each search runs twice: before and after the module has
+/// decrypted the objects.
 fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
     let names = |names: &[&str]| names.iter().map(|name| name.to_string()).collect::<Vec<_>>();
     let of_others = names(&["shared 1", "given 1", "shared 2", "given 2", "public of bob"]);
@@ -103,13 +106,13 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
                 .map(|(session, name)| (create_named_object(module, session, CKO_DATA, name, &[]), name));
         of_sessions.sort();
         let of_sessions = names(&of_sessions.map(|(_, name)| name));
-        // The newest key is used first, so it has the lowest handle in a process.
+        // Look up the newest key first, so that it gets the lowest handle and handle order differs from creation order.
         assert_eq!(
             find_object_names(module, session, &[bytes(CKA_ID, own[own.len() - 2].as_bytes())]).len(),
             1
         );
         let expected = match template.first().map(|attribute| attribute.kind) {
-            // Without a template, the creator of a public object does not affect its position.
+            // With an empty template, all public objects come after the private ones, whoever created them.
             None => [own, &of_sessions, &of_others, &public, &built_in].concat(),
             Some(CKA_LABEL) => [&public, own, &of_sessions, &of_others].concat(),
             Some(_) => [&public, own, &of_others, &built_in].concat(),
@@ -120,8 +123,8 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
     }
 }
 
-/// Covers both ways of reading objects: individually when there are few, and in a batch when there are many. When the
-/// user owns 2 objects and bob owns 40, the data keys are also looked up individually.
+/// Runs with few objects, which the module loads individually, and with many, which it loads in a batch. In the first
+/// case another user owns 40 objects, so that the per-object encryption keys are also looked up individually.
 #[test]
 fn search_order_is_the_same_locally_remotely_and_after_restore() {
     for (count, hidden) in [(2, 40), (36, 0)] {
@@ -183,7 +186,8 @@ fn keys_are_oldest_first_whatever_their_order_in_the_file() {
     assert_eq!(find_object_names(module, module.user(), &[bytes(CKA_LABEL, LABEL)]), names);
 }
 
-/// OpenSSL's provider reads the profile objects while it starts, by handles from an earlier search.
+/// Profile object handles must stay valid when the server restarts, because OpenSSL's provider reuses handles from an
+/// earlier search during its start-up.
 #[test]
 fn handles_of_profile_objects_survive_a_restart_of_the_service() {
     let exclusive = ExclusiveFixture::with_token();

@@ -147,7 +147,7 @@ fn data_is_recovered_from_its_signature() {
         assert_eq!(run.call_with_buffer(verify, &signature, data.len()).as_ref(), Ok(&data), "{kind:#x}");
         assert_eq!(run.call_with_buffer(verify, &signature, 256), ended);
 
-        // In place: the data overwrite the signature, as Java does it.
+        // Recover in place, as Java does: the output overwrites the signature.
         let (mut memory, mut length) = (signature.clone(), 256);
         run.verify_init(mechanism(kind), run.pair.public).expect("C_VerifyRecoverInit");
         let start = memory.as_mut_ptr();
@@ -163,7 +163,7 @@ fn data_is_recovered_from_its_signature() {
     }
 }
 
-/// An error ends the operation, but leaves the session usable.
+/// An invalid signature makes C_VerifyRecover fail and end the operation, but the session stays usable.
 #[test]
 fn invalid_signature_recovers_no_data() {
     let run = RsaSession::new();
@@ -247,7 +247,7 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
             .expect("signing and verification may be active together");
         assert_eq!(run.sign_init(mechanism(kind), pair.private), Err(CKR_OPERATION_ACTIVE));
         assert_eq!(run.verify_init(mechanism(kind), pair.public), Err(CKR_OPERATION_ACTIVE));
-        // These operations are single-part, and their state cannot be saved.
+        // The recovery operations are single-part only, and C_GetOperationState cannot save them.
         let (byte, length) = (&mut [0u8; 256], &mut 256);
         let codes = [
             call!(module, C_SignUpdate, session, byte.as_mut_ptr(), 1),

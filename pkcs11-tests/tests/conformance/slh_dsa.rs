@@ -8,7 +8,7 @@ use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
 use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-/// Whether a signature with a context is valid for a public key.
+/// Verifies an SLH-DSA signature. The arguments are the public key, message, signature and context.
 type VerifyFn = fn(&[u8], &[u8], &[u8], &[u8]) -> bool;
 
 macro_rules! sets {
@@ -61,7 +61,7 @@ fn context(context: &'static [u8]) -> CK_SIGN_ADDITIONAL_CONTEXT {
     }
 }
 
-/// Signs in two parts, after a query for the length.
+/// Signs the fixed text "a message" with two C_SignUpdate calls, and returns the signature.
 fn sign(module: &Module, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<Vec<u8>> {
     check(call!(module, C_SignInit, session, &mut slh_dsa_mechanism(&mut context(b"context")), key))?;
     for part in [&b"a mes"[..], b"sage"] {

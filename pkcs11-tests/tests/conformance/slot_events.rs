@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Whether this thread sleeps, according to the kernel.
+/// Returns whether `/proc` shows the thread with this ID as sleeping.
 fn is_sleeping(thread: libc::pid_t) -> bool {
     let state =
         std::fs::read_to_string(format!("/proc/self/task/{thread}/stat")).expect("the thread's stat file");

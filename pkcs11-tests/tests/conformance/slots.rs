@@ -170,7 +170,7 @@ fn check_log_has_no_secrets(directory: &Path) {
 fn tokens_and_users_are_isolated() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let module = Module::load();
-    // An unusable configuration is refused, and a good one is accepted after it.
+    // C_Initialize fails with an invalid configuration file, and must still succeed afterwards with a valid one.
     let broken = directory.path().join("broken.toml");
     std::fs::write(&broken, "[[slot]]\nid = \"zero\"\n").expect("configuration");
     assert_eq!(module.initialize(&broken), Err(CKR_ARGUMENTS_BAD));

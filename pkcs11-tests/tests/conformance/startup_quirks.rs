@@ -7,7 +7,8 @@ use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::{SO_PIN, call, check};
 use std::ptr::{null_mut, without_provenance_mut};
 
-/// Some programs leave an arbitrary integer in `pReserved`, where the module expects the address of a string.
+/// Some applications leave an arbitrary integer in `pReserved` of CK_C_INITIALIZE_ARGS. The module reads that field as
+/// a configuration string pointer, and must not crash.
 #[test]
 fn invalid_pointers_in_initialize_arguments_are_rejected() {
     let at = ExclusiveFixture::new();
@@ -27,8 +28,8 @@ fn a_label_ends_at_its_first_zero_byte() {
     let at = ExclusiveFixture::new();
     at.module.initialize(&at.config).expect("C_Initialize");
     let mut info = CK_TOKEN_INFO::default();
-    // The first NUL byte may be followed by other text or by invalid UTF-8. The last label has no NUL byte, and is kept
-    // in full.
+    // In the first two labels, the bytes after the first NUL must be ignored, even invalid UTF-8. The third fills all
+    // 32 bytes and is kept whole.
     for (label, shown) in [
         (&b"short\0and what the stack held\xff\xfe"[..], "short"),
         (b"short\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0", "short"),
@@ -43,9 +44,8 @@ fn a_label_ends_at_its_first_zero_byte() {
     }
 }
 
-/// NSS trusts the `CKP_PUBLIC_CERTIFICATES_TOKEN` profile, and then looks for keys without logging in. The token must
-/// stop advertising the profile when a certificate's key has no public key object, as happens with keytool. Otherwise
-/// NSS would not find such client certificates.
+/// If a token advertises `CKP_PUBLIC_CERTIFICATES_TOKEN`, NSS looks for a certificate's key without logging in. That
+/// fails if the key has no public key object, as with keytool. The token must then stop advertising the profile.
 #[test]
 fn public_certificates_profile_is_advertised_only_while_it_holds() {
     let at = ExclusiveFixture::with_token();

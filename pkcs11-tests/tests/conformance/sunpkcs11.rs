@@ -82,8 +82,8 @@ fn jdk_shortened_ecdsa_signatures_are_accepted() {
     }
 }
 
-/// For HKDF and for MACs, SunPKCS11 of Java 25 creates a key from class, type and value only. All other attributes
-/// come from its configuration.
+/// For HKDF and MACs, Java 25's SunPKCS11 creates keys with only a class, type and value. The usage attributes must
+/// come from the example configuration `strongroom.cfg`.
 #[test]
 fn jdk_generic_secrets_derive_and_sign() {
     let (at, text) = (fixture(), include_str!("../../../examples/java/strongroom.cfg"));
@@ -195,7 +195,8 @@ fn run_key_command(at: &Fixture, args: &[&str]) -> String {
     [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).expect("text")).concat()
 }
 
-/// Java gives its keys a CKA_ID but no label. Only the certificate with the same CKA_ID has a label.
+/// Java keys have a CKA_ID but no label. The CLI must show the label of the matching certificate instead, or else the
+/// CKA_ID.
 #[test]
 fn cli_shows_a_name_for_unlabelled_java_keys() {
     let at = fixture();

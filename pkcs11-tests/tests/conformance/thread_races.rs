@@ -66,7 +66,7 @@ fn no_signing_operation_starts_after_logout() {
     let over = AtomicBool::new(false);
     let keys = Mutex::new([0; 2]);
     let begin = || {
-        // Alternate between two keys, so that each is looked up again.
+        // Alternate between two keys, so that C_SignInit cannot reuse its cached key lookup.
         for round in 0.. {
             if over.load(Ordering::Relaxed) {
                 break;
@@ -127,12 +127,12 @@ fn create_full_fifo(path: &Path) -> File {
     reader
 }
 
-/// Whether C_Initialize works in a forked child, and does not hang.
+/// Returns whether C_Initialize succeeds in a forked child without hanging.
 fn can_initialize_in_child(exclusive: &ExclusiveFixture) -> bool {
     ForkedChild::start(|| exclusive.module.initialize(&exclusive.config).is_ok()).wait_for_success()
 }
 
-/// One thread is blocked writing a log line while another forks. The child must not block on that.
+/// Forks while another thread is blocked writing a log line. C_Initialize in the child must not wait for that write.
 #[test]
 fn forked_child_does_not_block_on_the_parents_log() {
     let exclusive = ExclusiveFixture::with_token();
@@ -156,7 +156,7 @@ fn forked_child_does_not_block_on_the_parents_log() {
         while !failed() && Instant::now() < end {
             std::thread::yield_now();
         }
-        // The log line is written shortly after the failure is counted.
+        // Wait for the login thread to reach its log write, which comes shortly after it counts the failed login.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!wrong.is_finished(), "writing the log line should have blocked");
         let begins = can_initialize_in_child(&exclusive);
@@ -169,7 +169,7 @@ fn forked_child_does_not_block_on_the_parents_log() {
     });
 }
 
-/// Threads wait for the module's locks while another one forks. No child may hang at such a lock.
+/// Forks while other threads contend for the module's locks. No child process may deadlock on an inherited lock.
 #[test]
 fn forked_child_does_not_deadlock_on_contended_locks() {
     let exclusive = ExclusiveFixture::with_token();
@@ -191,8 +191,8 @@ fn forked_child_does_not_deadlock_on_contended_locks() {
     assert_eq!(stuck, 0);
 }
 
-/// After a fork, the module reopens the token's files. While the files are missing, no new operation can start, but
-/// active operations continue. Once the files are back, suspending the key terminates the active operations too.
+/// Moves the token's files away after a fork, which makes the module reopen them. New operations must fail, but an
+/// active one continues. Once the files are back, `key suspend` must stop the active operation too.
 #[test]
 fn active_operation_continues_while_token_files_are_missing() {
     let exclusive = ExclusiveFixture::with_token();

@@ -20,7 +20,7 @@ fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-/// Runs `role_client` in a child process.
+/// Runs the test client in a child process, with `STRONGROOM_TRACE` set to `trace` if that is given.
 fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
     let mut command = role::command("role_client");
     command.env("STRONGROOM_CONFIG", config);
@@ -33,7 +33,8 @@ fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
     ran
 }
 
-/// Child process: makes the calls, and prints every secret that it receives, so that the test can search for them.
+/// Runs as a child process: makes PKCS#11 calls of every kind. It prints the secret outputs that it receives, so that
+/// the parent test can check that the trace omits them.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_client() {
@@ -170,7 +171,7 @@ fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
         }
         let own: Vec<_> = (0..20).map(|_| tempfile::tempfile().expect("a temporary file")).collect();
         let code = call!(module, C_SessionCancel, session, CKF_DIGEST);
-        // The module opens the token's file again, because this is another process.
+        // This search makes the module reopen the token file, as it must in a forked child.
         let found = module.find(session, &[bytes(CKA_LABEL, b"nobody"), yes(CKA_TOKEN)]);
         code == CKR_OK
             && found == Ok(vec![])
@@ -187,8 +188,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Asserts that the text contains no secret, either raw or in hexadecimal: none that the client passed in, and none that
-/// it received and printed in `client_output`.
+/// Asserts that the trace `text` contains no secret, raw or hex-encoded. The secrets are the test client's inputs, such
+/// as PINs and keys, and the outputs that it printed in `client_output`.
 fn assert_no_secrets(text: &[u8], client_output: &[u8]) {
     let client_output = String::from_utf8_lossy(client_output);
     let received = client_output.lines().filter_map(|line| line.split_once("secret "));

@@ -156,8 +156,8 @@ fn trust_objects_are_private_unless_created_by_an_officer() {
         module.destroy(session, object).expect("destroy");
     }
 
-    // Other users do not see this trust, and neither does a session without a login. An officer's trust is seen by
-    // everybody, and only an officer can change it.
+    // A user's trust object is invisible to everyone else. An officer's trust object is visible to all, even without a
+    // login, and only an officer can change it.
     at.log_in(CKU_USER, b"bob:bobs-pin");
     assert_eq!(at.count_trust_objects(), 0);
     at.log_in(CKU_SO, SO_PIN);

@@ -95,8 +95,8 @@ fn verify_signature(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key: CK
 /// Destroys the keys that a successful call created, and passes its return code on.
 pub fn destroy_created(session: CK_SESSION_HANDLE, code: CK_RV, keys: &[CK_OBJECT_HANDLE]) -> CK_RV {
     if code == CKR_OK {
-        // Skips handles that are 0. A TLS key block returns its keys in the parameter instead, and they are destroyed
-        // with the session.
+        // Skip null handles. TLS key block derivation returns its keys in the mechanism parameter instead; closing the
+        // session destroys those.
         let named = keys.iter().filter(|key| **key != 0);
         named.for_each(|key| assert_eq!(call!(module(), C_DestroyObject, session, *key), CKR_OK));
     }
@@ -172,7 +172,8 @@ fn fuzz_decapsulate_key(session: CK_SESSION_HANDLE, with: &mut CK_MECHANISM, key
     destroy_created(session, code, &[new])
 }
 
-/// The functions that take a mechanism with its parameter. Those with a per-message parameter are in `messages`.
+/// The PKCS#11 functions to fuzz with a `CK_MECHANISM` parameter. The `messages` module has those that take a
+/// per-message parameter.
 pub const CALLS: [Call; 19] = [
     operation!(C_EncryptInit C_Encrypt ENCRYPT),
     operation!(C_DecryptInit C_Decrypt DECRYPT),

@@ -8,10 +8,11 @@ use pkcs11_tests::seeded_rng::SeededRng;
 use std::ptr::null_mut;
 
 const WORD_SIZE: usize = size_of::<usize>();
-/// The space for one structure or buffer; larger than any valid parameter needs.
+/// The bytes reserved for each struct or buffer of a fuzzed parameter; more than any valid parameter needs.
 const SLOT_SIZE: usize = 64 << 10;
 const SLOT_COUNT: usize = 64;
-/// The module reads at most 16 MiB through one pointer.
+/// The size of the fuzzer's memory region. It has 17 MiB of slack, because the module reads at most 16 MiB through one
+/// pointer.
 const REGION_SIZE: usize = SLOT_SIZE * SLOT_COUNT + (17 << 20);
 
 /// The bytes of a structure, with the offset and the target of each pointer in it.
@@ -21,7 +22,7 @@ pub struct ParameterImage {
     pointers: Vec<(usize, ParameterImage)>,
 }
 
-/// The start and end of each mapping that this process has now.
+/// Returns the start and end address of each readable memory mapping of this process.
 fn read_memory_mappings() -> Vec<(usize, usize)> {
     let text = std::fs::read_to_string("/proc/self/maps").expect("/proc/self/maps");
     let one = |line: &str| {
@@ -59,7 +60,7 @@ impl ParameterImage {
             let address =
                 usize::from_ne_bytes(bytes[word_offset..word_offset + WORD_SIZE].try_into().expect("a word"));
             let (_, end) = mapped.iter().find(|(start, end)| (*start..*end).contains(&address))?;
-            // A constant is copied as bytes, without following pointers in it.
+            // For a pointer to static data, whose size is unknown, copy up to 16 bytes and follow no pointers in them.
             let constant = || ParameterImage::read(address, 16.min(end - address), &[]);
             Some((
                 word_offset,
@@ -135,7 +136,8 @@ fn extreme_value(old: u64, rng: &mut SeededRng) -> u64 {
     }
 }
 
-/// A mapping that is larger than anything the module reads.
+/// A memory mapping that holds fuzzed parameters. It is large enough that a wrong length field cannot make the module
+/// read past its end.
 pub struct ParameterRegion {
     start: *mut u8,
     used: usize,
@@ -150,7 +152,8 @@ impl ParameterRegion {
         ParameterRegion { start: start.cast(), used: 0 }
     }
 
-    /// Writes an image into the region, misaligned by `offset` bytes. Replaces the previous image.
+    /// Writes a fuzzed parameter into the memory region, misaligned by `offset` bytes, and returns its address.
+    /// Replaces the previous parameter.
     pub fn write_image(&mut self, image: &ParameterImage, offset: usize) -> *mut u8 {
         // SAFETY: clears only the used slots, which are inside the mapping.
         unsafe { self.start.write_bytes(0, self.used * SLOT_SIZE) };

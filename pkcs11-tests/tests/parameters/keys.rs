@@ -6,7 +6,8 @@ use pkcs11_tests::keys::{BP384, ED448, P256, X448, X25519, bytes, number, yes};
 use pkcs11_tests::relaxed_fixture as fixture;
 use pkcs11_tests::seeded_rng::SeededRng;
 
-/// A key's class, type and length, which decide whether a mechanism accepts it. Key pairs have no length here.
+/// A key's CKA_CLASS, CKA_KEY_TYPE and CKA_VALUE_LEN, which decide whether a mechanism accepts it. The length is 0 for
+/// asymmetric keys.
 pub type KeyKind = [CK_ULONG; 3];
 
 pub struct KeyPool(Vec<(CK_OBJECT_HANDLE, KeyKind)>);
@@ -62,7 +63,8 @@ impl KeyPool {
         KeyPool(all.map(|key| (key, kind(key))).collect())
     }
 
-    /// The kind of key that the call accepts with a good parameter, if there is one.
+    /// Tries each test key with the valid mechanism `good`. Returns the kind of the first key that `call` accepts, or
+    /// `None`.
     pub fn accepted_kind(
         &self,
         session: CK_SESSION_HANDLE,

@@ -10,7 +10,7 @@ use pkcs11_tests::keys::{number, template};
 use pkcs11_tests::params::with;
 use std::ptr::null_mut;
 
-/// How many bytes each call works on.
+/// The length in bytes of the message that each fuzzed call encrypts or decrypts.
 const DATA_LENGTH: usize = 48;
 
 /// The mechanisms that support message-based operations.

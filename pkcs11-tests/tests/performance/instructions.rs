@@ -13,10 +13,12 @@ use std::process::Command;
 const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 
-/// Instruction ceilings for one call in the debug build, 2% above the last measurement. C_OpenSession, and calls that
-/// are the first to use a key, poll the token file if some time has passed, so they cost more on a busy machine. Their
-/// ceilings are 20% above the highest measurement. If you make a call cheaper, lower its ceiling; if you have to raise
-/// one, say why in the commit.
+/// The maximum instruction count per call in the debug build, set 2% above the last measurement.
+///
+/// C_OpenSession and the first use of a key may poll the token file, so they cost more on a busy machine. Their limits
+/// are 20% above the highest measurement.
+///
+/// If you make a call cheaper, lower its limit. If you raise one, say why in the commit.
 const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_SignInit", 32_100),
     ("C_Sign", 205_087),
@@ -28,7 +30,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_CloseSession", 6_335),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
-    // This ceiling covers the four objects that each round destroys.
+    // The limit for C_DestroyObject is the total for four calls, because each benchmark round destroys four objects.
     ("C_DestroyObject", 48_300),
     ("C_WrapKey", 40_000),
     ("C_UnwrapKey", 80_000),
@@ -40,9 +42,8 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_GenerateKey", 1_200_000),
 ];
 
-/// Child process with the measured calls: P-256 signing, AES-GCM of 64 bytes, a search by label, sessions, and session
-/// objects that are created, unwrapped, derived by HKDF, encapsulated and destroyed; then repeated logins and token key
-/// generation.
+/// The workload that callgrind measures, run as a child process. It makes the most frequent PKCS#11 calls: signing,
+/// encryption, searches, session and object management, logins and key generation.
 #[test]
 #[ignore = "the role that is counted"]
 fn work() {
@@ -86,7 +87,7 @@ fn work() {
             module.destroy(session, made).expect("C_DestroyObject");
         }
     });
-    // These come last, because a logout destroys the session keys.
+    // Measure logins and token key generation last, because C_Logout destroys the session keys used above.
     while_counting(&mut || {
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
         module.login(session, CKU_USER, PIN).expect("a login");
@@ -140,8 +141,8 @@ fn no_call_takes_more_instructions_than_before() {
         is_debug_build && counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
     };
     let mut lowest = measure_instruction_counts();
-    // Load on the machine can only add instructions, to whichever call next polls the token file. A real regression
-    // shows in every run, so retry and keep the lowest counts.
+    // Retry and keep the lowest counts. A busy machine adds instructions by causing extra polls of the token file,
+    // whereas a real regression shows in every run.
     for _ in 0..MAX_RETRIES {
         if exceeds(&lowest) {
             lowest =

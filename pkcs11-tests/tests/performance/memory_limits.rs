@@ -85,8 +85,8 @@ fn check_million_sessions(module: &Module) {
 fn check_million_objects(module: &Module) {
     let keeper = module.user();
     let search = || module.find(keeper, &[number(CKA_CLASS, CKO_SECRET_KEY)]).expect("a search").len();
-    // Load the token's keys first. Allocated among the session keys, they would pin pages that would otherwise be
-    // freed.
+    // Load the token keys before creating the session keys. If their allocations were interleaved, the token keys would
+    // keep memory pages from being freed.
     search();
     let before = resident_bytes();
     let session = module.session(RW).expect("a session");

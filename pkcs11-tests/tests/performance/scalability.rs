@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 /// The maximum slowdown for a token of ten times the size. Linear work takes 10 times as long, quadratic work 100
 /// times.
 const MAX_SLOWDOWN: u32 = 16;
-/// The maximum slowdown for a service. Its time includes no fixed start-up cost, and is only about 20 ms for the
-/// smaller token.
+/// The maximum growth factor of the server's CPU time when the token grows tenfold. It is generous, because that time
+/// has no fixed start-up cost and is only about 20 ms for the smaller token.
 const MAX_SERVICE_SLOWDOWN: u32 = 32;
 /// The maximum CPU time of a release build for each key, user or audit entry listed.
 const MAX_TIME_PER_ITEM: Duration = Duration::from_micros(100);
@@ -33,9 +33,9 @@ const MAX_TIME_PER_ITEM: Duration = Duration::from_micros(100);
 const SHARED_ID_KEY_COUNT: usize = 40;
 const SHARED_ID: &[u8] = b"few";
 
-/// Instruction limits of a release build for the searches of [`role_search`], among 1,000 and among 10,000 keys. They
-/// are the counts at commit 639b18e. The first search for all handles gets 5% more, because it also scans the records
-/// of this token's 600 users.
+/// Instruction limits (release build) for four object searches, each with 1,000 and with 10,000 keys in the token. They
+/// are the counts measured at commit 639b18e. The first search for all handles gets 5% more, because it also scans 600
+/// user records.
 const MAX_INSTRUCTIONS: [(&str, [u64; 2]); 4] = [
     ("40 keys, first search", [4_800_000; 2]),
     ("40 keys, second search", [193_000; 2]),
@@ -96,8 +96,8 @@ fn measure_command(config: &Path, args: &[&str]) -> (Duration, usize) {
     (time(usage.ru_utime) + time(usage.ru_stime), output.lines().count())
 }
 
-/// Creates a tenth of the keys and users, and then the rest. Returns the CPU time of each listing at both sizes.
-/// `at_each_size` is called, while no session is open, with the token's configuration and its number of keys.
+/// Measures the CPU time of each CLI list command, first with a tenth of the keys and users and then with all of them.
+/// At each size, calls `at_each_size` with the configuration and the key count, while no session is open.
 fn measure_listings(
     keys: usize,
     users: usize,
@@ -224,7 +224,7 @@ fn role_search() {
     }
 }
 
-/// Callgrind counts only what runs in here, and writes one file for each call.
+/// Marks the code that callgrind measures. Callgrind writes one output file per call of this function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 fn while_counting_search(f: &mut dyn FnMut()) {
@@ -259,8 +259,8 @@ fn check_instructions(counts: [[u64; 4]; 2]) {
     println!("instructions of searches: {counts:?}");
     for (index, (name, ceilings)) in MAX_INSTRUCTIONS.into_iter().enumerate() {
         let [tenth, all] = counts.map(|counts| counts[index]);
-        // Even a search with few results costs slightly more in a large token, whose B-trees are deeper and whose
-        // buckets are fuller.
+        // Even a search with few results costs slightly more in a large token, because its SQLite B-trees are deeper
+        // and its search index buckets are fuller.
         let limit = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
         assert!(all <= limit, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
         let is_below = tenth <= ceilings[0] && all <= ceilings[1];

@@ -19,21 +19,22 @@ use pkcs11_tests::model_based::rules::Rule;
 use pkcs11_tests::model_based::search::{self, search};
 use pkcs11_tests::model_based::user;
 
-/// Child process: acts as one user.
+/// Runs as a child process that performs one user's operations for the model-based tests.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_user() {
     user::run_user_process();
 }
 
-/// Child process: a program that inspects the token or stays idle.
+/// Runs as a child process that simulates a PKCS#11 application, which inspects the token or stays idle.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
     invariants::program::play();
 }
 
-/// Returns the model for `tokens` tokens, without the rules named in `PROMISES_LEAVE_OUT`.
+/// Builds the access control model for `tokens` tokens. Omits the model rules named in the environment variable
+/// `PROMISES_LEAVE_OUT`.
 fn build_model(tokens: usize) -> Model {
     let left_out = std::env::var("PROMISES_LEAVE_OUT").unwrap_or_default();
     Model::new(tokens, TokenRelation::Clones, &Rule::parse_list(&left_out))
@@ -59,9 +60,8 @@ fn key_access_matches_the_model_at_a_service() {
     search(vec![ModelDriver::new(fresh.copies_behind_service(), "role_user")], &build_model(1), 6);
 }
 
-/// Checks that the model-based tests can fail. Each rule has a command sequence for which a model without that rule
-/// predicts a different result. The token matches the full model on that sequence, so a violation of the rule would be
-/// detected.
+/// Checks that the model-based tests are sensitive to every access rule. For each rule, it runs a command sequence
+/// whose predicted result depends on that rule, and checks that the real token matches the full model.
 #[test]
 fn violation_of_each_rule_would_be_detected() {
     let (one, two) = (TemplateTokens::new(1), TemplateTokens::new(2));

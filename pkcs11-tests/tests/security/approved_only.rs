@@ -12,7 +12,7 @@ use pkcs11_tests::params::{any_mechanism, mechanism, with};
 use pkcs11_tests::{ALLOW_SWITCHES, Module, Result, call, check};
 use std::ptr::null_mut;
 
-/// Creates a fixture in which slot 0 has `approved_only` set and slot 1 allows every mechanism.
+/// Creates a fixture in which slot 0 allows only FIPS-approved mechanisms, and slot 1 allows all mechanisms.
 fn create_approved_only_fixture() -> ExclusiveFixture {
     let at = ExclusiveFixture::new();
     let text = std::fs::read_to_string(&at.config).expect("configuration");
@@ -238,7 +238,8 @@ fn try_encrypt_message(
     code
 }
 
-/// Parameters are also checked for key derivation, key wrapping, signatures and message-based encryption.
+/// In FIPS-approved-only mode, unapproved parameters are also rejected for key derivation, key wrapping, signatures and
+/// message-based encryption.
 #[test]
 fn unapproved_derive_wrap_and_message_parameters_are_rejected() {
     let at = create_approved_only_fixture();
@@ -365,7 +366,7 @@ fn unapproved_keys_are_rejected() {
     );
 }
 
-/// Keys that were made before `approved_only` was set stay on the token, but cannot be used.
+/// Keys that FIPS does not approve stay on the token when `approved_only` is turned on, but can no longer be used.
 #[test]
 fn existing_unapproved_keys_are_unusable() {
     let at = ExclusiveFixture::with_token();
@@ -457,8 +458,8 @@ fn approved_operations_set_exactly_the_defined_validation_flags() {
     }
 }
 
-/// On an unrestricted slot, unapproved operations succeed and clear the flags. Only the FIPS build (`ci/fips`) has flags
-/// to clear; the test above checks the same verdicts in every build.
+/// Without `approved_only`, operations that FIPS does not approve succeed, but clear the session's validation flags.
+/// Only the FIPS build (`ci/fips`) ever sets these flags.
 #[test]
 fn validation_flags_are_set_only_for_approved_operations() {
     let at = ExclusiveFixture::with_token();

@@ -19,7 +19,8 @@ use std::path::PathBuf;
 use std::ptr::null_mut;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// The first of two slots for tests in which an officer logs in. Each of these tests needs a separate token.
+/// The first of two slots reserved for the tests that log in as security officer. Each of those tests needs its own
+/// token.
 const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + 1;
 
 struct AttackFixture {
@@ -132,7 +133,7 @@ impl AttackSession {
         self.module.unwrap(self.session, by, unwrapping, wrapped, attributes)
     }
 
-    /// Unwraps bytes as an AES key with these further attributes.
+    /// Unwraps `wrapped` as an AES key, adding the attributes in `more` to the template.
     fn unwrap_aes(
         &self,
         by: CK_MECHANISM,
@@ -196,8 +197,8 @@ impl AttackSession {
     }
 }
 
-/// Asserts that the attack fails with `refused` under the default key rules, and succeeds on a token where `switch`
-/// relaxes a rule.
+/// Asserts that the attack fails with the code `refused` under the default key protection rules, and succeeds once the
+/// `[slot.allow]` option named `switch` is enabled.
 fn assert_blocked_unless_allowed(
     switch: &str,
     refused: CK_RV,
@@ -211,7 +212,7 @@ fn assert_blocked_unless_allowed(
     assert_eq!(attack(&AttackSession::with_switch(switch)), Ok(()), "with {switch}");
 }
 
-/// Mechanisms that the key rules disable are not advertised either.
+/// Unsafe mechanisms are advertised only on a slot whose `[slot.allow]` option enables them.
 #[test]
 fn mechanism_list_reflects_enabled_switches() {
     let module = &attack_fixture().module;

@@ -110,8 +110,8 @@ pub fn message_final(encrypt: bool, session: CK_SESSION_HANDLE) -> Result<()> {
     })
 }
 
-/// Encrypts or decrypts a message in one call, into a buffer of `capacity` bytes (`None`: a NULL buffer). Also returns
-/// the length that the call reports.
+/// Encrypts or decrypts a message in one call, into a buffer of `capacity` bytes (`None` passes NULL). Returns the
+/// output or error, and the output length that the call reported.
 pub fn process_message(
     encrypt: bool,
     session: CK_SESSION_HANDLE,
@@ -218,7 +218,8 @@ pub fn message_next(
     (check(code).map(|()| out), length)
 }
 
-/// Encrypts with C_Encrypt and the same nonce. Returns the ciphertext followed by the tag.
+/// Encrypts with plain C_Encrypt and the nonce in `parts`, for comparison with C_EncryptMessage. Returns the ciphertext
+/// followed by the tag.
 pub fn encrypt_with_c_encrypt(
     session: CK_SESSION_HANDLE,
     key: CK_OBJECT_HANDLE,

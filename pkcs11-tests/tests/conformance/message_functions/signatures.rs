@@ -1,4 +1,4 @@
-//! Message-based signing and verifying.
+//! Tests the message-based signature functions of PKCS#11 3.0, such as C_SignMessage and C_VerifyMessage.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{ED25519, KeyPairHandles, bytes, yes};
@@ -101,7 +101,8 @@ fn message_signatures_round_trip() {
     check(call!(module, C_CloseSession, session)).expect("close");
 }
 
-/// CKA_ALWAYS_AUTHENTICATE asks for the password at each message, and not only when the operation begins.
+/// A key with CKA_ALWAYS_AUTHENTICATE needs a context-specific login for each message, not just once per
+/// C_MessageSignInit.
 #[test]
 fn always_authenticate_requires_a_login_per_message() {
     let (module, session) = (&fixture().module, fixture().open());

@@ -208,7 +208,7 @@ impl<'a> MechanismTester<'a> {
             }
             _ => self.wrapping,
         };
-        // These key pairs are not trusted by an officer, so they may wrap only a non-sensitive key.
+        // Wrap a non-sensitive key, because a wrapping key pair without CKA_TRUSTED may not wrap sensitive ones.
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 16)];
         let key = module.generate(session, CKM_AES_KEY_GEN, &open).expect("a key");
         let (mut with, mut wrapped, mut length) = (approved_mechanism(kind), [0; 1024], 1024);
