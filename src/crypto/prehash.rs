@@ -9,9 +9,9 @@ use shake::{ExtendableOutput, Shake128, Shake256, Update};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PreHash {
     Plain(Hash),
-    /// With 32 bytes of output.
+    /// SHAKE128 with 32 bytes of output.
     Shake128,
-    /// With 64 bytes of output.
+    /// SHAKE256 with 64 bytes of output.
     Shake256,
 }
 

@@ -43,7 +43,8 @@ mod tests {
         out
     }
 
-    /// HMAC by its definition. The keys in the test are shorter than a block, as long, or longer.
+    /// Computes HMAC directly from its definition, as a reference for the tests. `block` is the hash's block size in
+    /// bytes.
     fn reference_hmac(hash: Hash, block: usize, key: &[u8], data: &[u8]) -> Vec<u8> {
         let key = if key.len() > block { hash.digest(key) } else { key.to_vec() };
         let padded = |mask: u8| (0..block).map(|at| key.get(at).unwrap_or(&0) ^ mask).collect::<Vec<u8>>();

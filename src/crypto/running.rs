@@ -15,7 +15,8 @@ mod sha {
     pub(crate) use sha2::{Sha224, Sha256, Sha384, Sha512, Sha512_224, Sha512_256};
 }
 
-/// One arm per hash: the variant, the type that computes it, and whether its state can be saved.
+/// Invokes the macro `$work` with a table of all hashes. Each row has the `Hash` variant, the type that computes it,
+/// and whether its state can be saved.
 macro_rules! for_each_hash {
     ($work:ident) => {
         $work! {
@@ -117,11 +118,12 @@ impl Context {
     }
 }
 
-/// What HMAC needs of a running digest.
+/// The incremental digest operations that HMAC is built on.
 pub trait IncrementalHash: Clone {
     fn length(&self) -> usize;
     fn update(&mut self, data: &[u8]);
-    /// Writes the digest, exactly `length` bytes. The state is not used afterwards, unless this resets it.
+    /// Writes the digest into `out`, which must have `length` bytes. The state must not be used afterwards, unless the
+    /// implementation resets it.
     fn finish(&mut self, out: &mut [u8]);
 }
 
@@ -205,8 +207,8 @@ impl Hmac {
         out
     }
 
-    /// Like [`Context::save`]. The key is not saved: the HMAC continues with the key of the instance that loads the
-    /// state.
+    /// Serialises the running state, like [`Context::save`]. The HMAC key is not included, so the state must be loaded
+    /// into an HMAC with the same key.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         self.inner.save()
     }

@@ -7,10 +7,11 @@ use strongroom_base::error::{Error, Result};
 use vsss_rs::Gf256;
 use zeroize::Zeroize;
 
-/// Makes as many shares as asked for (at most 255), each a byte longer than the secret. Any `threshold` of them (at
-/// least 2) restore the secret; fewer reveal nothing about it.
+/// Splits a secret into `shares` shares (at most 255), each one byte longer than the secret. Any `threshold` shares (at
+/// least 2) recover the secret; fewer reveal nothing about it.
 pub fn split(secret: &Secret, threshold: usize, shares: usize) -> Result<Vec<Secret>> {
-    // A system without randomness makes this panic, which ends the call and nothing else.
+    // `UnwrapErr` panics if the system's random generator fails. That panic fails only the current call, not the
+    // process.
     let shares = Gf256::split_array(threshold, shares, &secret[..], UnwrapErr(SysRng));
     shares
         .map(|shares| shares.into_iter().map(Secret::from).collect())
@@ -49,8 +50,8 @@ mod tests {
         assert!(split(&secret, 3, 2).is_err());
     }
 
-    /// Two fixed shares of the secret 0x05, in the field of x^8 + x^4 + x^3 + x + 1. The line through 0x05 with the
-    /// slope 0x02 is 0x07 at 1, and 0x01 at 2.
+    /// Combines two fixed shares, (1, 0x07) and (2, 0x01). They lie on the line 0x05 + 0x02 * x in AES's field GF(2^8),
+    /// so the secret is 0x05.
     #[test]
     fn combine_matches_known_answer() {
         let shares = [Secret::from(&[1, 7][..]), Secret::from(&[2, 1][..])];

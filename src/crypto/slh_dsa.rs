@@ -26,7 +26,7 @@ pub enum Set {
 }
 
 impl Set {
-    /// In the order of their object identifiers.
+    /// All SLH-DSA parameter sets, in the order of their OIDs.
     pub const ALL: [Set; 12] = [
         Set::Sha2_128s,
         Set::Sha2_128f,
@@ -72,7 +72,7 @@ impl Set {
     }
 }
 
-/// Runs an expression with `$P` as the type of a set.
+/// Evaluates `$work` with the type alias `$P` bound to the `slh_dsa` crate's type for the parameter set `$set`.
 macro_rules! with_set {
     ($set:expr, $P:ident => $work:expr) => {
         with_set!($set, $P => $work, Sha2_128s Sha2_128f Sha2_192s Sha2_192f Sha2_256s Sha2_256f
@@ -88,7 +88,7 @@ macro_rules! with_set {
     };
 }
 
-/// A private key of any set.
+/// An SLH-DSA private key, with its parameter set erased from the type.
 trait DynSigningKey: Send + Sync {
     fn sign(&self, message: &[&[u8]], random: Option<&[u8]>) -> Vec<u8>;
 }
@@ -99,7 +99,7 @@ impl<P: ParameterSet + Send + Sync> DynSigningKey for SigningKey<P> {
     }
 }
 
-/// A public key of any set.
+/// An SLH-DSA public key, with its parameter set erased from the type.
 trait DynVerifyingKey: Send + Sync {
     fn verify(&self, message: &[&[u8]], signature: &[u8]) -> bool;
 }

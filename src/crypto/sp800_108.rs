@@ -7,7 +7,7 @@ use super::{Secret, aes::Cmac};
 use strongroom_base::error::{Error, Result};
 
 /// A pseudo-random function with its key.
-#[allow(clippy::large_enum_variant)] // One for each derivation, so the size costs little.
+#[allow(clippy::large_enum_variant)] // Only one `Prf` exists per derivation, so the large variant wastes little memory.
 pub enum Prf<'a> {
     Hmac(Hmac),
     /// AES-CMAC under this key of 16, 24 or 32 bytes.
@@ -17,7 +17,7 @@ pub enum Prf<'a> {
 }
 
 impl Prf<'_> {
-    /// Length of one result (a segment) in bytes.
+    /// Returns the length in bytes of one PRF output, which PKCS#11 calls a segment.
     pub fn length(&self) -> usize {
         match self {
             Prf::Hmac(keyed) => keyed.length(),
@@ -78,7 +78,8 @@ pub enum Field<'a> {
     Counter(IntegerFormat),
     /// The chaining value from the previous iteration. Counter mode has none.
     Chain,
-    /// The number of bits that are derived: those of all keys, or of all segments.
+    /// The length of the derived key material in bits. It is the sum of the key lengths or, if `segments` is set, the
+    /// total length of the PRF outputs used.
     Length {
         format: IntegerFormat,
         segments: bool,
@@ -88,7 +89,7 @@ pub enum Field<'a> {
 
 pub enum Mode<'a> {
     Counter,
-    /// With this initial value, which may be empty.
+    /// Feedback mode with the given IV, which may be empty.
     Feedback(&'a [u8]),
     DoublePipeline,
 }
@@ -96,8 +97,8 @@ pub enum Mode<'a> {
 /// The initial capacity of the PRF input buffer, in bytes. Most inputs fit.
 const INPUT_CAPACITY: usize = 128;
 
-/// Builds the PRF input for one iteration in `buffer`. Without a `chain`, the fields that vary per iteration are
-/// omitted, which gives the initial value of double-pipeline mode.
+/// Builds the PRF input for one iteration in `buffer`. If `chain` is `None`, the counter and chaining fields are left
+/// out; the result is then the initial value for double-pipeline mode.
 fn build_prf_input(
     buffer: &mut Vec<u8>,
     fields: &[Field],
@@ -119,8 +120,8 @@ fn build_prf_input(
     Ok(())
 }
 
-/// Derives consecutive keys of these lengths in bytes. Each starts on a new PRF output segment (PKCS#11 3.2 §6.42).
-/// Returns `KeySizeRange` if a counter or length does not fit its field.
+/// Derives one key for each entry of `lengths` (in bytes), and returns them concatenated. Each key starts at a new PRF
+/// output block (PKCS#11 3.2 §6.42). Returns `KeySizeRange` if a counter or length does not fit its field.
 pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Result<Secret> {
     let segments: usize = lengths.iter().map(|length| length.div_ceil(prf.length())).sum();
     let bits = [lengths.iter().sum(), segments * prf.length()].map(|bytes: usize| 8 * bytes as u64);
@@ -178,8 +179,8 @@ mod tests {
         assert_eq!(encode(IntegerFormat { bytes: 9, ..COUNTER }, 1), Err(Error::KeySizeRange));
     }
 
-    /// The example from PKCS#11: with SHA-256, keys of 48 and 16 bytes take three segments. The length field is 512
-    /// bits if it counts the keys, and 768 if it counts the segments.
+    /// Checks the example from PKCS#11: with HMAC-SHA-256, a 48-byte and a 16-byte key take three 32-byte PRF outputs
+    /// (segments). The length field is 512 if it sums the keys' bits, and 768 if it sums the segments' bits.
     #[test]
     fn each_key_begins_with_a_segment() {
         let prf = Prf::Hmac(Hmac::new(Hash::Sha256, b"key"));

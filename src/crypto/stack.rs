@@ -3,11 +3,11 @@
 
 use super::guarded::heap;
 
-/// Runs `f` on the current stack if enough of it remains, and otherwise on a newly allocated one. If that cannot be
-/// allocated, uses the current stack, which may just suffice.
+/// Runs `f`, switching to a newly allocated stack if less than 256 KiB of the current one remains. If that allocation
+/// is impossible, `f` runs on the current stack anyway.
 pub(crate) fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
     const MIN_REMAINING: usize = 256 * 1024;
-    // Rust's default thread stack size, because unoptimised builds need more stack.
+    // 2 MiB, which is Rust's default thread stack size. Unoptimised builds need far more stack than release builds.
     const NEW_STACK_SIZE: usize = 2 * 1024 * 1024;
     let is_short = stacker::remaining_stack().is_some_and(|rest| rest < MIN_REMAINING);
     if is_short && heap::check_allocation(2 * NEW_STACK_SIZE).is_ok() {

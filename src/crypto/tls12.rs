@@ -3,7 +3,8 @@
 use super::Secret;
 use super::hash::Hmac;
 
-/// P_hash of a keyed HMAC; `seed` begins with the label.
+/// Computes `length` bytes of the TLS 1.2 PRF (P_hash). `keyed` is an HMAC keyed with the secret, and `seed` is the
+/// label followed by the seed.
 pub fn prf(keyed: &Hmac, seed: &[u8], length: usize) -> Secret {
     let run = |pieces: &[&[u8]]| {
         let (mut state, mut out) = (keyed.clone(), Secret::zeroed(keyed.length()));
@@ -25,7 +26,7 @@ mod tests {
     use super::*;
     use crate::Hash;
 
-    /// The vector that implementers of TLS 1.2 share (mailing list of the working group, 2009).
+    /// Checks the TLS 1.2 PRF against the SHA-256 test vector posted to the IETF TLS mailing list in 2009.
     #[test]
     fn prf_matches_working_group_sha256_vector() {
         let bytes = |hex: &str| -> Vec<u8> {

@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 pub const BLOCK: usize = 8;
 pub const KEY_LENGTH: usize = 24;
 
-/// A key ready to use. Making its schedule costs more than encrypting several blocks.
+/// An expanded triple DES key. It is worth reusing, because key expansion costs more than encrypting several blocks.
 #[derive(Clone)]
 pub struct Schedule(TdesEde3);
 
@@ -21,8 +21,8 @@ impl Schedule {
     }
 }
 
-/// Whether the bytes are a valid 24-byte key. If two adjacent subkeys are equal, ignoring parity bits, it degenerates
-/// to single DES and is invalid.
+/// Returns whether `value` is a valid 24-byte triple DES key. A key is invalid if two adjacent 8-byte subkeys are equal
+/// (ignoring parity bits), because it then reduces to single DES.
 pub fn is_valid_key(value: &[u8]) -> bool {
     let (thirds, rest) = value.as_chunks::<8>();
     let same =
@@ -45,7 +45,7 @@ pub fn generate() -> Result<Secret> {
 pub struct BlockCipher {
     cipher: TdesEde3,
     direction: Direction,
-    /// CBC's last block.
+    /// The CBC chaining value (the IV, then the previous ciphertext block). `None` in ECB mode.
     chain: Option<[u8; BLOCK]>,
 }
 

@@ -52,14 +52,15 @@ pub struct RsaParts {
 }
 
 impl RsaParts {
-    /// The key for PKCS#1 v1.5's implicit rejection. It is made from d, so that an RSA key always has the same one.
+    /// Derives the secret from which PKCS#1 v1.5 implicit rejection generates its fake plaintexts. It depends only on
+    /// the private exponent, so the same bad ciphertext always gives the same result.
     pub(super) fn rejection_key(&self) -> [u8; 32] {
         super::hash::Hmac::sha256(&self.private_exponent, &[b"implicit rejection"])
     }
 }
 
-/// Checks CCM's limits (SP 800-38C): nonces of 7 to 13 bytes, tags of 4 to 16, data whose length fits in the rest of a
-/// block.
+/// Checks the AES-CCM parameters (SP 800-38C): a nonce of 7 to 13 bytes, an even tag length from 4 to 16, and a data
+/// length that fits the length field, which has 15 bytes minus the nonce length.
 pub(super) fn check_ccm(
     nonce: &[u8],
     tag_length: usize,
@@ -69,7 +70,7 @@ pub(super) fn check_ccm(
     if !(7..=13).contains(&nonce.len()) || !matches!(tag_length, 4 | 6 | 8 | 10 | 12 | 14 | 16) {
         return Err(Error::MechanismParamInvalid);
     }
-    // AWS-LC takes lengths as a C int, so both implementations refuse longer data.
+    // Limit the length to 31 bits in both backends, because AWS-LC takes it as a C `int`.
     let bits = (8 * (15 - nonce.len())).min(31);
     if length >> bits == 0 { Ok(()) } else { Err(Error::DataLenRange) }
 }
@@ -83,8 +84,8 @@ pub(super) fn check_xts(key: &[u8], length: usize) -> strongroom_base::error::Re
     if (16..=16 << 20).contains(&length) { Ok(()) } else { Err(Error::DataLenRange) }
 }
 
-/// Whether bytes are two AES keys for XTS. Two equal keys would give a cipher that is easily broken (FIPS 140-3 IG
-/// C.I).
+/// Returns whether `key` is a valid AES-XTS key: 32 or 64 bytes, with two different halves. Equal halves would be
+/// insecure (FIPS 140-3 IG C.I).
 pub fn is_xts_key(key: &[u8]) -> bool {
     use subtle::ConstantTimeEq;
     let (first, second) = key.split_at(key.len() / 2);

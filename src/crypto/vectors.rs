@@ -35,7 +35,8 @@ fn rsa_public(n: &[u8], e: &[u8]) -> RsaPublic {
     RsaPublic { modulus: plain(n), public_exponent: plain(e) }
 }
 
-/// Encapsulation with the randomness of a vector, which only RustCrypto's implementation lets a caller choose.
+/// Runs Wycheproof's ML-KEM encapsulation vectors. Only the RustCrypto backend is tested, because AWS-LC does not let
+/// the caller supply the randomness.
 #[test]
 fn ml_kem_encapsulates() {
     use super::ml_kem::Set;
@@ -212,7 +213,8 @@ macro_rules! backend_tests {
                                 TestResult::Valid => {
                                     assert_eq!(plain.unwrap()[..], test.pt[..], "{}", test.tc_id)
                                 }
-                                // Implicit rejection: the same result each time, and no error that shows why.
+                                // With implicit rejection, an invalid ciphertext must decrypt to the same result every
+                                // time, so that bad padding is not revealed.
                                 _ => assert_eq!(plain, key.decrypt_pkcs1(&test.ct, &[]), "{}", test.tc_id),
                             }
                             cases += 1;
@@ -278,7 +280,8 @@ macro_rules! backend_tests {
     };
 }
 
-// Each build tests only the curves that it uses: RustCrypto's take minutes without optimisation.
+// Test each backend only in the build that uses it, and skip the curves that it lacks. RustCrypto's curves take minutes
+// in a debug build.
 #[cfg(not(feature = "aws-lc"))]
 backend_tests!(portable, Curve::BrainpoolP320 | Curve::BrainpoolP512);
 #[cfg(feature = "aws-lc")]

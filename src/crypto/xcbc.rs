@@ -13,7 +13,7 @@ pub struct Xcbc {
     chain: BlockCipher,
     /// The subkeys: K1 for the CBC chain, then K2 and K3, which are XORed with a complete or a padded last block.
     keys: Secret,
-    /// The buffered last block. `buffered` is the number of bytes in it.
+    /// The most recent block of input, held back because the final block is treated differently.
     buffer: [u8; BLOCK],
     buffered: usize,
 }

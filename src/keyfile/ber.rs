@@ -20,7 +20,7 @@ pub(crate) const SET: u8 = 0x31;
 /// A BER element, with a definite or an indefinite length.
 #[derive(Clone, Copy)]
 pub struct Element<'a> {
-    /// The first byte of its tag.
+    /// The element's tag. Of a multi-byte tag, only the first byte is kept.
     pub tag: u8,
     pub contents: &'a [u8],
     /// The complete encoding, including the tag, the length and any end-of-contents octets.
@@ -89,7 +89,8 @@ pub fn is_well_formed(bytes: &[u8]) -> bool {
 
 /// Converts one BER element to DER. Input that is not valid BER is returned unchanged.
 pub fn to_der(ber: &[u8]) -> Secret {
-    // Reserve capacity for longer headers: a reallocation would leave a copy of the secret in freed memory.
+    // Reserve twice the input size, because DER headers can be longer. Growing the buffer later would leave a copy of
+    // the secret in freed memory.
     let mut der = Zeroizing::new(Vec::with_capacity(2 * ber.len()));
     let mut rest = ber;
     match convert_element(&mut rest, &mut der, MAX_NESTING_DEPTH, false) {
@@ -98,8 +99,8 @@ pub fn to_der(ber: &[u8]) -> Secret {
     }
 }
 
-/// Converts the first element of `rest` and appends it to `der`. For a segment of a constructed string, appends only
-/// the contents.
+/// Consumes one BER element from `rest`, and appends its DER form to `der`. If `is_segment`, the element is a piece of
+/// a constructed OCTET STRING, and only its contents are appended. Returns `None` if it is malformed.
 fn convert_element(rest: &mut &[u8], der: &mut Vec<u8>, depth: u8, is_segment: bool) -> Option<()> {
     let (whole, start) = (*rest, der.len());
     let [tag, first, after @ ..] = whole else { return None };
@@ -206,9 +207,9 @@ mod tests {
         let deep = [0x30, 0x80].repeat(100_000);
         for same in [
             &[0x30, 3, 2, 1, 5][..],
-            // A non-minimal length encoding, which can occur in the signed part of a certificate.
+            // A non-minimal length must be preserved, because it can occur in the signed part of a certificate.
             &[0x30, 0x81, 3, 2, 1, 5],
-            // An OCTET STRING whose contents look like BER.
+            // The contents of an OCTET STRING must not be converted, even if they look like BER.
             &[4, 4, 0x30, 0x80, 0, 0],
             // Invalid inputs, in order: truncated data, a missing end-of-contents marker, trailing data, a primitive
             // element with an indefinite length, and a huge length.

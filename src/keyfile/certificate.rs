@@ -108,7 +108,8 @@ impl Certificate {
         format_hex_with_colons(&self.serial_number)
     }
 
-    /// Returns the subject's common names. A name is `None` unless it is in a string type that is a subset of UTF-8.
+    /// Returns each CN attribute of the subject. An item is `None` if its ASN.1 string type is not compatible with
+    /// UTF-8, such as BMPString.
     pub fn common_names(&self) -> impl Iterator<Item = Option<&str>> {
         let attributes = parse_name(&self.subject).unwrap_or_default().into_iter().flatten();
         attributes.filter(|(oid, _)| *oid == COMMON_NAME.as_bytes()).map(|(_, value)| {
@@ -136,7 +137,8 @@ impl Certificate {
     pub fn has_key_usage(&self, usage: KeyUsages) -> bool {
         let extension = self.find_extension(KeyUsage::OID).ok().flatten();
         let bits = extension.and_then(|extension| ElementReader(&extension.value).bit_string());
-        // A BIT STRING numbers its bits from the most significant one.
+        // Reverse the bits of each byte: ASN.1 numbers the key usage bits from the most significant bit, and `KeyUsage`
+        // from the least significant.
         let byte = |index| bits.and_then(|bits| bits.get(index)).map_or(0, |byte: &u8| byte.reverse_bits());
         u16::from_le_bytes([byte(0), byte(1)]) & KeyUsage(usage.into()).0.bits() != 0
     }
@@ -197,7 +199,8 @@ impl Certificate {
         extension.and_then(|found| ElementReader(&found.value).take(SEQUENCE)?.children()).unwrap_or_default()
     }
 
-    /// Returns each subject alternative name as the number of its GeneralName choice, and its contents.
+    /// Returns each subject alternative name as a pair: its GeneralName tag number (such as 2 for dNSName), and its
+    /// undecoded contents.
     fn alternative_names(&self) -> impl Iterator<Item = (u8, &[u8])> {
         const CLASS_BITS: u8 = 0xc0;
         const CONTEXT_SPECIFIC: u8 = 0x80;
@@ -244,7 +247,8 @@ impl<'a> ElementReader<'a> {
     }
 }
 
-/// Parses the last field of a TBSCertificate.
+/// Parses the `extensions` field, which is the last field of a TBSCertificate. Returns `None` if it is malformed or
+/// followed by other data.
 fn parse_extensions(mut fields: ElementReader<'_>) -> Option<Vec<RawExtension>> {
     let (mut list, mut extensions) = (fields.enter(EXTENSIONS)?.enter(SEQUENCE)?, Vec::new());
     while !list.0.is_empty() {
@@ -282,14 +286,16 @@ fn parse_time(time: Element<'_>) -> Option<i64> {
         [month, day, hour, minute] => [month, day, hour, minute, 0],
         _ => rest.try_into().ok()?,
     };
-    // `DateTime` begins in 1970, so an earlier date is computed 2000 years later.
+    // `DateTime` cannot represent years before 1970. For those, add 2000 years (whole leap-year cycles), convert, and
+    // subtract them again.
     let year = u16::from(century) * 100 + u16::from(year);
     let (year, shift) = if year < 1970 { (year + 2000, SECONDS_IN_2000_YEARS) } else { (year, 0) };
     let date = DateTime::new(year, month, day, hour, minute, second).ok()?;
     Some(date.unix_duration().as_secs().cast_signed() - shift - offset)
 }
 
-/// Parses decimal digits as numbers of two digits each.
+/// Splits a string of decimal digits into two-digit numbers: `"2612"` gives `[26, 12]`. Returns `None` for an odd
+/// length or a non-digit.
 fn parse_digit_pairs(digits: &str) -> Option<Vec<u8>> {
     let (pairs, []) = digits.as_bytes().as_chunks() else { return None };
     let parse = |pair: &[u8; 2]| {
@@ -340,7 +346,8 @@ const URI: u8 = 6;
 const IP_ADDRESS: u8 = 7;
 const REGISTERED_ID: u8 = 8;
 
-/// Formats a GeneralName. The forms are part of the JSON output of `strongroom certificate show`.
+/// Formats a GeneralName, given its tag number and contents. Scripts depend on this text, because it appears in the
+/// JSON output of `strongroom certificate show`.
 fn format_general_name(choice: u8, contents: &[u8]) -> String {
     let text = match choice {
         OTHER_NAME => ElementReader(contents)
@@ -367,7 +374,7 @@ fn format_oid(contents: &[u8]) -> String {
     };
     let arcs: Option<Vec<_>> = contents.split_inclusive(|byte| *byte < 0x80).map(decode_arc).collect();
     let Some([combined, rest @ ..]) = arcs.as_deref() else { return format!("#{}", hex(contents)) };
-    // The first number holds two arcs (X.690 §8.19.4).
+    // The first encoded number combines the OID's first two arcs as 40 * first + second (X.690 §8.19.4).
     let first = (combined / 40).min(2);
     [first, combined - first * 40].iter().chain(rest).map(u128::to_string).collect::<Vec<_>>().join(".")
 }

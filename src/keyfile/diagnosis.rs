@@ -22,7 +22,7 @@ const CONTEXT_TAG_0: u8 = 0xa0;
 
 /// The OID dhKeyAgreement, which identifies a Diffie-Hellman key (PKCS #3).
 const DH_KEY_AGREEMENT_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.3.1");
-/// pkcs-5 (RFC 8018 §A.3). Its arcs up to `LAST_PBES1_OID_ARC` identify the PBES1 ciphers.
+/// The OID of PKCS #5 (RFC 8018 §A.3). Its children numbered up to `LAST_PBES1_OID_ARC` identify the PBES1 ciphers.
 const PKCS5_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
 const LAST_PBES1_OID_ARC: u32 = 11;
 /// The maximum length of `r` or `s` in an ECDSA signature, in bytes (P-521).
@@ -33,7 +33,8 @@ pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
     import_error(path, &format!("it is truncated: {detail}")).next("copy the key file again from its source, completely.")
 }
 
-/// Checks that the bytes are exactly one complete element.
+/// Checks that `bytes` hold exactly one complete BER element. Otherwise returns an error that says how the file is
+/// damaged.
 pub(crate) fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     match ber::split_first_element(bytes) {
         Ok((_, [])) => Ok(()),
@@ -52,8 +53,8 @@ pub(crate) fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     }
 }
 
-/// Detects binary data that was corrupted by an LF to CRLF conversion. Such data is longer than its encoded length or,
-/// with an indefinite length, parses once the conversion is undone.
+/// Returns whether binary data looks corrupted by an LF to CRLF conversion: every LF follows a CR, and the data begins
+/// with a complete BER element either as it is or with those CRs removed.
 fn has_converted_line_ends(bytes: &[u8]) -> bool {
     let is_inserted = |index: usize| bytes[index..].starts_with(b"\r\n");
     let restored: Vec<_> =
@@ -131,7 +132,8 @@ fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Problem> {
     let fields = element.children()?;
     let inner = |index: usize| fields[index].children().map(|inner| collect_tags(&inner));
     Some(match collect_tags(&fields)[..] {
-        // PrivateKeyInfo (RFC 5958), SubjectPublicKeyInfo (RFC 5280), and ECPrivateKey (RFC 5915).
+        // The next three patterns match, in order: PrivateKeyInfo (RFC 5958), SubjectPublicKeyInfo (RFC 5280) and
+        // ECPrivateKey (RFC 5915).
         [INTEGER, SEQUENCE, OCTET_STRING, ..] => diagnose_key(path, &fields[1], Some(fields[2].contents))?,
         [SEQUENCE, BIT_STRING] => diagnose_key(path, &fields[0], None)?,
         [INTEGER, OCTET_STRING, CONTEXT_TAG_0, ..] => {
@@ -159,7 +161,8 @@ fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Problem> {
     })
 }
 
-/// Diagnoses a rejected key. `private` is the key inside a PrivateKeyInfo, or `None` for a public key.
+/// Explains why a key with this AlgorithmIdentifier could not be imported. `private` is the privateKey field of a
+/// PrivateKeyInfo, or `None` for a public key. Returns `None` if the identifier is malformed.
 fn diagnose_key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
     let algorithm = algorithm.children()?;
     let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
@@ -271,7 +274,7 @@ fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&E
         },
         rfc5911::ID_ENVELOPED_DATA | rfc5911::ID_CT_AUTH_ENVELOPED_DATA => {
             not_a_key_error(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
-                .next("`openssl cms -decrypt` decrypts it with the recipient's key.")
+                .next("run `openssl cms -decrypt`, which decrypts the message with the recipient's key.")
         }
         other => not_a_key_error(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
     }

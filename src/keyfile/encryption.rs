@@ -24,8 +24,8 @@ const PBE_RC2_128: u8 = 5;
 const PBE_RC2_40: u8 = 6;
 /// The DER encoding of the OID id-PBMAC1 (RFC 9579).
 const PBMAC1_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x05, 0x0e];
-/// The OID prefix digestAlgorithm (RFC 8018 §B.1). One more arc selects the HMAC: arc 7 corresponds to the first entry
-/// of `SUPPORTED_MAC_HASHES`.
+/// The common prefix of the HMAC OIDs (RFC 8018 §B.1). The final arc selects the hash: 7 is SHA-1, and higher numbers
+/// follow the order of `SUPPORTED_MAC_HASHES`.
 const HMAC_OID_PREFIX: &[u8] = &[0x06, 0x08, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x02];
 const SUPPORTED_MAC_HASHES: [Hash; 7] =
     [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512, Hash::Sha512_224, Hash::Sha512_256];
@@ -131,7 +131,7 @@ fn decrypt_rc2_cbc(key: &[u8], iv: &[u8], text: &mut [u8]) {
     }
 }
 
-/// Removes the padding (RFC 8018 §6.1.1). Returns `None` if it is invalid.
+/// Removes PKCS#7 padding (RFC 8018 §6.1.1) for the given block size. Returns `None` if the padding is invalid.
 pub(crate) fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
     let padding = usize::from(*text.last()?);
     let length = text.len().checked_sub(padding)?;

@@ -158,7 +158,8 @@ fn convert_jwk(key: &Key<'_>) -> Option<KeyFileContent> {
             ))
         }
         _ => {
-            // `A256GCM` and `A128KW` are AES keys. `A128CBC-HS256` is not, because half of it is a MAC key.
+            // Decide from `alg` whether this symmetric key is an AES key. `A256GCM` and `A128KW` are; `A128CBC-HS256`
+            // is not, because half of that key is an HMAC key.
             let is_aes = key.alg.is_some_and(|name| name.starts_with('A') && !name.contains("-HS"));
             Some(KeyFileContent::Secret(
                 if is_aes { CKK_AES } else { CKK_GENERIC_SECRET },

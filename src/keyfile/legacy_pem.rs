@@ -46,7 +46,7 @@ pub(crate) fn decrypt(
         return Err(import_error(path, "its encrypted key is truncated"));
     }
     let key = derive_key(&passwords.password_for(path)?, &iv[..SALT_LENGTH], key_length);
-    // One wrong password in 256 yields valid padding, so the structure is checked as well.
+    // A wrong password yields valid padding once in 256 tries, so also check that the plaintext is well-formed DER.
     remove_padding(decrypt_cbc(&key, &iv, ciphertext)?, block)
         .filter(|plaintext| ber::is_well_formed(plaintext))
         .ok_or_else(|| wrong_password(path))
@@ -67,7 +67,8 @@ fn decrypt_cbc(key: &[u8], iv: &[u8], ciphertext: &[u8]) -> Result<Secret, Error
     if iv.len() == AES_BLOCK_SIZE {
         aes::BlockCipher::new(Mode::Cbc, Direction::Decrypt, key, iv)?.update(ciphertext, &mut plaintext)?;
     } else {
-        // Single DES is triple DES with the keys K, K, K; two-key triple DES has K1, K2, K1.
+        // Repeat the key to 24 bytes, so that triple DES can also compute single DES (K, K, K) and two-key triple DES
+        // (K1, K2, K1).
         let mut keys = Secret::zeroed(triple_des::KEY_LENGTH);
         keys.iter_mut().zip(key.iter().cycle()).for_each(|(to, from)| *to = *from);
         triple_des::BlockCipher::new(Mode::Cbc, Direction::Decrypt, &triple_des::Schedule::new(&keys)?, iv)?

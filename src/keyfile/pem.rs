@@ -14,9 +14,8 @@ pub(crate) const BEGIN_MARKER: &str = "-----BEGIN ";
 pub(crate) const END_MARKER: &str = "-----END ";
 const MARKER_DASHES: &str = "-----";
 
-/// Returns the normalised text of a file, or `None` if it contains no PEM. Strips whitespace around lines and e-mail
-/// quote markers, which are added by copying from a terminal, a YAML file or an e-mail. Converts JSON's `\n` escapes to
-/// newlines.
+/// Cleans up a file's text for the PEM parser, or returns `None` if it contains no PEM. This undoes what copying does
+/// to PEM: indentation, e-mail quote markers (`>`), and JSON's `\n` escapes.
 pub fn text(bytes: &[u8]) -> Option<Secret> {
     let text = config::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     let text = if text.contains(BEGIN_MARKER) { text } else { extract_base64_pem(&text)? };
@@ -27,7 +26,8 @@ pub fn text(bytes: &[u8]) -> Option<Secret> {
         if line.is_empty() {
             continue;
         }
-        // Exactly one empty line separates a block's headers from its data, however many the file has.
+        // Empty lines were dropped above, so restore the one that PEM requires between a block's headers and its base64
+        // data.
         if is_header && !line.contains(':') {
             lines.push('\n');
         }
@@ -53,7 +53,8 @@ fn extract_base64_pem(text: &str) -> Option<String> {
     let long = joined.split(|c| !is_digit(c)).filter(|digits| digits.len() > BEGIN_MARKER.len());
     let texts = long.filter_map(|digits| match STANDARD_NO_PAD.decode(digits) {
         Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
-        // Truncated base64: return a block without an END line, so that it is reported as truncated.
+        // This looks like base64-encoded PEM but cannot be decoded. Return a lone BEGIN marker, so that the caller
+        // reports the file as truncated.
         Err(_) => digits.starts_with(&begin).then(|| format!("{BEGIN_MARKER}?")),
     });
     let found: Vec<_> = texts.filter(|text| text.contains(BEGIN_MARKER)).collect();
@@ -69,7 +70,8 @@ pub fn blocks(bytes: &[u8]) -> Option<Vec<Pem>> {
     pem::parse_many(&text[..]).ok().filter(|blocks| is_whole && blocks.len() == begin_count)
 }
 
-/// Whether a block of this text lacks its END line, or a part of that line.
+/// Returns whether the PEM text is truncated: a block has a missing or incomplete END line, or the text ends inside a
+/// BEGIN marker.
 pub fn is_truncated(text: &str) -> bool {
     let has_end =
         |block: &str| block.split_once(END_MARKER).is_some_and(|(_, label)| label.contains(MARKER_DASHES));

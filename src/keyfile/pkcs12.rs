@@ -13,12 +13,12 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 
-/// The tag `[0]`, which wraps content whose type is given by the preceding OID.
+/// The ASN.1 tag `[0]` of the content field in a ContentInfo or SafeBag.
 pub(crate) const CONTENT: u8 = 0xa0;
 const SET: u8 = 0x31;
 const BMP_STRING: u8 = 0x1e;
 
-/// id-data and id-encryptedData (RFC 5652).
+/// The DER-encoded OID id-data (RFC 5652). The next constant is id-encryptedData.
 const DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
 const ENCRYPTED_DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
 /// The OID prefix bagtypes (RFC 7292 §D). One more arc selects the bag type.
@@ -29,7 +29,7 @@ const CERTIFICATE_BAG: &[u8] = &[3];
 const SECRET_BAG: &[u8] = &[5];
 /// The OID x509Certificate, which marks an X.509 certificate in a CertBag.
 const X509_CERTIFICATE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
-/// friendlyName and localKeyId (RFC 2985).
+/// The DER-encoded OID of the friendlyName attribute (RFC 2985). The next constant is localKeyId.
 const FRIENDLY_NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
 const LOCAL_KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
 /// The OID prefix of AES in all modes (NIST CSOR): 2.16.840.1.101.3.4.1.
@@ -67,8 +67,8 @@ struct Bag {
     key_id: Option<Vec<u8>>,
 }
 
-/// Returns advice on converting the file to a supported format. The output file has a different name, because `openssl`
-/// would otherwise overwrite its input while reading it.
+/// Returns advice on converting a PKCS#12 file to PEM with `openssl`. The suggested command writes to a new file,
+/// because `openssl` would otherwise overwrite its input while reading it.
 fn conversion_advice(path: &Path) -> String {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
     format!(
@@ -88,14 +88,15 @@ fn split_pfx<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     Some((content, if pfx.is_empty() { None } else { Some(pfx.sequence()?) }))
 }
 
-/// Whether the file is protected by a signature in place of a MAC (RFC 7292 §3.1).
+/// Returns whether a PKCS#12 file is protected by a signature instead of a MAC (RFC 7292 §3.1), or `None` if it is
+/// malformed.
 fn is_signed(der: &[u8]) -> Option<bool> {
     let mut pfx = Reader::new(der).sequence()?;
     pfx.take(INTEGER)?;
     Some(pfx.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
 }
 
-/// Parses the bags in one safe, which is a plain or an encrypted ContentInfo.
+/// Parses the SafeBags (keys and certificates) in one ContentInfo of a PKCS#12 file, decrypting it if necessary.
 fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
     let kind = required(info.take_tlv(OID))?;
     let mut content = Reader::new(required(info.take(CONTENT))?);
@@ -112,7 +113,8 @@ fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12E
             let (scheme, ciphertext) = required(parts())?;
             PbeScheme::read(scheme)?.decrypt(&ciphertext, password)?
         }
-        // Encrypted to a public key rather than with a password.
+        // Any other content type is unsupported. In practice it is EnvelopedData, which is encrypted to a public key
+        // instead of a password.
         _ => return Err(DecryptionError::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
@@ -130,7 +132,7 @@ fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
         let (scheme, ciphertext) = required(read::split_encrypted_key_info(value))?;
         Ok(PbeScheme::read(scheme)?.decrypt(ciphertext, password)?)
     };
-    // A certificate or secret key is wrapped in an OCTET STRING, after the OID of its type.
+    // In a CertBag or SecretBag, the value is an OID that gives its type, followed by an OCTET STRING with the data.
     let inner = |expected_type: Option<&[u8]>| {
         let mut inner = Reader::new(value).sequence()?;
         let name = inner.take_tlv(OID)?;
@@ -158,7 +160,7 @@ fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
     Ok(Bag { kind: kind.to_vec(), value, name, key_id })
 }
 
-/// Decodes a BMPString. Many files actually use UTF-16.
+/// Decodes an ASN.1 BMPString as UTF-16, which many files use in place of UCS-2. Trailing NULs are removed.
 fn decode_bmp_string(bytes: &[u8]) -> String {
     let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
     String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
@@ -209,9 +211,9 @@ fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem>
     }
 }
 
-/// Checks that the certificate which the file assigns to a key has the same public key.
+/// Checks that each certificate with the same localKeyId as the private key `key` contains the matching public key.
 fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
-    // An unparsable key is rejected later by `read::private`, and an invalid one here by `validate_private_key`.
+    // Skip the check if the key has no localKeyId or cannot be parsed. The caller rejects an unparsable key afterwards.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
     let info = extract_public_key_info(
         &validate_private_key(&private).map_err(|failure| failure.about(&path.display().to_string()))?,
@@ -223,7 +225,7 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
         if certified_key.is_none_or(|certified_key| certified_key.info != info) {
             return Err(import_error(
                 path,
-                "the certificate that it pairs with its key belongs to another key",
+                "the certificate stored with its private key belongs to another key",
             ));
         }
     }

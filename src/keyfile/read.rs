@@ -69,8 +69,8 @@ fn strip_text(bytes: &[u8]) -> Option<Secret> {
 
 /// Whether the bytes of a file may be a key written as text, in hex or base64.
 pub fn is_text(bytes: &[u8]) -> bool {
-    /// The minimum length of a key that is written as text. Shorter input could be a random binary key that happens to
-    /// look like text. The probability of that is below 2^-31 for 16 bytes, and below 2^-55 for 32.
+    /// The minimum number of characters for a file to count as a hex or base64 key. A shorter binary key could look
+    /// like text by chance. For a random 16-byte key, that chance is below 2^-31; for 32 bytes, below 2^-55.
     const MIN_TEXT_KEY_LENGTH: usize = 16;
     let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
@@ -175,8 +175,8 @@ pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem
 /// Reads the keys and certificates in a file of any supported format. The format is detected from the content.
 pub fn keys(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
-    // A SEQUENCE tag with a long or indefinite length cannot be the start of a text. Any PEM inside such a file is the
-    // payload of a signed message.
+    // If the file starts like a long DER SEQUENCE, treat it as binary and do not search it for PEM. Any PEM inside
+    // would only be the payload of a signed message.
     let is_binary = matches!(bytes[..], [SEQUENCE, 0x80..=0x84, ..]);
     let items = if !is_binary && pem::text(&bytes).is_some() {
         parse_pem(path, &bytes, passwords)?
@@ -191,8 +191,8 @@ pub fn keys(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFi
     }
 }
 
-/// Checks whether a file looks like DER. Text can also start with 0x30 (the digit 0), but contains no byte as low as
-/// the OID tag.
+/// Returns whether a file looks like DER rather than text. The SEQUENCE tag 0x30 is also the character `0`, so a short
+/// SEQUENCE must also contain a byte of at most 0x06, which text never does.
 fn is_der(bytes: &[u8]) -> bool {
     match bytes {
         [SEQUENCE] | [SEQUENCE, 0x80..=0x84, ..] => true,
@@ -238,14 +238,15 @@ fn parse_pem_block(
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Problem> {
     let items = match tag {
-        // Some programs use the wrong one of these labels, so detect the format from the content.
+        // Some programs write the wrong private key label, so ignore the label and detect PKCS#8, PKCS#1 or SEC 1 from
+        // the content.
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => parse_any_private_key(der).map(unnamed_item),
         "PUBLIC KEY" | "RSA PUBLIC KEY" => {
             parse_public_key_info(der).or_else(|| parse_pkcs1_public(der)).map(unnamed_item)
         }
         "ENCRYPTED PRIVATE KEY" => Some(unnamed_item(decrypt_private_key(path, der, passwords)?)),
         "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::parse_openssh_private_key(path, der, passwords)?)),
-        // Some CAs deliver PKCS#7 under this label (RFC 7468 §8).
+        // Also try PKCS#7, because some CAs deliver it with the label CERTIFICATE (RFC 7468 §8).
         "CERTIFICATE" | "X509 CERTIFICATE" => {
             parse_certificate(der).map(unnamed_item).or_else(|| parse_pkcs7(der))
         }
@@ -293,9 +294,8 @@ fn parse_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
     pkcs8::decode_pkcs1_public(der).map(|key| KeyFileContent::Public(pkcs8::rsa_public_info(&key)))
 }
 
-/// Parses an RSAPublicKey that has no PEM label. Diffie-Hellman parameters and ECDSA signatures are also pairs of
-/// integers, so the second integer must look like an exponent: neither one of OpenSSL's generators (2, 3, 5) nor a
-/// large number.
+/// Parses raw DER (without a PEM label) as a PKCS#1 RSAPublicKey. Diffie-Hellman parameters and ECDSA signatures are
+/// also two INTEGERs. To exclude them, the exponent must be greater than 5 and at most 8 bytes long.
 fn parse_unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
     const MAX_EXPONENT_LENGTH: usize = 8;
     let exponent = pkcs8::decode_pkcs1_public(der)?.public_exponent;
@@ -315,7 +315,8 @@ fn parse_pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     if certificates.tag != CERTIFICATES || signers.tag != ber::SET {
         return None;
     }
-    // Skip the other kinds of CertificateChoices: they are attribute certificates, which contain no key.
+    // Keep only X.509 certificates, which are tagged SEQUENCE. The other CertificateChoices are attribute certificates,
+    // which contain no key.
     let certificates = certificates.children()?.into_iter().filter(|choice| choice.tag == SEQUENCE);
     certificates
         .map(|found| Some(KeyFileItem { kind: parse_certificate(&ber::to_der(found.whole))?, name: None }))

@@ -41,7 +41,7 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
     let mut names = || {
         let (cipher, _kdf, _options) =
             (take_string(&mut rest)?, take_string(&mut rest)?, take_string(&mut rest)?);
-        // The number of keys is always 1.
+        // Skip the 4-byte count of keys in the file, which is always 1.
         rest = rest.get(4..)?;
         let (mut public, _private) = (take_string(&mut rest)?, take_string(&mut rest)?);
         Some([cipher, take_string(&mut public)?].map(String::from_utf8_lossy))
@@ -53,13 +53,13 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
         }
         Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
             import_error(path, &format!("it is encrypted with {cipher}, which is not supported"))
-                .next("`ssh-keygen -p -Z aes256-ctr -f FILE` re-encrypts it.")
+                .next("run `ssh-keygen -p -Z aes256-ctr -f FILE`, which re-encrypts the key with a supported cipher.")
         }
         Some(_) => broken(),
     }
 }
 
-/// Explains why a line with a public key could not be parsed.
+/// Returns an error that explains why a line in OpenSSH public key format could not be parsed.
 fn diagnose_public_key(path: &Path, line: &str) -> Problem {
     let mut fields = line.split_whitespace();
     let (algorithm, text) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());

@@ -54,7 +54,7 @@ const NEBULA_DESCRIPTION: &str = "a Nebula key or certificate";
 const COSIGN_DESCRIPTION: &str = "a cosign key";
 const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
 const AGE_DESCRIPTION: &str = "encrypted by age";
-const AGE_ADVICE: &str = "`age --decrypt --output new.pem FILE` decrypts it.";
+const AGE_ADVICE: &str = "run `age --decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.";
 const NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
 
 const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
@@ -103,14 +103,15 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
         "a Dropbear key",
         "convert the key with `dropbearconvert dropbear openssh FILE new`.",
     ),
-    // An old-format, version 4 secret-key or public-key packet, with a length field of one or two bytes.
+    // Detects a binary OpenPGP key by its first packet: an old-format, version 4 secret-key or public-key packet, with
+    // a one-byte or two-byte length.
     describe_format(
         Predicate(|bytes| matches!(bytes, [0x94 | 0x98, _, 4, ..] | [0x95 | 0x99, _, _, 4, ..])),
         OPENPGP_DESCRIPTION,
         GNUPG_ADVICE,
     ),
-    // This file cannot be converted to UTF-8 and then parsed: its MAC covers the comment, whose encoding depends on the
-    // Windows system that wrote the file.
+    // A PuTTY key with a comment that is not UTF-8. Transcoding it here would not work: the file's MAC covers the
+    // comment's bytes, whose encoding depends on the Windows system that wrote it.
     describe_format(
         Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a PuTTY key whose comment is not in UTF-8",
@@ -120,7 +121,7 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Prefix(b"$ANSIBLE_VAULT;"),
         "encrypted by Ansible",
-        "`ansible-vault decrypt --output new.pem FILE` decrypts it.",
+        "run `ansible-vault decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.",
     ),
     describe_format(Prefix(b"age-encryption.org/"), AGE_DESCRIPTION, AGE_ADVICE),
     describe_format(Substring("AGE-SECRET-KEY-"), "an age key", NEW_KEY_ADVICE),
@@ -146,7 +147,7 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         Substring("\"encrypted_key\""),
         "an encrypted JSON Web Key",
-        "`step crypto jwe decrypt < FILE > new.json` decrypts it.",
+        "run `step crypto jwe decrypt < FILE > new.json`, which decrypts the key, and import new.json.",
     ),
     describe_format(
         Prefix(b"{"),
@@ -212,7 +213,7 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     describe_format(
         PemLabel("PGP MESSAGE"),
         "encrypted by OpenPGP",
-        "`gpg --output new.pem --decrypt FILE` decrypts it.",
+        "run `gpg --output new.pem --decrypt FILE`, which decrypts the file, and import new.pem.",
     ),
     describe_format(PemLabel("AGE ENCRYPTED FILE"), AGE_DESCRIPTION, AGE_ADVICE),
     describe_format(PemLabel("ENCRYPTED COSIGN"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
@@ -251,14 +252,14 @@ pub(crate) fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Pro
 /// Returns the error for a file whose format is not recognised at all.
 pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
     if !bytes.trim_ascii().is_empty() && pem::BEGIN_MARKER.as_bytes().starts_with(bytes.trim_ascii()) {
-        return truncated_file_error(path, "it ends within its first line");
+        return truncated_file_error(path, "it ends in the middle of its first line");
     } else if bytes.windows(pem::END_MARKER.len()).any(|window| window == pem::END_MARKER.as_bytes()) {
         return truncated_file_error(path, "its PEM has no BEGIN line");
     }
     let failure = import_error(path, "this is neither PEM nor DER");
     match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
         true => failure.next(format!(
-            "if it is a secret key: `strongroom key import secret {} --key-type aes`.",
+            "if the file holds a secret key, run `strongroom key import secret {} --key-type aes`.",
             quoted(path)
         )),
         false => failure,
@@ -295,5 +296,5 @@ pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
 pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
-    import_error(path, what).next(format!("`{command} {} -out new.pem` re-encrypts it.", quoted(path)))
+    import_error(path, what).next(format!("run `{command} {} -out new.pem`, which re-encrypts the key, and import new.pem.", quoted(path)))
 }

@@ -1,6 +1,6 @@
-//! Key validation: checks that a key's components are consistent, and that an EC point is on its curve. The token, not
-//! this module, decides whether a weak RSA key may be imported (`weak_rsa_keys`). Also derives a key identifier, a
-//! search attribute and a description from the public key.
+//! Validates keys before import: checks that a key's components are consistent, and that an EC point is on its curve.
+//! Also computes a public key's identifier and description, and an attribute by which to find it in a token. Weak RSA
+//! keys pass here; the token's `weak_rsa_keys` setting decides on them.
 
 use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::read::PSS_OID;
@@ -16,7 +16,8 @@ use strongroom_model::object::{AttributeEntry, Value};
 pub struct ValidatedPublicKey {
     pub key_type: u64,
     pub attributes: Vec<AttributeEntry>,
-    /// The attribute to search for to find both the public and the private key in the token.
+    /// An attribute that the public and the private key share, such as CKA_MODULUS, so that one search finds both in
+    /// the token.
     pub search_attribute: AttributeEntry,
     pub info: Vec<u8>,
     /// The key identifier: the SHA-1 hash of the subjectPublicKey bits (RFC 5280 §4.2.1.2).

@@ -86,15 +86,16 @@ impl SignedStructure {
     }
 }
 
-/// Returns whether the certificate `new` counts as a renewal of `old`, which has the same key and subject.
+/// Returns whether the certificate `new` is a renewal that may replace `old`. Both have the same key and subject.
 ///
-/// A CA certificate is renewed only by another CA certificate from the same issuer. If the issuers differ, one of the
-/// two is a cross-certificate or a root that others trust, so both are still needed.
+/// An end-entity certificate can always be replaced. A CA certificate can be replaced only by a CA certificate from the
+/// same issuer. With different issuers, one is a cross-certificate or a trusted root, and both are still needed.
 pub fn can_replace_certificate(old: &[u8], new: &[u8]) -> bool {
     !is_ca(old) || (is_ca(new) && format_issuer(old) == format_issuer(new))
 }
 
-/// Returns the issuer as text, because programs encode the same name in different ways.
+/// Returns a DER certificate's issuer as RFC 4514 text, or `None` if it is malformed. Issuers are compared as text,
+/// because programs encode the same name in different ways.
 fn format_issuer(der: &[u8]) -> Option<String> {
     const VERSION: u8 = 0xa0;
     let mut content = Reader::new(der).sequence()?.sequence()?;

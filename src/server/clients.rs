@@ -119,8 +119,8 @@ impl ClientRegistry {
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
         if all >= self.max_connections || own >= self.max_connections_per_account && !is_privileged {
             log::warn!(
-                "{process} was rejected: the connection limit is reached, with {all} connections open, {own} of \
-                 them from the same account"
+                "{process} was rejected: the connection limit is reached, with {all} connections open in total, \
+                 {own} of them from the same account as this process"
             );
             state.usage(account, process).1.refused += 1;
             return None;

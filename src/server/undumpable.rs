@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// descriptors.
 pub fn protect_memory() -> Result<(), Problem> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
-        Problem::new(format!("The service cannot protect its memory from its own account: {error}."))
+        Problem::new(format!("The service cannot protect its memory from being read by other processes of its Unix account: {error}."))
             .next("allow the prctl system call in the service's sandbox.")
     })
 }

@@ -57,7 +57,7 @@ impl Schedule {
 struct CounterStream {
     schedule: Schedule,
     counter: u128,
-    /// The bits of the block that are the counter; the others stay the same.
+    /// A mask of the bits in the counter block that are incremented. The other bits hold the fixed nonce.
     mask: u128,
     batch: Zeroizing<[[u8; 16]; BATCH_BLOCKS]>,
     used: usize,
@@ -106,7 +106,8 @@ impl CounterStream {
     }
 }
 
-/// The state of CFB and OFB: the block to encrypt next, the key stream, and how much of that is used.
+/// The state of AES in CFB or OFB mode: the feedback register, the current key stream block, and how many of its bytes
+/// have been used.
 struct Feedback {
     mode: Mode,
     register: Block,
@@ -144,7 +145,7 @@ impl Feedback {
         }
     }
 
-    /// A byte in CFB1: one block is encrypted for each bit, the highest first.
+    /// Encrypts or decrypts one byte in CFB1 mode, most significant bit first. Each bit takes one AES block encryption.
     fn cfb1_byte(&mut self, schedule: &Schedule, direction: Direction, data: u8) -> u8 {
         (0..8).rev().fold(0, |done, position| {
             let mut block = [self.register];
@@ -312,21 +313,22 @@ impl GcmKey {
         })
     }
 
-    /// As [`GcmKey::start_seal`], but reuses a stream that this key started.
+    /// Starts a new encryption on an existing `stream`, which must come from this key's [`GcmKey::start_seal`].
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
         *stream = self.start_seal(iv, aad)?;
         Ok(())
     }
 }
 
-/// A running GCM encryption. The caller collects the parts of a decryption, and passes them to `open` in one piece.
+/// A multi-part GCM encryption in progress. There is no multi-part decryption: callers buffer the ciphertext and pass
+/// all of it to `GcmKey::open`.
 pub struct GcmStream {
     stream: CounterStream,
     hash: GHash,
     mask: [u8; 16],
     aad: u64,
     length: u64,
-    /// Ciphertext not yet hashed: less than a block.
+    /// The last, incomplete block of ciphertext, which has not been fed to GHASH yet.
     partial: Vec<u8>,
 }
 

@@ -1,5 +1,6 @@
-//! Short Weierstrass curves through RustCrypto. A build with AWS-LC uses only secp256k1 from here. The other curves are
-//! then compiled only for the differential tests, because the linker cannot detect that they are unused.
+//! ECDSA and ECDH on short Weierstrass curves through RustCrypto. A build with AWS-LC uses only secp256k1 from here. In
+//! that build, `cfg` attributes exclude the other curves except in tests, because the linker cannot tell that they are
+//! unused.
 
 use crate::{Curve, Secret};
 use ecdsa::signature::hazmat::{PrehashSigner, PrehashVerifier};
@@ -97,7 +98,8 @@ macro_rules! curves {
                         }
                         let signature =
                             Signature::from_slice(signature).map_err(|_| Error::SignatureInvalid)?;
-                        // k256 accepts only the lower s, as Bitcoin does; everyone else accepts both.
+                        // Normalise to low-s form first: `k256` rejects signatures with a high s, following Bitcoin,
+                        // although standard ECDSA accepts both.
                         let signature = signature.normalize_s();
                         key.verify_prehash(&normalize_prehash(prehash, Curve::$name), &signature)
                             .map_err(|_| Error::SignatureInvalid)
@@ -140,7 +142,8 @@ impl PrivateKey {
     }
 }
 
-/// The scalar as field_length bytes: leading zeros cut or added.
+/// Pads or trims the leading zeros of a private scalar to make it `field_length` bytes long. Returns
+/// `AttributeValueInvalid` if it is too large.
 fn pad_scalar(curve: Curve, scalar: &[u8]) -> Result<Secret> {
     let length = curve.field_length();
     let cut = scalar.len().saturating_sub(length);

@@ -72,9 +72,8 @@ impl PublicKey {
 /// A public key, a message, and the signature to check.
 pub type Signed<'a> = ([u8; 32], &'a [u8], [u8; 64]);
 
-/// Batch-verifies pure Ed25519 signatures, in a third of the time of individual checks. `false` does not show which one
-/// is invalid. If a signer deliberately used small-order points, it may accept a signature that [`PublicKey::verify`]
-/// rejects.
+/// Batch-verifies pure Ed25519 signatures, about three times faster than one by one. Returns true if all are valid.
+/// Unlike [`PublicKey::verify`], it may accept a signature that the signer deliberately built from small-order points.
 pub fn verify_all(signed: &[Signed<'_>]) -> bool {
     let mut known: BTreeMap<[u8; 32], VerifyingKey> = BTreeMap::new();
     let mut keys = Vec::with_capacity(signed.len());

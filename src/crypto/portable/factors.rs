@@ -3,7 +3,7 @@
 use crypto_bigint::modular::{BoxedMontyForm, BoxedMontyParams};
 use crypto_bigint::{BoxedUint, ConcatenatingMul, Gcd, NonZero, Odd, Resize};
 
-/// Each base finds the primes with a chance of at least one half.
+/// The bases to try when factoring n from e and d. Each one reveals the primes with a probability of at least 1/2.
 const BASES: [u8; 32] = [
     2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37, 41, 43, 47, 53, 59, 61, 67, 71, 73, 79, 83, 89, 97, 101, 103,
     107, 109, 113, 127, 131,
@@ -13,7 +13,7 @@ const BASES: [u8; 32] = [
 pub(crate) fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[BoxedUint; 2]> {
     let params = BoxedMontyParams::new(Odd::new(n.clone()).into_option()?);
     let one = BoxedMontyForm::one(&params);
-    // e * d - 1 is a multiple of the order of every number modulo n. It is 2^halvings * rest.
+    // e * d - 1 is a multiple of the order of every unit modulo n. Write it as 2^halvings * rest, with `rest` odd.
     let product = d.concatenating_mul(e);
     let multiple = product.wrapping_sub(BoxedUint::one_with_precision(product.bits_precision()));
     if bool::from(multiple.is_zero()) {

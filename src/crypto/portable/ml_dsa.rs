@@ -10,7 +10,8 @@ use strongroom_base::error::{Error, Result};
 trait DynSigningKey: Send + Sync {
     fn expanded(&self) -> Secret;
     fn public(&self) -> Vec<u8>;
-    /// `None` if no signature was found, or if there is no randomness.
+    /// Signs the message representative `mu`. Returns `None` if signing fails, for example because the random generator
+    /// fails.
     fn sign(&self, mu: &Representative, deterministic: bool) -> Option<Vec<u8>>;
 }
 
@@ -21,7 +22,7 @@ trait DynVerifyingKey: Send + Sync {
 
 impl<P: MlDsaParams + Send + Sync> DynSigningKey for ExpandedSigningKey<P> {
     fn expanded(&self) -> Secret {
-        #[allow(deprecated)] // PKCS#11 stores the expanded form.
+        #[allow(deprecated)] // The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
         let bytes = zeroize::Zeroizing::new(self.to_expanded());
         Secret::from(&bytes[..])
     }
@@ -54,7 +55,7 @@ fn from_seed<P: MlDsaParams + Send + Sync + 'static>(seed: &[u8; SEED]) -> Box<d
 /// Decodes an expanded private key. Returns `None` if it has the wrong length.
 fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Option<Box<dyn DynSigningKey>> {
     let expanded = expanded.try_into().ok()?;
-    #[allow(deprecated)] // PKCS#11 stores the expanded form. This cannot panic once the ranges are checked.
+    #[allow(deprecated)] // PKCS#11 stores the deprecated expanded form. Decoding it cannot panic, because the coefficient ranges were checked before.
     Some(Box::new(ExpandedSigningKey::<P>::from_expanded(expanded)))
 }
 
@@ -65,8 +66,8 @@ fn decode_verifying_key<P: MlDsaParams + Send + Sync + 'static>(
     Some(Box::new(VerifyingKey::<P>::decode(public.try_into().ok()?)))
 }
 
-/// Checks that all coefficients of s1 and s2 in an expanded key lie within ±η. They follow rho, K and tr, and each is
-/// stored as η minus the coefficient, in three or four bits.
+/// Returns whether all coefficients of the secret vectors s1 and s2 in an expanded ML-DSA key lie within ±η. The
+/// vectors start at byte 128. Each coefficient is stored as η minus its value, in three or four bits.
 fn in_range(set: Set, expanded: &[u8]) -> bool {
     let (bits, max, polynomials) = match set {
         Set::MlDsa44 => (3, 4, 4 + 4),
@@ -100,7 +101,8 @@ impl PrivateKey {
         }
         let key = Self::from_checked(set, expanded)?;
         let public = key.public()?;
-        // The private key contains the hash of the public key.
+        // Check the key with a trial signature, and by comparing the public key's hash with the copy (tr) stored in the
+        // private key.
         let public_key = PublicKey::new(set, &public)?;
         let (mut signature, mu) = (vec![0; set.signature_length()], [7; 64]);
         key.sign(&mu, true, &mut signature)?;

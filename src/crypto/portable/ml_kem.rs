@@ -2,7 +2,7 @@
 
 use crate::Secret;
 use crate::ml_kem::{SEED, Set};
-#[allow(deprecated)] // PKCS#11 stores the expanded form.
+#[allow(deprecated)] // The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
 use ml_kem::ExpandedKeyEncoding;
 use ml_kem::{B32, Decapsulate, DecapsulationKey, EncapsulationKey, KeyExport};
 use ml_kem::{MlKem512, MlKem768, MlKem1024};
@@ -27,7 +27,7 @@ macro_rules! sets {
         $(
             impl Decapsulates for DecapsulationKey<$set> {
                 fn expanded(&self) -> Secret {
-                    #[allow(deprecated)] // As above.
+                    #[allow(deprecated)] // PKCS#11 stores the deprecated expanded key form.
                     Secret::from(&Zeroizing::new(self.to_expanded_bytes())[..])
                 }
 
@@ -59,7 +59,7 @@ macro_rules! sets {
 
         /// Decodes an expanded key. Returns `None` for a wrong length, unreduced coefficients, or a hash that does not
         /// match the embedded public key.
-        #[allow(deprecated)] // As above.
+        #[allow(deprecated)] // PKCS#11 stores the deprecated expanded key form.
         fn from_expanded(set: Set, expanded: &[u8]) -> Option<Box<dyn Decapsulates>> {
             Some(match set {
                 $(Set::$set => Box::new(
@@ -140,7 +140,7 @@ impl PublicKey {
         Ok(self.encapsulate_with(&randomness))
     }
 
-    /// Encapsulates with randomness that the caller chooses, for published vectors.
+    /// Encapsulates with the given randomness, so that tests can reproduce published vectors.
     pub(crate) fn encapsulate_with(&self, randomness: &B32) -> (Vec<u8>, Secret) {
         self.key.encapsulate(randomness)
     }

@@ -26,7 +26,7 @@ fn bytes(number: &BoxedUint) -> Secret {
     Secret::from(number.to_be_bytes_trimmed_vartime().into_vec())
 }
 
-/// Writes a number into exactly `out`, with zeros on the left.
+/// Writes a number as big-endian bytes that fill `out`, left-padded with zeros.
 fn write(number: &BoxedUint, out: &mut [u8]) -> Result<()> {
     let all = Secret::from(number.to_be_bytes().into_vec());
     let kept = all.len().min(out.len());
@@ -100,7 +100,7 @@ impl PrivateKey {
         parts_of(&key)
     }
 
-    /// Modulus length in bytes: the length of every block and signature below.
+    /// Returns the modulus length in bytes, which is also the length of each ciphertext and signature.
     pub fn length(&self) -> usize {
         self.length
     }
@@ -135,8 +135,8 @@ impl PrivateKey {
         self.raw(&block, signature)
     }
 
-    /// Decrypts PKCS#1 v1.5 with implicit rejection, so wrong padding is never an error. The module `pkcs1` explains
-    /// this and `lengths`.
+    /// Decrypts PKCS#1 v1.5 with implicit rejection: bad padding yields a pseudorandom message instead of an error.
+    /// `lengths` lists the acceptable plaintext lengths; an empty list accepts any.
     pub fn decrypt_pkcs1(&self, input: &[u8], lengths: &[usize]) -> Result<Secret> {
         let mut block = Secret::zeroed(self.length);
         self.raw(input, &mut block)?;

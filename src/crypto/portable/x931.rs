@@ -10,7 +10,8 @@ use getrandom::SysRng;
 use getrandom::rand_core::UnwrapErr;
 use strongroom_base::error::{Error, Result};
 
-/// Rounds of Miller and Rabin's test: more than FIPS 186-4, table C.3, asks for.
+/// The primality test for RSA primes: trial division, a Lucas test, and 8 Miller-Rabin rounds, which is more than FIPS
+/// 186-4 table C.3 requires.
 const ROUNDS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
 const ROUNDS_FOR_FACTORS: FipsOptions = FipsOptions::with_mr_iterations(64).with_trial_division_test();
 
@@ -53,7 +54,8 @@ fn auxiliary_prime(bits: u32) -> Result<BoxedUint> {
     }
 }
 
-/// A prime, and the random number where the search for it began.
+/// An RSA prime, and the random starting point of the search that found it. FIPS 186-4 requires both to be far from
+/// those of the other prime.
 struct Prime {
     value: BoxedUint,
     start: BoxedUint,
@@ -74,7 +76,7 @@ impl Prime {
         let one = BoxedUint::one_with_precision(bits);
         let [below, above] = factors.each_ref().map(|factor| factor.resize_unchecked(bits));
         let odd = Odd::new(factors[1].clone()).into_option().ok_or(Error::GeneralError)?;
-        // Equal factors have no inverse.
+        // The inversion fails only if the two auxiliary primes are equal.
         let inverse = factors[0].invert_odd_mod(&odd).into_option().ok_or(Error::FunctionFailed)?;
         let twice = below.shl(1);
         let step = twice.wrapping_mul(&above);

@@ -19,7 +19,8 @@ fn bytes(vector: &Value, name: &str) -> Vec<u8> {
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// Signs with the vector's random bytes, which no program can choose.
+/// Checks a hedged signature against a NIST ACVP vector. This is tested here because PKCS#11 offers no way to supply
+/// the vector's random bytes.
 #[test]
 fn acvp_signature() {
     let vectors = vectors();

@@ -9,7 +9,8 @@ const PRINTABLE_STRING: u8 = 0x13;
 const TELETEX_STRING: u8 = 0x14;
 const UNIVERSAL_STRING: u8 = 0x1c;
 
-/// Encodes an element. Long contents get a two-byte length even if one byte would do, which DER forbids.
+/// Encodes an ASN.1 element. Contents of 128 bytes or more always get a two-byte length, deliberately violating DER's
+/// minimal-length rule.
 fn encode(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let length = match u16::try_from(contents.len()).unwrap().to_be_bytes() {
@@ -38,7 +39,7 @@ struct TestFields {
     serial_number: Vec<u8>,
     not_before: Vec<u8>,
     subject: Vec<u8>,
-    /// The fields after the public key.
+    /// The encoded TBSCertificate fields that follow the public key: unique IDs and extensions.
     tail: Vec<u8>,
 }
 

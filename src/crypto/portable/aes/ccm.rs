@@ -1,5 +1,5 @@
-//! AES-CCM (SP 800-38C), one message at a time. It is written here because the crate `ccm` takes the lengths of nonce
-//! and tag as types: 49 pairs for each key length.
+//! AES-CCM (SP 800-38C), one message at a time. The `ccm` crate is not used, because it takes the nonce and tag lengths
+//! as type parameters, which would need 49 instantiations per key length.
 
 use super::{Block, CounterStream, Schedule, xor};
 use crate::Secret;
@@ -18,7 +18,8 @@ fn absorb(schedule: &Schedule, mac: &mut Block, data: &[u8]) {
     }
 }
 
-/// The whole tag over the data (SP 800-38C appendix A), before it is masked.
+/// Computes CCM's CBC-MAC over the nonce, AAD and plaintext (SP 800-38C appendix A). The caller encrypts and truncates
+/// it to get the tag.
 fn authenticate(schedule: &Schedule, nonce: &[u8], aad: &[u8], tag_length: usize, plain: &[u8]) -> Block {
     let size = 15 - nonce.len();
     let mut first = Block::default();

@@ -5,7 +5,8 @@ use aes_kw::cipher::KeyInit;
 use aes_kw::{KwAes128, KwAes192, KwAes256, KwpAes128, KwpAes192, KwpAes256};
 use strongroom_base::error::{Error, Result};
 
-/// Runs a key-wrap of the type that fits the key's length.
+/// Creates the AES-128, AES-192 or AES-256 key wrap cipher, depending on the key's length, and evaluates `$work` with
+/// it.
 macro_rules! by_length {
     ($key:expr, $short:ident, $middle:ident, $long:ident, |$cipher:ident| $work:expr) => {{
         let wrong = |_| Error::KeySizeRange;

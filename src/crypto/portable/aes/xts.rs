@@ -61,8 +61,8 @@ pub fn run_unit(
     Ok(())
 }
 
-/// Ciphertext stealing over the last whole block and a partial one (IEEE 1619 §5.3.2, §5.4.2). The end of the first
-/// block's output pads the second.
+/// Processes the last full block and the trailing partial block with ciphertext stealing (IEEE 1619 §5.3.2, §5.4.2).
+/// The partial block is padded with the tail of the full block's output.
 fn steal_ciphertext(schedule: &Schedule, direction: Direction, rest: &mut [u8], tweak: Block) {
     let after = next_tweak(&tweak);
     // Decryption uses the two tweaks in the opposite order.
