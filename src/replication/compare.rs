@@ -23,8 +23,8 @@ use tokio::time::sleep;
 
 /// How long a difference must persist before it is reported, because records may still be in transit.
 const DIFFERENCE_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// The interval between rechecks of the differences. They are not rechecked if there are more than
-/// `MAX_RECHECKED_FINDINGS`.
+/// The interval between rechecks of the records that differ between this host and etcd. Nothing is rechecked if more
+/// than `MAX_RECHECKED_FINDINGS` records differ.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_RECHECKED_FINDINGS: usize = 1_000;
 
@@ -50,10 +50,10 @@ pub struct ComparisonFinding {
     pub record: String,
     pub kind: Option<RecordKind>,
     pub difference: RecordDifference,
-    /// The version of the record on this host. The next field, `etcd_version`, is its version in etcd.
+    /// The version of the record on this host, or `None` if this host lacks the record.
     pub local_version: Option<u64>,
     pub etcd_version: Option<u64>,
-    /// Whether the record is waiting in the outbox.
+    /// Whether this host has a change to the record that it has not sent to etcd yet.
     pub pending: bool,
     etcd_key: Vec<u8>,
 }
@@ -127,7 +127,7 @@ async fn compare_all_records(
     Ok(Comparison { revision, compared, findings })
 }
 
-/// Compares the records that differed once more, and returns the findings that remain.
+/// Compares the records in `findings` with etcd again, and returns the findings for those that still differ.
 async fn recheck_findings(
     membership: &Membership<'_>,
     client: &mut EtcdClient,
@@ -141,7 +141,7 @@ async fn recheck_findings(
     Ok(left)
 }
 
-/// Compares what etcd has under one key with this host's record.
+/// Compares the value under one etcd key with this host's copy of the record. Returns `None` if they match.
 fn compare_record(
     membership: &Membership<'_>,
     etcd_key: &[u8],
@@ -213,10 +213,11 @@ impl ComparisonFinding {
 /// The result of a full resync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResyncSummary {
-    /// Whether the resync was done by another process, which replicates this token.
+    /// Whether the resync was delegated to another process on this host, because that process was already replicating
+    /// the token.
     pub by_agent: bool,
-    /// The number of records that changed locally. `sent` is the number that were sent to etcd. Both are `None` if
-    /// another process did the resync.
+    /// The number of local records that the resync changed. `None` if another process did the resync, in which case
+    /// `sent` is `None` too.
     pub received: Option<u64>,
     pub sent: Option<u64>,
     /// The number of records that were missing from etcd at the time of the resync, and have not been sent yet.
@@ -237,8 +238,8 @@ impl<T: Into<ReplicationError>> From<T> for ResyncError {
     }
 }
 
-/// Does a full resync: reads everything from etcd again, and sends what etcd lacks. The process that replicates this
-/// token does it, or this process if there is none.
+/// Does a full resync: reads everything from etcd again, and sends what etcd lacks. If another process on this host is
+/// replicating the token, asks that process to do the resync, and waits for it.
 pub fn resync(
     token: &Token,
     config: &ClusterConfig,
@@ -295,7 +296,8 @@ fn delegate_resync(
         std::thread::sleep(RECHECK_INTERVAL / 4);
     }
     let start = Instant::now();
-    // Wait for the other process to send the records that etcd lacks. Records that etcd rejects stay in the outbox.
+    // Wait for the replicating process to send the records that etcd lacks. The wait has a timeout, because records
+    // that etcd rejects stay unsent.
     let lacking = membership.store.outbox_mark()?;
     let mut pending = membership.store.count_unreplicated_up_to(lacking)?;
     while pending > 0 && start.elapsed() < DIFFERENCE_GRACE_PERIOD {

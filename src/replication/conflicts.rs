@@ -48,7 +48,8 @@ fn assert_decryptable(token: &Token, login: &Arc<Login>, labels: &[&str]) {
     }
 }
 
-/// Counts the data keys that an earlier login's keys can still decrypt.
+/// Counts the objects whose data keys can still be unwrapped with the user keys of `former`, a login from before a
+/// password change.
 fn count_decryptable_keys(token: &Token, former: &Login) -> usize {
     let store = token.store().unwrap();
     let headers = store.list(RecordKind::Object).unwrap();
@@ -68,8 +69,8 @@ fn objects_encrypted_for_previous_user_keys_stay_accessible() {
         create_key(host_a, &temporary, "old");
         hosts.replicate_all();
         replace_temporary_password(host_a, "alice", "pw-0", "hers");
-        // The change has not reached the other host. There, alice still uses the earlier password, and bob shares a key
-        // with her.
+        // The password change has not reached host B yet. On host B, alice still uses the earlier password, and bob
+        // shares a key with her.
         let alice = log_in_user(host_b, "alice", "pw-0");
         create_key(host_b, &alice, "new");
         let old = host_b.find(access_for_login(&alice), &text(CKA_LABEL, "old")).unwrap()[0];
@@ -113,8 +114,8 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         let alice = replace_temporary_password(host_a, "alice", "pw-0", "hers");
         create_key(host_a, &alice, "here");
         let officer = hosts.log_in_officer(1);
-        // The password change that also replaced the user's keys wins the conflict, however many resets the other host
-        // made.
+        // Alice's own password change on host A also replaced her keys. It must win the conflict, no matter how often
+        // an officer resets her password on host B.
         for _ in 0..3 {
             host_b.reset_password(access_for_login(&officer), "alice", b"reset").unwrap();
         }
@@ -122,8 +123,8 @@ fn user_chosen_password_wins_over_concurrent_reset() {
         hosts.replicate_all();
         for token in &hosts.tokens {
             assert_login_rejected(token, "alice", "reset");
-            // The first of these calls recovers the objects that were created under the reset password. Later calls
-            // have nothing left to recover.
+            // Recover the objects that were created under the reset password, by entering that password. Only the first
+            // host has anything to recover, so the result is ignored.
             let _ = token.link_keys_by_former_password(
                 access_for_login(&log_in_user(token, "alice", "hers")),
                 b"reset",
@@ -131,7 +132,7 @@ fn user_chosen_password_wins_over_concurrent_reset() {
             hosts.replicate_all();
             let alice = log_in_user(token, "alice", "hers");
             assert_decryptable(token, &alice, &["here", "there"]);
-            // Under the reset policy `destroys`, the object from before the reset can no longer be decrypted.
+            // The object from before the password reset survives only under `ResetPolicy::Keeps` (key escrow).
             let old = token.find(access_for_login(&alice), &text(CKA_LABEL, "old")).unwrap();
             assert_eq!(old.len(), usize::from(policy == ResetPolicy::Keeps), "{policy:?}");
         }
@@ -162,7 +163,8 @@ fn conflicting_password_changes_lose_no_key() {
     for policy in ALL_RESET_POLICIES {
         let hosts = TestCluster::new(policy);
         let [winner, other] = set_conflicting_passwords(&hosts, ["first", "second"]);
-        // Only the user can link the two sets of user keys, because that needs both passwords.
+        // Each password protects a different set of user keys. Only alice can link the two sets, because that needs
+        // both passwords.
         let host_c = &hosts.tokens[2];
         assert_login_rejected(host_c, "alice", other);
         host_c
@@ -209,7 +211,7 @@ fn password_reset_gives_no_access_to_keys_orphaned_by_conflict() {
     }
 }
 
-/// Creates and deletes an officer, which rotates the reset key.
+/// Rotates the reset key (the escrow key with which officers reset passwords), by creating and deleting an officer.
 fn rotate_reset_key(hosts: &TestCluster, host: usize) {
     let (token, officer) = (&hosts.tokens[host], hosts.log_in_officer(host));
     token.create_user(access_for_login(&officer), "late", Role::Officer, b"pw-0").unwrap();
@@ -237,7 +239,8 @@ fn password_reset_works_after_writes_concurrent_with_reset_key_rotation() {
         let bob = replace_temporary_password(host_b, "bob", "pw-0", "his-own");
         create_key(host_b, &bob, "his");
         hosts.replicate_all();
-        // Bob's new keys are wrapped under the previous reset key, which officers can still use.
+        // Bob's new keys are escrowed under the reset key from before the rotation. Officers must still be able to use
+        // that key to reset his password.
         for (host, token) in hosts.tokens.iter().enumerate() {
             for (name, label) in [("alice", "hers"), ("bob", "his")] {
                 let password = format!("reset-{host}");
@@ -262,8 +265,8 @@ fn data_keys_rewrapped_during_partition_stay_decryptable() {
     host_a.share(access_for_login(&carol), hers, &["alice", "bob"]).unwrap();
     hosts.replicate_all();
     let temporary = [log_in_user(host_a, "alice", "pw-0"), log_in_user(host_a, "bob", "pw-0")];
-    // Neither password change creates a new version of carol's key object, so conflict resolution keeps one of the two
-    // conflicting records unchanged.
+    // Each password change re-wraps the data key of carol's shared object, without incrementing the object's version.
+    // Conflict resolution then keeps only one host's copy of that record.
     replace_temporary_password(host_a, "alice", "pw-0", "their-own");
     replace_temporary_password(host_b, "bob", "pw-0", "their-own");
     for _ in 0..2 {
@@ -320,7 +323,7 @@ fn users_with_conflicting_names_are_distinguished_by_id() {
         made.sort_unstable();
         assert_eq!(made, ["pw-0", "pw-1"]);
     }
-    // An officer may also delete one of the two, by id.
+    // An officer can also resolve the name conflict by deleting one of the two users by id.
     host_c.delete_user(access_for_login(&officer), &hidden.to_string(), true).unwrap();
     assert!(host_c.user("david").unwrap().is_none() && host_c.user("dave").unwrap().is_some());
 }

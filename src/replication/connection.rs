@@ -27,8 +27,8 @@ pub(crate) struct TrafficCounters {
     bytes_sent: AtomicU64,
 }
 
-/// The maximum number of yields while waiting for a request to be sent. It counts as sent after `IDLE_YIELDS_UNTIL_SENT` yields
-/// without a new byte.
+/// The maximum number of times that `wait_until_sent` yields to the runtime while a request to etcd is being written.
+/// The request counts as sent after `IDLE_YIELDS_UNTIL_SENT` yields in which no byte was written.
 const MAX_YIELDS: u32 = 64;
 const IDLE_YIELDS_UNTIL_SENT: u32 = 4;
 
@@ -50,8 +50,8 @@ impl TrafficCounters {
         tokio::join!(response, f)
     }
 
-    /// Waits until the request has been sent. All tasks of the runtime share one thread, so nothing is sent while
-    /// blocking code runs.
+    /// Yields to the runtime until the current request has been written to the socket. The runtime has only one thread,
+    /// so blocking code that started earlier would delay the request.
     async fn wait_until_sent(&self) {
         let bytes_sent = || self.bytes_sent.load(Ordering::Relaxed);
         let (before, mut last, mut idle_yields) = (bytes_sent(), bytes_sent(), 0);
@@ -67,7 +67,8 @@ impl TrafficCounters {
     }
 }
 
-/// A TCP connection to etcd. The field order matters: the registration must be dropped before the socket is closed.
+/// A TCP connection to etcd. The field order matters: `_registration` must be dropped before `stream` closes the
+/// socket.
 pub(crate) struct EtcdStream {
     _registration: DescriptorRegistration,
     stream: TcpStream,
@@ -125,8 +126,8 @@ impl AsyncRead for EtcdStream {
     }
 }
 
-/// Writes one buffer at a time with `send`, which can suppress SIGPIPE. `writev` takes many buffers but cannot suppress
-/// it, and SIGPIPE kills a program that does not handle it.
+/// Deliberately supports no vectored writes. Plain writes use `send`, which can suppress SIGPIPE, but `writev` cannot.
+/// SIGPIPE kills a program that does not handle it.
 impl AsyncWrite for EtcdStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -175,7 +176,8 @@ mod tests {
     use super::*;
     use tokio::net::{TcpListener, TcpSocket};
 
-    /// A listener whose queue is full: further connections are neither accepted nor refused. The streams keep it full.
+    /// Creates a listener whose backlog is full, so that further connections are neither accepted nor refused. Also
+    /// returns the connections that fill the backlog, which the caller must keep open.
     async fn create_unresponsive_listener() -> (TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

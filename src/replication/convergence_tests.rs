@@ -31,18 +31,18 @@ use strongroom_token::store::merge::{MergeOutcome, resolve_conflict_with_unrepli
 use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, ReplicationPosition};
 use strongroom_token::{Login, Token};
 
-/// The simulated cluster: the hosts, their logins, and all messages sent in the current history.
+/// The simulated cluster: the hosts, their logins, and all replication messages sent in the current test run.
 struct Simulation<'a> {
     tokens: &'a [Token],
     hosts: Vec<Replica<'a>>,
-    /// Each login, with its password.
+    /// The current login and its password, for each host index and user name.
     logins: BTreeMap<(usize, &'static str), (Arc<Login>, String)>,
     /// For each user: all passwords that may be valid, the newest last.
     passwords: BTreeMap<&'static str, Vec<String>>,
     messages: Vec<(Vec<u8>, Vec<u8>)>,
     /// The record that etcd would have for each id, and its index in `messages`.
     in_etcd: BTreeMap<Id, (usize, RecordRow)>,
-    /// Objects of earlier histories. They still change, because their owners get new keys.
+    /// The objects created in earlier test runs. Their records still change, because their owners get new keys.
     earlier_objects: BTreeSet<Id>,
     revision: i64,
     rng: SeededRng,
@@ -69,7 +69,7 @@ impl<'a> Simulation<'a> {
     fn login(&mut self, host: usize, name: &'static str) -> Option<Arc<Login>> {
         let token = &self.tokens[host];
         if let Some((login, _)) = self.logins.get(&(host, name)) {
-            // Accessing the file ends the login if it has become invalid.
+            // Search the token, which makes it end the cached login if that login has become invalid.
             let _ = token.find(access_for_login(login), &text(CKA_ID, "nothing"));
             if !login.has_ended() {
                 return Some(Arc::clone(login));
@@ -90,8 +90,8 @@ impl<'a> Simulation<'a> {
         self.tokens[host].log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap()
     }
 
-    /// Sends a host's outbox to the simulated etcd, without delivering it to any host. If etcd has a newer or a
-    /// conflicting version of a record, the host applies that instead.
+    /// Sends a host's unsent changes to the simulated etcd, without delivering them to other hosts. If etcd has a newer
+    /// or conflicting version of a record, the host applies that version instead.
     fn send_outbox(&mut self, host: usize) {
         let here = &self.hosts[host];
         let (mut sent, mut first) = (Vec::new(), Vec::new());
@@ -128,8 +128,8 @@ impl<'a> Simulation<'a> {
         match self.rng.next_below(44) {
             0 => self.try_wrong_passwords(host, name),
             1 => {
-                // The reset may be refused: the user's record may have arrived before the officer's record, and use a
-                // different reset key.
+                // The password reset may be refused. This host may already have a user record that is escrowed under a
+                // new reset key, but not yet the officer record that holds that key.
                 let reset = self.reset_password_as_officer(host, name, &format!("reset-{}", self.revision));
                 assert!(matches!(reset, Ok(()) | Err(Error::ActionProhibited)), "{reset:?}");
             }
@@ -175,8 +175,8 @@ impl<'a> Simulation<'a> {
                 self.logins.insert((host, name), (login, new.clone()));
                 self.passwords.entry(name).or_default().push(new);
             }
-            // The change may fail, because an officer or the same user on another host has set a different password in
-            // the meantime, or because the user was locked.
+            // The password change may fail: the user may have been locked, or their password may have been changed in
+            // the meantime by an officer or on another host.
             Err(error) => assert!(matches!(error, Error::PinIncorrect | Error::PinLocked), "{error:?}"),
         }
     }
@@ -185,7 +185,8 @@ impl<'a> Simulation<'a> {
         let (officer, name) = (self.log_in_officer(host), format!("deputy-{}-{host}", self.messages.len()));
         let token = &self.tokens[host];
         if token.create_user(access_for_login(&officer), &name, Role::Officer, b"pw-0").is_ok() {
-            // The deletion may be refused, because the token record may have arrived before the officer's record.
+            // Deleting the officer may be refused, because this host may have received a newer token record, but not
+            // yet the matching record of the logged-in officer.
             let deleted = token.delete_user(access_for_login(&officer), &name, false);
             assert!(matches!(deleted, Ok(0) | Err(Error::ActionProhibited)), "{deleted:?}");
         }
@@ -226,7 +227,8 @@ impl<'a> Simulation<'a> {
             36..38 => token.unshare(access, handle, &[other]),
             _ => token.transfer(access, handle, other),
         };
-        // The object may belong to somebody else, or the user may have lost their keys meanwhile.
+        // These errors are expected: the object may belong to another user, or a password reset may have replaced this
+        // user's keys.
         let refused = [
             Error::ActionProhibited,
             Error::ObjectHandleInvalid,
@@ -287,8 +289,8 @@ impl<'a> Simulation<'a> {
         panic!("history {seed}: {name} has no password")
     }
 
-    /// Has each user choose a new password and enter their earlier ones once. That recovers the objects created under
-    /// those passwords on partitioned hosts.
+    /// Makes each user choose a new password, and then enter each of their earlier passwords. That recovers the objects
+    /// that they created under those passwords on partitioned hosts.
     fn recover_orphaned_keys(&mut self, seed: u64) {
         for name in USER_NAMES {
             let all = self.passwords[name].clone();
@@ -344,7 +346,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Asserts that every object that users can find decrypts, including those of earlier histories.
+    /// Asserts that every object that a user can find can also be decrypted, including objects from earlier test runs.
     fn assert_all_decryptable(&mut self) {
         for host in 0..HOST_COUNT {
             for name in USER_NAMES {
@@ -442,15 +444,16 @@ fn replayed_record_does_not_readmit_removed_member() {
     let (key, value) = before.encode_record(&row).unwrap();
     let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
     first.remove_member(access_for_login(&officer), out).unwrap();
-    // The removed host, or etcd's operator, puts back a value that a remaining member had signed.
+    // Simulate a replay attack: restore the removed host's old member record in etcd, validly signed by a remaining
+    // member.
     let mut here = Replica::new(first, "here/").unwrap();
     here.apply_changes(vec![KeyChange { key, value: Some(value), revision: 99 }]).unwrap();
     assert!(!here.member.signers.contains_key(&out), "he signs nothing");
     assert!(here.member.store.has_tombstone(out).unwrap());
 }
 
-/// A host that was offline would reject a member's record if it was signed only by that member, or by a host that has
-/// since been removed.
+/// A host that was offline rejects a member record that is signed only by that member itself, or by a removed host. So
+/// a current member must sign such records again.
 #[test]
 fn member_record_is_countersigned_unless_another_current_member_signed_it() {
     let hosts = TestCluster::new(ResetPolicy::Keeps);
@@ -491,7 +494,7 @@ fn value_in_newer_format_is_skipped_and_reread_by_next_process() {
         "what was there stays"
     );
     reader.save_position(ReplicationPosition { etcd_cluster_id: 1, revision: 99 }).unwrap();
-    // The position is past the value, but the next process must still read it again.
+    // The saved etcd revision is already past the skipped value, but the next process must still read that value again.
     let mut next = Replica::new(&hosts.tokens[1], "here/").unwrap();
     assert_eq!(next.etcd.position.revision, 99);
     // Even if nobody has ever logged in on this host, disk space must be reserved for recording failed logins.

@@ -1,7 +1,8 @@
 //! Majority writes to etcd from the caller's thread, when no process on this host replicates the token.
 //!
-//! For the duration of the write, the thread acts as an agent: it connects, catches up and sends the outbox. The
-//! connection is kept for the process's next change, because opening one takes ten times as long as using it.
+//! For the duration of the write, the thread does the work of the replication daemon: it connects, catches up and sends
+//! the unsent changes. The connection is kept for the process's next change, because opening one takes ten times as
+//! long as using it.
 
 use super::background;
 use super::canary::DescriptorCanary;
@@ -21,20 +22,21 @@ use strongroom_token::store::{RecordHeader, ReplicationOutcome, Store};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout, timeout_at};
 
-/// How long this program's background thread may take to start replicating. After that, the caller sends the change
-/// itself.
+/// How long a writer waits for this program's background thread to start replicating. After that, the writer sends its
+/// change to etcd itself.
 const BACKGROUND_START_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The delay before retrying to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How long an idle connection is kept. etcd expires its login after 300 s.
+/// How long an idle connection to etcd is kept for reuse. It is well below the 300 s after which etcd expires the
+/// connection's auth token.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
 /// How long etcd may take to respond on a reused connection before a new one is opened.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks that a change can reach a majority of etcd, and returns the write that will send it. Implements
-/// `MajorityWriter::prepare_write`.
+/// Checks that a majority of etcd's members is reachable, before a change is committed locally. Returns a handle for
+/// waiting until the change is in etcd. Implements `MajorityWriter::prepare_write`.
 pub(crate) fn prepare_majority_write<'a>(
     token: &'a Token,
     cluster: &'a ClusterConfig,
@@ -64,8 +66,8 @@ pub(crate) fn prepare_majority_write<'a>(
     }
 }
 
-/// Returns whether the background thread still has time to start replicating. The timeout begins at the first call,
-/// which sets `woken_at`.
+/// Returns whether the background replication thread may still be starting up. The first call starts the timeout, by
+/// storing the current time in `woken_at`.
 fn is_within_start_timeout(woken_at: &mut Option<Instant>) -> bool {
     woken_at.get_or_insert_with(Instant::now).elapsed() < BACKGROUND_START_TIMEOUT
 }
@@ -95,14 +97,15 @@ impl PendingWrite for DelegatedWrite<'_> {
             }
             match DirectWrite::begin(self.token, self.cluster, until) {
                 Ok(Some(mut direct)) => return direct.await_outcome(store, changed, until),
-                // Another process took over first, or etcd is unreachable. The change stays in the outbox.
+                // Another process has started replicating, or etcd is unreachable. The change stays queued, so wait and
+                // check again.
                 Ok(None) | Err(_) => std::thread::sleep(RETRY_DELAY),
             }
         }
     }
 }
 
-/// A connection, and the runtime that it needs.
+/// A connection to etcd, together with the tokio runtime that drives it.
 struct EtcdConnectionWithRuntime {
     client: EtcdClient,
     runtime: Runtime,
@@ -120,11 +123,12 @@ impl EtcdConnectionWithRuntime {
     }
 }
 
-/// This process's cached connection. Only `try_lock` is safe here: another thread may have held the lock during a fork.
+/// The etcd connection that this process keeps for its next write. Use only `try_lock` on this mutex, because a forked
+/// child may have inherited it in the locked state.
 static IDLE_CONNECTION: Mutex<Option<IdleConnection>> = Mutex::new(None);
 
 struct IdleConnection {
-    /// The ID of the process that opened the connection. A forked child inherits it, but must not use it.
+    /// The ID of the process that opened the connection. A forked child inherits the connection, but must not use it.
     process: u32,
     to: ClusterConfig,
     since: Instant,
@@ -144,7 +148,7 @@ fn take_idle_connection(to: &ClusterConfig) -> Option<EtcdConnectionWithRuntime>
     Some(idle.connection)
 }
 
-/// Closes the connection that this process keeps for its next change.
+/// Closes the etcd connection that this process has cached for its next write.
 pub(crate) fn close_idle_connection() {
     let Some(idle) = IDLE_CONNECTION.try_lock().ok().and_then(|mut idle| idle.take()) else { return };
     if idle.process == std::process::id() {
@@ -154,7 +158,7 @@ pub(crate) fn close_idle_connection() {
     }
 }
 
-/// A write that the caller's thread sends itself.
+/// A change that the calling thread sends to etcd itself, because nothing else on this host is replicating the token.
 struct DirectWrite<'a> {
     host: Replica<'a>,
     /// The connection to etcd. It is `None` only during `drop`.
@@ -166,7 +170,8 @@ struct DirectWrite<'a> {
 }
 
 impl<'a> DirectWrite<'a> {
-    /// Connects and catches up. Returns `None` if another process has started replicating the token.
+    /// Connects to etcd and applies the changes that this host has missed. Returns `None` if another process has
+    /// started replicating the token.
     fn begin(
         token: &'a Token,
         cluster: &'a ClusterConfig,
@@ -205,7 +210,8 @@ impl<'a> DirectWrite<'a> {
     }
 }
 
-/// Catches up, and checks that the other members recognise this host. Reuses the `cached` connection if it still works.
+/// Applies the changes that this host has missed in etcd, and checks that the other members recognise this host. Reuses
+/// the `cached` connection if it still works.
 async fn connect_and_catch_up(
     host: &mut Replica<'_>,
     cached: Option<EtcdClient>,
@@ -231,7 +237,8 @@ async fn catch_up_and_verify(
     recognition::check_recognised(host, client).await
 }
 
-/// Sends the outbox, oldest records first, until the outcome of the change is known.
+/// Sends this host's unsent records to etcd, oldest first, until the records in `changed` have been replicated or have
+/// lost a conflict.
 async fn send_until_outcome_known(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,

@@ -1,8 +1,8 @@
 //! Re-encryption after a new epoch (cluster key generation) has begun. `token::cluster::epochs` explains epochs.
 //!
-//! A host takes the epoch's secret from its record, and re-encrypts its local records. Then it does the same for values
-//! in etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
-//! between other work. A host that is interrupted starts over, and finds most of the work done.
+//! A host first obtains the new epoch's secret, and re-encrypts its local records. Then it re-encrypts the values in
+//! etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
+//! between other work. A host that is interrupted starts over, and skips the records that are already re-encrypted.
 
 use super::error::ReplicationError;
 use super::etcd_client::EtcdClient;
@@ -22,18 +22,19 @@ use strongroom_token::{Access, Token};
 
 /// The number of records that are re-encrypted in one transaction.
 const REENCRYPT_BATCH_SIZE: usize = 64;
-/// The number of etcd values that are checked in one step.
+/// The number of etcd values that one step of a cluster key rotation checks for encryption under an old key.
 const SCAN_PAGE_SIZE: i64 = 500;
-/// The minimum time for which both epochs are valid, so that values in transit at the start of the new one are
-/// accepted.
+/// The minimum time for which the old and the new epoch (cluster key generation) are both valid. Values that were in
+/// transit during the key rotation are then still accepted.
 const EPOCH_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// The member that began the epoch scans etcd first. Each further member waits this much longer, and then checks
-/// whether anything is left.
+/// The delay between successive members' scans of etcd for values that need re-encrypting after a cluster key rotation.
+/// The member that started the rotation scans first, so later members usually find nothing to do.
 const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
-/// The maximum number of attempts to begin an epoch when other hosts do so concurrently.
+/// The maximum number of attempts to start a new epoch (cluster key generation). An attempt fails if another host
+/// starts one at the same time.
 const MAX_ROTATE_ATTEMPTS: usize = 16;
 
-/// This host's progress in moving to the current epoch.
+/// This host's progress in re-encrypting records for the current epoch (cluster key generation).
 #[derive(Default)]
 pub(crate) struct EpochTransition {
     epoch: u32,
@@ -42,12 +43,15 @@ pub(crate) struct EpochTransition {
 
 #[derive(Default)]
 enum TransitionPhase {
-    /// The host is scanning its token file. `mark` is the scan position, and `found` says whether this pass has found a
-    /// record of an earlier epoch.
+    /// The host is re-encrypting the records in its token file. `mark` is the scan position. `found` says whether this
+    /// pass has found a record under an old cluster key.
     ScanFile { mark: ReencryptCursor, found: bool },
-    /// The host is scanning etcd. `pages` are the remaining pages, and `not_before` is when the scan may start. Outbox
-    /// entries up to `sent_before` must be sent first. `found` says whether this pass has found a value of an earlier
-    /// epoch.
+    /// The host is scanning etcd for values that are encrypted under an old cluster key.
+    ///
+    /// * `pages`: the pages that remain to be read.
+    /// * `not_before`: the earliest time at which the scan may start.
+    /// * `sent_before`: the local changes that must be sent before it starts.
+    /// * `found`: whether this pass has found such a value.
     ScanEtcd { pages: Paginator, not_before: Instant, sent_before: OutboxMark, found: bool },
     #[default]
     Done,
@@ -58,7 +62,7 @@ impl TransitionPhase {
         TransitionPhase::ScanFile { mark: ReencryptCursor::default(), found: false }
     }
 
-    /// Starts a new scan of etcd after this delay.
+    /// Starts a new scan of etcd for values under an old cluster key. The scan begins after the delay `after`.
     fn start_etcd_scan(host: &Replica<'_>, after: Duration) -> Result<TransitionPhase> {
         let pages = Paginator::new(host.member.etcd_keys.records_prefix(), SCAN_PAGE_SIZE);
         let (not_before, sent_before) = (Instant::now() + after, host.member.store.outbox_mark()?);
@@ -67,7 +71,8 @@ impl TransitionPhase {
 }
 
 impl EpochTransition {
-    /// Performs the next step of the transition. Returns whether another step can follow immediately.
+    /// Performs the next step of re-encrypting records after a cluster key rotation. Returns whether another step can
+    /// follow immediately.
     pub(crate) async fn step(
         &mut self,
         host: &mut Replica<'_>,
@@ -107,7 +112,7 @@ fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<T
     }
 }
 
-/// The number of members that scan etcd before this one.
+/// Returns how many members take their turn before this host to scan etcd after a cluster key rotation.
 fn count_earlier_scanners(member: &Membership<'_>) -> Result<u32> {
     let first = epochs::current_epoch_author(&member.store)?;
     let members: Vec<Id> = member.signers.keys().copied().collect();
@@ -149,7 +154,8 @@ async fn scan_etcd(
     })
 }
 
-/// Discards the earlier epochs' secrets, once all records here and in etcd use the current epoch.
+/// Discards the secrets of earlier epochs (cluster key generations). Called once all records on this host and in etcd
+/// use the current epoch.
 fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
     let gone = host.member.write(|change| {
         let gone = change.drop_old_epochs()?;
@@ -159,7 +165,8 @@ fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
         Ok(gone)
     })?;
     if gone.is_empty() {
-        // In the meantime, a local process that did not know the new epoch yet has written a record.
+        // The old secrets are still needed, because a local process has just written a record under an old cluster key.
+        // Scan the token file again.
         return Ok(TransitionPhase::start_file_scan());
     }
     host.member.store.refresh()?;
@@ -169,8 +176,8 @@ fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
     Ok(TransitionPhase::Done)
 }
 
-/// Begins a new epoch and returns its number. If `remove` names a member, first removes it from the cluster. If this is
-/// interrupted, repeating the call completes it.
+/// Rotates the cluster key by starting a new epoch (key generation), and returns the epoch's number. If `remove` names
+/// a member, first removes that member from the cluster. An interrupted call can be completed by repeating it.
 pub fn rotate_epoch(
     token: &Token,
     config: &ClusterConfig,
@@ -180,14 +187,15 @@ pub fn rotate_epoch(
     let mut host = Replica::new(token, &config.prefix)?;
     block_on(async {
         let mut client = EtcdClient::connect(config).await?;
-        // Check membership first, so that no member is removed if the new epoch could not be started afterwards.
+        // First check that the other members accept this host's writes. Otherwise we might remove a member, and then
+        // fail to rotate the cluster key.
         recognition::check_members(&mut host, &mut client).await?;
         if let Some(member) = remove {
             token.remove_member(access, member)?;
             host.revoke_member(member)?;
         }
-        // Send the member records before the epoch begins, whatever durability is configured: hosts that see the new
-        // epoch must know the current members.
+        // Hosts that see the new cluster key must already know the current members. So write the membership changes to
+        // etcd first, even if the token is configured to replicate asynchronously.
         host.send_members(&mut client).await?;
         for _ in 0..MAX_ROTATE_ATTEMPTS {
             host.read_members(&mut client).await?;
@@ -205,8 +213,8 @@ pub fn rotate_epoch(
                     token.store_epoch(access, &host.member.store, &new)?;
                     return Ok(new.number);
                 }
-                // The epoch's etcd key already has a value. Either another officer began an epoch first, and the next
-                // iteration reads it; or no member wrote the value, and the next iteration overwrites it.
+                // etcd already has a value for this epoch number. If another officer rotated the cluster key first, the
+                // next iteration reads that epoch. If the value is not from a member, the next iteration overwrites it.
                 Err(existing) => host.handle_existing_value(&key, new.row.record.header.id, existing),
             }
         }

@@ -10,12 +10,12 @@ pub enum ReplicationError {
     Etcd(EtcdError),
     /// An officer on another member removed this host from the cluster.
     Removed,
-    /// These members do not recognise this host, and reject its writes.
+    /// Some other members do not recognise this host as a member, and reject its writes. The string lists their names.
     NotRecognised(String),
-    /// This host lacks the secret of the cluster's epoch. Holds the cluster's epoch number, then the latest epoch whose
-    /// secret this host has.
+    /// This host lacks the secret of the cluster's current epoch (key generation). The fields are the cluster's epoch
+    /// number, and the latest epoch whose secret this host has.
     WrongEpoch(u32, u32),
-    /// The etcd at this endpoint has no data of this token.
+    /// The etcd cluster at this endpoint contains no data for this token.
     WrongCluster(String),
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct CompactionRequest {
     pub revision: i64,
 }
 
-/// A condition of a transaction. `result` is always EQUAL (0) here.
+/// A condition of an etcd transaction. Strongroom only tests for equality, so `result` is always 0 (EQUAL).
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Compare {
     #[prost(int32, tag = "1")]
@@ -226,7 +226,7 @@ pub(crate) struct AuthenticateResponse {
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct StatusRequest {}
 
-/// The size and quota of a member's database, in bytes.
+/// The size and quota of an etcd member's database, in bytes.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct StatusResponse {
     #[prost(int64, tag = "3")]

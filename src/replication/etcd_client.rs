@@ -18,13 +18,14 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// How long a request waits without receiving a byte. That time is divided into `IDLE_TIMEOUT_INTERVALS` intervals. A response
-/// may take any time, as long as bytes keep arriving.
+/// How long a request to etcd may wait without receiving a byte. A response may take any time in total, as long as
+/// bytes keep arriving.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_TIMEOUT_INTERVALS: u32 = 8;
 /// How long it may take to connect to a member of etcd, TLS included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of re-logins per request. Several may be needed while etcd's users are being changed.
+/// The maximum number of times that one request re-authenticates to etcd. It may need several attempts while an
+/// administrator is changing etcd's users.
 const MAX_RELOGINS: u32 = 3;
 /// The largest message that is accepted, in bytes. etcd's own limit for a request is 1.5 MiB.
 const MAX_MESSAGE_SIZE: usize = 16 << 20;
@@ -33,9 +34,9 @@ pub type Result<T> = std::result::Result<T, EtcdError>;
 
 /// A connection to one member of etcd.
 pub struct EtcdClient {
-    /// The member's address, as configured.
+    /// The configured address of the etcd member that this client is connected to.
     pub endpoint: String,
-    /// Counts the bytes of the connection.
+    /// Counts the bytes sent and received on this connection.
     pub(crate) traffic: Arc<TrafficCounters>,
     grpc: Grpc<Channel>,
     /// The etcd user name, and the file that holds the password.
@@ -51,7 +52,8 @@ pub struct KeyChange {
     pub revision: i64,
 }
 
-/// A value to write only if its key was last modified at revision `since` (0: if the key does not exist).
+/// A conditional write to etcd. It succeeds only if the key's `mod_revision` equals `since`. A `since` of 0 requires
+/// that the key does not exist.
 pub struct ConditionalPut {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
@@ -61,7 +63,7 @@ pub struct ConditionalPut {
 /// A stream of the changes to a range of keys.
 pub struct EtcdWatch {
     responses: Streaming<WatchResponse>,
-    /// The first changes of a revision whose remaining changes come in the next message.
+    /// The changes received so far for an etcd revision that was split across several watch messages.
     partial_revision: Vec<KeyChange>,
 }
 
@@ -131,7 +133,8 @@ impl EtcdClient {
         Ok(client)
     }
 
-    /// Logs in as the configured user, if there is one. Where etcd's authentication is off, requests need no login.
+    /// Authenticates to etcd as the configured user, and stores the auth token. Does nothing if no user is configured,
+    /// or etcd's authentication is disabled.
     async fn log_in(&mut self) -> Result<()> {
         self.token = None;
         let Some((name, file)) = &self.user else { return Ok(()) };
@@ -165,7 +168,8 @@ impl EtcdClient {
         self.grpc.ready().await.map_err(|e| EtcdError::Unavailable(root_cause(&e)))
     }
 
-    /// Sends a request and returns the response. Logs in again if the auth token has expired.
+    /// Sends a request to etcd and returns the response. If etcd rejects the auth token, authenticates again and
+    /// resends the request.
     async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
@@ -273,8 +277,8 @@ impl EtcdClient {
             .map(drop)
     }
 
-    /// Writes all values in one transaction, or none if any of the keys has changed. Returns the new revision, or on a
-    /// conflict the current value of the first key.
+    /// Writes all values in one etcd transaction, or none of them if any key has changed. The inner result is `Ok` with
+    /// the new revision, or `Err` with the current value of the first key after a conflict.
     pub async fn compare_and_swap(
         &mut self,
         puts: Vec<ConditionalPut>,
@@ -306,8 +310,8 @@ impl EtcdClient {
         Ok(Err(current))
     }
 
-    /// Returns the size of this member's database, or `None` if only etcd's administrators may query it, as in versions
-    /// 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
+    /// Returns the size and quota of the etcd member's database. Returns `None` if etcd restricts this query to
+    /// administrators, as do versions 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
     pub async fn status(&mut self) -> Result<Option<StatusResponse>> {
         match self.call("/etcdserverpb.Maintenance/Status", StatusRequest {}).await {
             Err(EtcdError::Refused(_)) => Ok(None),
@@ -315,13 +319,13 @@ impl EtcdClient {
         }
     }
 
-    /// Watches the keys with this prefix, starting at revision `from`. The watch requires a leader, so etcd ends it
-    /// when this member is partitioned; otherwise it would silently stall.
+    /// Watches the keys with this prefix, starting at revision `from`. The request sets `hasleader`, so that a
+    /// partitioned etcd member ends the watch instead of silently delivering nothing.
     pub async fn watch(&mut self, prefix: &[u8], from: i64) -> Result<EtcdWatch> {
         let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
         let create = WatchCreate { key, range_end, start_revision: from, fragment: true };
         let order = WatchRequest { order: Some(WatchRequestUnion::Create(create)) };
-        // Keep the request stream open: etcd ends the watch when it closes.
+        // Keep the request stream open, because etcd ends the watch when that stream closes.
         let orders = tokio_stream::iter([order]).chain(tokio_stream::pending());
         let mut request = self.request(orders);
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
@@ -375,8 +379,8 @@ fn split_last_revision(mut changes: Vec<KeyChange>) -> (Vec<KeyChange>, Vec<KeyC
     (changes, partial_revision)
 }
 
-/// Waits for a response as long as bytes keep arriving. The timeout counts idle intervals instead of elapsed time,
-/// because this thread may have been busy while the response arrived.
+/// Waits for a response from etcd, and times out only if no bytes arrive for `IDLE_TIMEOUT`. It counts short idle
+/// intervals instead of elapsed time, so that time in which this thread was busy cannot cause a timeout.
 async fn with_idle_timeout<T>(
     traffic: &TrafficCounters,
     response: impl Future<Output = Result<T>>,

@@ -1,8 +1,8 @@
 //! Classifies etcd's errors. They are matched by message text, as in etcd's own client (`rpctypes`), because versions
 //! of etcd use different gRPC codes for the same error.
 //!
-//! To add an error, add a row to `ERROR_CLASSES`. An error without a row is classified by its code, and is never
-//! attributed to the record that was sent.
+//! To add an error, add a row to `ERROR_CLASSES`. An unlisted error is classified by its gRPC code. It is never blamed
+//! on the record being sent, so it never causes that record to be skipped.
 
 use tonic::{Code, Status};
 
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 pub enum EtcdError {
     /// etcd is unreachable, or has no quorum.
     Unavailable(String),
-    /// etcd rejects all such requests: this host lacks permission, or etcd is out of space.
+    /// etcd rejects the request for a reason that an operator must fix, such as missing permissions or a full database.
     Refused(String),
     /// etcd rejects this particular request, because it is too large or invalid.
     InvalidRequest(String),
@@ -96,7 +96,8 @@ fn classify_by_code(code: Code) -> ErrorClass {
     }
 }
 
-/// Converts a gRPC status into the error for callers, after any re-login has failed to help.
+/// Converts a gRPC status from etcd into an [`EtcdError`]. Authentication errors count as permanent here, because the
+/// caller has already tried to authenticate again.
 pub(crate) fn to_etcd_error(status: &Status) -> EtcdError {
     let reason = || status.message().to_owned();
     match error_class(status) {

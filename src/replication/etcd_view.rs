@@ -9,28 +9,30 @@ use strongroom_model::Id;
 use strongroom_token::store::{ReplicationPosition, Store};
 
 pub(crate) struct EtcdView {
-    /// Everything up to this position has been read. The token file may still store an earlier position.
+    /// The etcd revision up to which this host has read all changes. The copy saved in the token file may lag behind.
     pub position: ReplicationPosition,
-    /// The newest value that etcd is known to have. The token file may still store an older one.
+    /// The newest value that this host has seen in etcd, used to detect a restore from a snapshot. The copy saved in
+    /// the token file may lag behind.
     pub newest: Option<EtcdWitness>,
     /// The modification revision of each record in etcd.
     pub(crate) record_revisions: HashMap<Id, i64>,
-    /// For each member, the signer of its record in etcd. A host that does not know the signer cannot accept the
-    /// member.
+    /// Maps each member's id to the id of the host that signed its member record in etcd. Other hosts accept a member
+    /// only if they already trust that signer.
     pub(crate) member_record_signers: BTreeMap<Id, Id>,
-    /// Records that are not sent, because etcd rejects them or has a value for them that this host cannot validate yet.
+    /// The records that this host currently does not try to send. Either etcd has rejected them, or etcd holds a
+    /// version that this host cannot verify yet.
     pub(crate) unsendable: HashSet<Id>,
     /// Whether a value from an unknown signer was skipped. If so, a full resync is done when a new member appears,
     /// because that member may be the signer.
     pub(crate) saw_unknown_signer: bool,
-    /// A value of an unknown epoch was skipped. When the epoch's secret arrives, a full resync follows.
+    /// Whether an etcd value was skipped because this host lacks the secret of its epoch (cluster key generation). If
+    /// so, a full resync follows when that secret arrives.
     pub(crate) saw_unknown_epoch: bool,
-    /// Whether a value was skipped because its signer or epoch is unknown, or because its format is from a newer
-    /// version. The token file stores this flag until the next full resync, since another process may be able to accept
-    /// the value.
+    /// Whether an etcd value was skipped because of an unknown signer, an unknown cluster key, or a newer format. The
+    /// token file stores this flag until the next full resync, because a later process may be able to accept the value.
     pub(crate) has_skipped_values: bool,
     pub(crate) needs_full_resync: bool,
-    /// A later epoch whose secret this host has not received.
+    /// The number of a newer epoch (cluster key generation) whose secret this host has not received, if there is one.
     pub(crate) missing_epoch: Option<u32>,
     /// Whether an officer on another member has removed this host from the cluster.
     pub removed: bool,
@@ -55,14 +57,15 @@ impl EtcdView {
         })
     }
 
-    /// Remembers a value in etcd, if it is the newest seen so far.
+    /// Stores a fingerprint of this etcd value in `newest`, if its revision is the highest seen so far.
     pub(crate) fn update_newest(&mut self, key: &[u8], value: &[u8], revision: i64) {
         if self.newest.as_ref().is_none_or(|newest| newest.revision < revision) {
             self.newest = Some(EtcdWitness::new(key, value, revision));
         }
     }
 
-    /// Records that a value was rejected, if it may become acceptable later.
+    /// Notes the reason why an etcd value was rejected, if that reason may go away, so that the value is read again
+    /// later.
     pub(crate) fn record_rejection(&mut self, refusal: &ValueRejection) {
         self.saw_unknown_signer |= matches!(refusal, ValueRejection::UnknownSigner(_));
         self.has_skipped_values |= matches!(

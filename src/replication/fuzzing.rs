@@ -1,7 +1,7 @@
-//! The entry points of the fuzz target for values from etcd. A panic is a finding.
+//! The entry points of the fuzz target for values from etcd. Any panic counts as a bug.
 //!
-//! The first byte of an input says what the rest is. Except for `VALUE` and `JOIN_REQUEST`, it is encrypted and signed
-//! as a member would do it.
+//! The first byte of an input selects the kind of data that follows. The harness encrypts and signs that data as a
+//! cluster member would, except for raw etcd values and join requests.
 #![allow(clippy::unwrap_used)]
 
 use crate::etcd::KeyValue;
@@ -16,17 +16,17 @@ use strongroom_token::{JoinRequest, Token};
 
 const PREFIX: &str = "fuzz/";
 
-/// An etcd key, a line break, and the value.
+/// The tag of a fuzz input that contains an etcd key, a line break, and the raw etcd value.
 const VALUE: u8 = 0;
-/// The plaintext of a value: a format version and a record.
+/// The tag of a fuzz input that contains the plaintext of an etcd value: a format version and a record.
 const RECORD: u8 = 1;
-/// A record's header, and the plaintext of its body.
+/// The tag of a fuzz input that contains a record's header, and the plaintext of its body.
 const BODY: u8 = 2;
-/// The plaintext of a member's status.
+/// The tag of a fuzz input that contains the plaintext of a host's status.
 const STATUS: u8 = 3;
 const JOIN_REQUEST: u8 = 4;
 
-/// Passes one input to a member of a cluster. Returns whether its token has changed.
+/// Feeds one fuzz input to a cluster member, as if it came from etcd. Returns whether the member's token changed.
 pub fn run(token: &Token, input: &[u8]) -> bool {
     let mut replica = Replica::new(token, PREFIX).unwrap();
     let member = &replica.member;
@@ -53,14 +53,15 @@ pub fn run(token: &Token, input: &[u8]) -> bool {
     let (digest, is_valid) =
         (member.store.digest_summary().unwrap(), member.unpack_record(&key, &value).is_ok());
     let applied = replica.apply_changes(vec![KeyChange { key, value: Some(value), revision: 1 }]);
-    // Members are trusted with the content of records, so only they can cause an error.
+    // Only a validly signed value may cause an error, because cluster members are trusted to write well-formed records.
     assert!(is_valid || applied.is_ok(), "a rejected value stopped replication");
     let is_changed = replica.member.store.digest_summary().unwrap() != digest;
     assert!(is_valid || !is_changed, "a rejected value changed the token");
     is_changed
 }
 
-/// Returns inputs for each layer of each of the token's records.
+/// Returns the seed corpus for the fuzzer: each of the token's records in every input format, plus a host status and a
+/// join request.
 pub fn seeds(token: &Token) -> Vec<Vec<u8>> {
     let member = Membership::new(token, PREFIX).unwrap();
     let status = serde_json::to_vec(&HostStatus::collect(token, &member.store).unwrap()).unwrap();
@@ -79,7 +80,7 @@ pub fn seeds(token: &Token) -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Returns the etcd key and the value for a record's plaintext.
+/// Encrypts and signs a record's plaintext as a cluster member would. Returns the etcd key and the etcd value.
 fn pack(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let key = match plaintext.get(1..).and_then(RecordRow::decode) {
         Some(row) => member.etcd_keys.key_for_record(&row),
@@ -89,7 +90,8 @@ fn pack(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (key, value)
 }
 
-/// Encrypts a body by storing it in a transaction that is then rolled back.
+/// Builds a record with an encrypted body from a header followed by a plaintext body. It uses the store's own
+/// encryption, in a transaction that is then rolled back.
 fn encrypt_body(member: &Membership<'_>, record: &[u8]) -> Option<RecordRow> {
     let (header, body) = record.split_first_chunk()?;
     let (header, mut row) = (RecordHeader::from_bytes(header).ok()?, None);

@@ -23,24 +23,26 @@ pub struct HostStatus {
     /// The latest etcd revision at which any host wrote a record, as far as the publishing host knows.
     pub newest: i64,
     pub records: u64,
-    /// The first 8 bytes of the state digest, which is equal on hosts that hold the same records.
+    /// The first 8 bytes, in hex, of a hash over all the host's records. Hosts that hold the same records have the same
+    /// digest.
     pub digest: String,
-    /// The number of records in the outbox, which etcd does not have yet.
+    /// The number of records that the host has changed, but not yet sent to etcd.
     pub pending: u64,
     pub refused: u64,
     pub last_error: String,
-    /// The epoch under which new records are encrypted. `stale` counts the records that still use an earlier one.
+    /// The number of the epoch (cluster key generation) under which the host encrypts new records. The field `stale`
+    /// counts its records that still use an earlier epoch.
     pub epoch: u32,
     pub stale: u64,
-    /// The policy settings in the host's configuration, which apply to all its users.
+    /// The security policy settings from the host's configuration file, as text.
     pub policy: String,
     /// The number of entries in the host's audit log. `audit_head` is the hash of the last one.
     pub audit_entries: u64,
     pub audit_head: String,
-    /// The ids of all members that the host knows. Empty if its version does not publish them.
+    /// The ids of all cluster members that the host knows. Empty if the host runs a release that does not publish them.
     pub members: Vec<String>,
-    /// The version of the process that replicates the token, and its [`FEATURE_LEVEL`]. Empty and 0 for builds that do
-    /// not publish them.
+    /// The Strongroom version of the host's replicating process. Empty for older builds, which publish neither it nor
+    /// their [`FEATURE_LEVEL`].
     pub version: String,
     pub feature_level: u32,
 }
@@ -68,7 +70,8 @@ impl HostStatus {
         })
     }
 
-    /// Returns the status that a member has published, if it is valid, with its etcd revision.
+    /// Finds the status of `member` among these etcd values, and returns its etcd revision and the status. Returns
+    /// `None` if it is missing or fails verification.
     pub(crate) fn find_published(
         members: &Membership<'_>,
         values: &[KeyValue],
@@ -82,8 +85,8 @@ impl HostStatus {
         Some((value.mod_revision, serde_json::from_slice(&plain).ok()?))
     }
 
-    /// Whether this host's audit log still contains the last entry that this status names. If that entry was pruned,
-    /// only the log's length is checked.
+    /// Returns whether this host's audit log still contains the entry that was its last when this status was published.
+    /// If that entry has been pruned, only checks that the log has not become shorter.
     pub(crate) fn matches_audit_log(&self, store: &Store) -> Result<bool> {
         let entries = store.audit_lines(self.audit_entries, 1)?;
         Ok(match entries.first() {

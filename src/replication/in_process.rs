@@ -1,5 +1,5 @@
-//! Replication inside a program that uses tokens in-process, while no agent runs on this host. Implements the traits
-//! through which the token crate calls this one.
+//! Replication inside a program that opens the token file directly, for hosts on which no replication daemon
+//! (`strongroom agent`) runs. Implements the traits through which the token crate calls this crate.
 
 use super::{background, direct_write};
 use std::any::Any;

@@ -25,8 +25,8 @@ fn run_etcd_request<T>(
     Ok(block_on(future)??)
 }
 
-/// Polls etcd until `query` returns a value, or returns `None` after `timeout`. If the etcd member becomes unavailable,
-/// reconnects to another one, or to the same one when it is back.
+/// Polls etcd until `query` returns a value, or returns `None` after `timeout`. Reconnects if the etcd member becomes
+/// unavailable.
 async fn poll_until_some<T>(
     config: &ClusterConfig,
     timeout: Duration,
@@ -87,9 +87,9 @@ pub fn list_pending_join_requests(config: &ClusterConfig) -> ReplicationResult<V
     Ok(found.kvs.into_iter().filter_map(request).collect())
 }
 
-/// Admits a host that an officer has approved. The host's member record reaches etcd before the join response does, so
-/// all members know the host before it writes anything. If this is interrupted, repeating the call completes the
-/// admission, and returns the same confirmation code.
+/// Admits a new host to the cluster on an officer's approval. The host's member record is written to etcd before the
+/// join response, so all members know the host before it writes anything. An interrupted call can be repeated, and then
+/// returns the same confirmation code.
 pub fn approve_join_request(
     token: &Token,
     config: &ClusterConfig,
@@ -113,8 +113,8 @@ pub fn approve_join_request(
     })?
 }
 
-/// Waits up to `timeout` until another member has signed the host's record in etcd. Until then, no member accepts the
-/// host.
+/// Waits until an existing member has signed the new host's member record in etcd, which the other members require
+/// before they accept the host. Returns false if that does not happen within `timeout`.
 pub fn wait_until_admitted(
     config: &ClusterConfig,
     token: Id,
@@ -131,7 +131,8 @@ pub fn wait_until_admitted(
     })?
 }
 
-/// Whether etcd has any data of this token under the configured prefix, from another or an earlier cluster.
+/// Returns whether etcd already has data for this token under the configured key prefix, for example from an earlier
+/// cluster.
 pub fn has_token_data(config: &ClusterConfig, token: Id) -> ReplicationResult<bool> {
     let keys = wire::EtcdKeys::new(&config.prefix, token);
     run_etcd_request(async {

@@ -4,6 +4,9 @@
 //! meaning this crate does not know. docs/file-format.md describes the layout in etcd, and docs/cluster-design.md the
 //! invariants.
 //!
+//! The agent is the replication daemon, `strongroom agent`. The outbox is the token file's queue of unsent changes. An
+//! epoch is one generation of the cluster key.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `run` | the replication loop |
@@ -22,7 +25,7 @@
 //! | `recognition` | checks that the other members accept this host |
 //! | `report` | log messages and metrics |
 //! | `compare` | compares every record with etcd; does a full resync on request |
-//! | `etcd_client` | the etcd client, built on `etcd`, `etcd_errors`, `connection` and `name_lookup` |
+//! | `etcd_client` | the etcd client, built on `etcd_messages`, `etcd_errors`, `connection` and `name_lookup` |
 //! | `commit_watch` | detects commits by programs on this host |
 //! | `canary` | detects that the program has closed a runtime's file descriptors |
 
@@ -72,7 +75,7 @@ pub use host_status::{HostStatus, current_host_status};
 pub use report::ReplicationMetrics;
 pub use run::{AgentHooks, run};
 
-/// Enables replication for the tokens that this process uses. Must be called before it uses any.
+/// Enables replication for the tokens that this process opens. Must be called before the process opens any token.
 pub fn register() {
     strongroom_token::cluster::sync::set_cluster_sync(&in_process::InProcessReplication);
 }

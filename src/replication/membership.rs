@@ -1,4 +1,4 @@
-//! This host's identity in its cluster, and the public keys of the members.
+//! This host's identity in its cluster, and the signature verification keys of all members.
 
 use super::wire::{self, EtcdKeys, MemberSigner, ValueRejection};
 use std::collections::BTreeMap;
@@ -34,7 +34,8 @@ impl<'a> Membership<'a> {
         Ok(Membership { token, store, signer: MemberSigner { id, key }, signers, etcd_keys })
     }
 
-    /// Whether the token file still belongs to this member. It may have been recreated, or have left the cluster.
+    /// Returns whether the token file still has the identity that was loaded. It does not if the token was recreated,
+    /// or has left the cluster.
     pub(crate) fn is_valid(&self) -> bool {
         self.store.still_holds_opened_token().unwrap_or(false)
             && self.store.member_id().is_ok_and(|member| member == Some(self.signer.id))

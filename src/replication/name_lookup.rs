@@ -32,7 +32,7 @@ pub(crate) async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Resu
     }
 }
 
-/// Counts one lookup as in flight until it is dropped.
+/// A guard that counts one DNS lookup as in flight, until the guard is dropped.
 struct LookupPermit;
 
 impl LookupPermit {
@@ -54,8 +54,8 @@ impl Drop for LookupPermit {
     }
 }
 
-/// Runs a lookup on a new thread, which inherits this one's signal mask. It exits by itself even if nobody waits for it
-/// any more.
+/// Runs a DNS lookup on a new thread, which inherits the caller's signal mask. If the caller stops waiting, the thread
+/// still exits when the lookup ends.
 async fn run_on_helper_thread<T: Send + 'static>(
     look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -95,7 +95,8 @@ mod tests {
         check_hanging_lookups_are_bounded();
     }
 
-    /// Called by the other test instead of running in parallel, because both share the global lookup counter.
+    /// Checks that no more than `MAX_CONCURRENT_LOOKUPS` hung lookups can pile up. This is not a separate `#[test]`,
+    /// because tests run in parallel and the lookup counter is global.
     fn check_hanging_lookups_are_bounded() {
         let mut hanging = Vec::new();
         block_on(async {
@@ -105,7 +106,7 @@ mod tests {
                 let hangs = run_on_helper_thread(move || ended.recv().map_err(io::Error::other));
                 assert!(tokio::time::timeout(Duration::from_millis(1), hangs).await.is_err());
             }
-            // No further thread starts until one of them ends.
+            // The limit is reached, so a new lookup fails until one of the hung lookups ends.
             assert_eq!(run_on_helper_thread(|| Ok(())).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
             drop(hanging.pop());
             while run_on_helper_thread(|| Ok(())).await.is_err() {

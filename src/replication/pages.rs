@@ -14,15 +14,15 @@ pub(crate) struct Paginator {
     /// The page size. It is reduced when a page is too large for one response.
     limit: i64,
     since: i64,
-    /// The revision to read at. With 0, each page has the values that are current when it is read.
+    /// The etcd revision at which all pages are read. If it is 0, each page is read at the latest revision.
     revision: i64,
     read: u64,
 }
 
 pub(crate) struct Page {
     pub values: Vec<KeyValue>,
-    /// The number of keys read so far, including this page, out of `total`. Both counts include keys that the revision
-    /// filter leaves out.
+    /// The number of etcd keys read so far, including this page. Like `total`, it also counts keys that
+    /// `modified_since` filters out.
     pub read: u64,
     pub total: u64,
 }
@@ -38,7 +38,7 @@ impl Paginator {
         Paginator { revision, ..self }
     }
 
-    /// Returns only values that were modified at this revision or later.
+    /// Restricts the read to values that were modified at `revision` or later.
     pub(crate) fn modified_since(self, revision: i64) -> Paginator {
         Paginator { since: revision, ..self }
     }
@@ -51,13 +51,13 @@ impl Paginator {
     /// Reads the next page. Returns `None` after the last one.
     pub(crate) async fn next_page(&mut self, client: &mut EtcdClient) -> Result<Option<Page>> {
         let Some(from) = &self.from else { return Ok(None) };
-        // To filter by revision, etcd scans all remaining keys, and would do so for each page. So only the first page
-        // is filtered by etcd; later pages are filtered here.
+        // Let etcd filter by revision only for the first page, and filter later pages locally. etcd's filter scans all
+        // remaining keys, which would be slow if repeated for every page.
         let since = if self.read == 0 { self.since } else { 0 };
         let found = loop {
             match client.get_range((&self.prefix, from), self.limit, since, self.revision).await {
                 Err(EtcdError::ResponseTooLarge) if self.limit > 1 => self.limit = (self.limit / 8).max(1),
-                // Somebody compacted etcd's history while we read.
+                // The requested revision was compacted during the read, so continue at the latest revision.
                 Err(EtcdError::Compacted) if self.revision > 0 => self.revision = 0,
                 response => break response?,
             }

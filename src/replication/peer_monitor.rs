@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus};
 
-/// A member counts as silent after publishing nothing for this long. It normally publishes at least every
+/// A member counts as unresponsive if it publishes no status for this long. It normally publishes at least every
 /// `STATUS_INTERVAL` (`run.rs`).
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -29,7 +29,7 @@ pub(crate) fn classify_member(
     newest: i64,
 ) -> MemberSyncState {
     let Some(status) = status else { return MemberSyncState::Unheard };
-    // Digests can be compared only if both hosts have read and sent everything.
+    // The hashes of two hosts' records are comparable only if both hosts have read and sent all changes.
     let has_all = |host: &HostStatus| host.pending == 0 && host.revision >= newest;
     match () {
         () if silent => MemberSyncState::Silent,
@@ -46,13 +46,14 @@ struct PeerState {
     checkpoint: LagCheckpoint,
     /// The state that was last logged.
     logged: MemberSyncState,
-    /// The last published tip of the member's audit log: the number of entries, and the last hash.
+    /// The end of the member's audit log according to its last status: the number of entries, and the hash of the last
+    /// entry.
     audit: (u64, String),
     public: MemberSyncStatus,
 }
 
-/// A snapshot of the cluster's progress, taken when a member fell behind. A member that reaches this checkpoint is
-/// keeping up with ongoing writes, and is not logged as lagging.
+/// A snapshot of the cluster's progress, taken when a member fell behind. Under constant writes a member is always
+/// slightly behind, so it is logged as lagging only if it fails to reach this snapshot.
 #[derive(Clone, Default)]
 struct LagCheckpoint {
     newest: i64,
@@ -62,8 +63,8 @@ struct LagCheckpoint {
 }
 
 impl LagCheckpoint {
-    /// Returns two flags: whether the member has read everything up to the checkpoint, and whether its outbox is empty
-    /// or has changed since the checkpoint.
+    /// Returns two flags about a lagging member. The first says that it has read everything up to this checkpoint. The
+    /// second says that it is still sending: it has no unsent changes, or its state has changed since the checkpoint.
     fn check_progress(&self, status: &HostStatus) -> (bool, bool) {
         let sends = status.pending == 0 || status.pending != self.pending || status.digest != self.digest;
         (status.revision >= self.newest, sends)
@@ -84,13 +85,14 @@ fn log_delay(standing: MemberSyncState) -> Duration {
 }
 
 impl PeerMonitor {
-    /// Restarts the silence timers after this host has reconnected, since it could not read any status while
-    /// disconnected.
+    /// Restarts the timers that detect unresponsive members. Called after reconnecting to etcd, because this host could
+    /// not see their statuses while it was disconnected.
     pub(crate) fn restart_silence_timers(&mut self, now: Instant) {
         self.0.values_mut().for_each(|state| state.last_update = now);
     }
 
-    /// Processes the current statuses of all other members. Returns log lines, each with whether it is a warning.
+    /// Updates the monitor from the current statuses of all other members. Returns the messages to log, as
+    /// `(is_warning, text)` pairs.
     pub(crate) fn observe(
         &mut self,
         all: &[PeerStatus<'_>],
@@ -168,8 +170,8 @@ impl PeerMonitor {
         Some((standing != MemberSyncState::InStep, format_state_change(peer, standing, before, away)))
     }
 
-    /// Detects that a member's audit log was rolled back or altered. Each host has a separate log, which must only
-    /// grow.
+    /// Returns a warning if a member's status shows that its audit log was rolled back or altered. Each host has a
+    /// separate log, which must only grow.
     fn check_audit_log(&mut self, peer: &PeerStatus<'_>) -> Option<String> {
         let (state, (_, status)) = (self.0.get_mut(&peer.id)?, peer.status.as_ref()?);
         let now = (status.audit_entries, status.audit_head.clone());
@@ -269,7 +271,7 @@ mod tests {
         };
         assert_eq!(observe(100, build_host_status(10, "one", 0), 0).0, "b appeared, and is in sync");
         assert_eq!(observe(101, build_host_status(10, "one", 0), 5).0, "");
-        // A transient digest mismatch, then a persistent one.
+        // The member's digest differs briefly, which is not logged. Then it differs for longer, which is logged.
         assert_eq!(observe(102, build_host_status(10, "two", 0), 6).0, "");
         assert_eq!(observe(103, build_host_status(10, "one", 0), 7).0, "");
         assert_eq!(observe(104, build_host_status(10, "two", 0), 8).0, "");
@@ -314,11 +316,11 @@ mod tests {
             assert_eq!((lines, state.standing), (0, MemberSyncState::Behind));
             assert!(seconds == 1 || state.in_step >= 1_000 + seconds - 2, "{state:?} at {seconds}");
         }
-        // The member stops reading.
+        // The member stops reading changes. That is logged as lagging, once.
         let late: usize =
             (100..140).map(|seconds| observe(build_host_status(980, "other", 2), 2_000, seconds).0).sum();
         assert_eq!(late, 1);
-        // The member reads, but does not send its outbox.
+        // The member keeps reading changes, but stops sending its own. That is logged as lagging, once.
         assert_eq!(observe(build_host_status(2_000, "one", 0), 2_000, 140).0, 1);
         let stuck: usize =
             (141..180).map(|seconds| observe(build_host_status(2_000, "two", 1), 2_000, seconds).0).sum();

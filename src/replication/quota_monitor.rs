@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 /// The interval between checks.
 const QUOTA_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of this host's past statuses that etcd's history should hold. That is one day of statuses from an
-/// idle host, or five hours from a host that publishes every second. An etcd that is set up as in docs/cluster.md keeps
-/// at most two hours.
+/// The number of this host's old status values in etcd's history above which we warn that etcd is not being compacted.
+/// It equals one day of statuses from an idle host, or five hours from a busy one. An etcd that is set up as in
+/// docs/cluster.md keeps at most two hours.
 const MAX_RETAINED_STATUSES: i64 = 24 * 60 * 60 / 5;
-/// The share of its quota, in percent, at which etcd's database size causes a warning.
+/// A warning is raised when etcd's database reaches this percentage of its quota.
 const WARNING_THRESHOLD_PERCENT: i64 = 75;
 /// The quota of an etcd that was started without `--quota-backend-bytes`.
 const DEFAULT_ETCD_QUOTA_BYTES: i64 = 2 << 30;
@@ -26,7 +26,8 @@ pub(crate) struct QuotaMonitor {
 }
 
 impl QuotaMonitor {
-    /// Updates the warnings about etcd, at most once a minute.
+    /// Checks, at most once a minute, whether etcd is nearly full or is not being compacted, and updates the host's
+    /// warnings.
     pub(crate) async fn check(&mut self, host: &mut Replica<'_>, client: &mut EtcdClient) -> Result<()> {
         if self.checked.is_some_and(|checked| checked.elapsed() < QUOTA_CHECK_INTERVAL) {
             return Ok(());
@@ -55,13 +56,14 @@ impl QuotaMonitor {
     }
 }
 
-/// Whether etcd retains more than [`MAX_RETAINED_STATUSES`] statuses of this host under `key`, and does not let this
-/// host compact them. `revision` is etcd's current revision.
+/// Returns whether etcd's history is growing without limit. That is the case if it holds more than
+/// [`MAX_RETAINED_STATUSES`] versions of this host's status (`key`), and this host is not allowed to compact it.
+/// `revision` is etcd's current revision.
 async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i64) -> Result<bool> {
     let version = |status: Option<KeyValue>| status.map_or(0, |status| status.version);
     let published = version(client.get(key).await?);
-    // We do not know the revision of an old status, because other writes also consume revisions. So search backwards
-    // through the revisions, doubling the step each time.
+    // Look for a revision at which this host's status was `MAX_RETAINED_STATUSES` versions older. Other writes also
+    // consume revisions, so search backwards, doubling the step each time.
     let mut back = MAX_RETAINED_STATUSES;
     while published >= MAX_RETAINED_STATUSES && back < 2 * revision {
         let then = match client.get_at_revision(key, (revision - back).max(1)).await {
@@ -101,7 +103,7 @@ mod tests {
             format_quota_warning(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
         };
         assert!(!warns(5_900, 8_000) && warns(6_100, 8_000) && warns(8_001, 8_000));
-        // Versions before 3.6 do not report their quota.
+        // etcd versions before 3.6 do not report their quota (0 here), so the default of 2 GiB is assumed.
         assert!(!warns(1_500, 0) && warns(1_550, 0) && !warns(2_100, 0));
         assert!(!warns(1_000_000, -1), "no limit");
     }

@@ -1,11 +1,12 @@
 //! Applies other members' records to this host's token file (`send` handles the other direction).
 //!
 //! Before a value is stored, it is decrypted, its signature is verified, and its etcd key is checked against its
-//! content.
+//! content. A value that fails these checks is handled in one of two ways:
 //!
-//! The host overwrites a value with its own version if the value was altered, moved or forged, belongs to an expired
-//! epoch, or was signed by a removed member. It skips values that it cannot validate yet: those from an unknown signer,
-//! of an epoch whose secret it lacks, or in a newer format. When they may have become valid, it does a full resync.
+//! * It is overwritten with this host's version if it can never become valid. That covers tampered values, values under
+//!   a discarded cluster key, and values signed by a removed member.
+//! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
+//!   format. A later full resync reads it again.
 
 use super::etcd::KeyValue;
 use super::etcd_client::KeyChange;
@@ -78,8 +79,8 @@ impl Replica<'_> {
             }
             incoming.push(IncomingRecord { id, revision, record, is_self_signed });
             if is_barrier {
-                // Apply the records so far before continuing, because later values may use the new epoch, or be signed
-                // by the removed member.
+                // This record rotates the cluster key or removes a member, which affects how later values are verified.
+                // So apply the records collected so far before continuing.
                 self.apply_incoming_records(std::mem::take(&mut incoming))?;
             }
         }
@@ -96,8 +97,8 @@ impl Replica<'_> {
                 .insert_new_remote_records(incoming.iter().filter_map(|one| one.record.as_ref().ok()))?;
             let (mut discarded, mut taken) = (Vec::new(), new.len() as u64);
             for one in &incoming {
-                // Skip the first version of each new record, which the bulk insert has stored. Later versions are
-                // merged.
+                // The bulk insert has already stored the first version of each new record. Merge all other records one
+                // by one.
                 if one.record.is_err() || !new.remove(&one.id) {
                     taken += u64::from(merge_record(change, one, &mut discarded)?);
                 }
@@ -122,8 +123,8 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Handles an existing value under the etcd key of a new epoch. If the value is invalid, the next attempt
-    /// overwrites it.
+    /// Handles a failed attempt to write a new epoch (cluster key generation) because its etcd key already has a value.
+    /// If that value is invalid, remembers its revision so that the next attempt overwrites it.
     pub(crate) fn handle_existing_value(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
         let mut revision = 0;
         if let Some(existing) = existing {
@@ -136,7 +137,8 @@ impl Replica<'_> {
         self.etcd.record_revisions.insert(id, revision);
     }
 
-    /// Retries the values and records that were skipped, since they may be acceptable now.
+    /// Schedules another attempt at the etcd values that could not be read and the records that could not be sent.
+    /// Called when a new cluster key has arrived.
     fn retry_skipped_values(&mut self) {
         self.etcd.unsendable.clear();
         if std::mem::take(&mut self.etcd.saw_unknown_epoch) {
@@ -160,7 +162,7 @@ impl Replica<'_> {
         self.report.warn(what + &by);
     }
 
-    /// Extracts the secrets of new epochs from their records.
+    /// Imports the secrets of new epochs (cluster key generations) from the epoch records that this host has received.
     fn load_epoch_secrets(&mut self) -> Result<()> {
         let learned = self.member.write(epochs::import_epoch_secrets)?;
         if let Some(number) = learned.new {
@@ -192,7 +194,8 @@ impl Replica<'_> {
     /// Starts trusting the signing key in a member's record.
     pub(crate) fn trust_member(&mut self, member: Option<&RecordRow>) {
         let Some(member) = member else { return };
-        // A removed member may have replayed its old record. Its signature no longer counts.
+        // Do not trust a member that has been removed, even if its old member record reappears in etcd through a
+        // replay.
         if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
             return;
         }
@@ -210,7 +213,8 @@ impl Replica<'_> {
     }
 }
 
-/// Whether a record changes who may write (a member's removal), or under which secret (an epoch).
+/// Returns whether a record removes a cluster member or rotates the cluster key. Both change how later values are
+/// verified.
 fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
     header.kind == RecordKind::Epoch || header.is_tombstone_of(RecordKind::Member)
 }
@@ -273,8 +277,8 @@ fn merge_record(
     }
 }
 
-/// Queues a self-signed record of another member to be sent again with this host's signature. Hosts that do not know
-/// the new member yet would reject the self-signed record.
+/// If another member's membership record is signed only by that member, queues it to be resent with this host's
+/// signature. Hosts that do not know the new member yet would reject the self-signed record.
 fn countersign_member_record(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
     if incoming.is_self_signed && of_another { change.add_to_outbox(incoming.id) } else { Ok(()) }

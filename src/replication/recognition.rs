@@ -1,8 +1,8 @@
 //! Checks that the other members recognise this host as a member. A member that does not recognise this host rejects
 //! all its writes, so in that case no local write may be reported as replicated.
 //!
-//! Each member's status lists the members that it knows. Members that run the first release (08adc2c) publish no such
-//! list; instead, their last error names the host that they last rejected.
+//! Each member's status lists the members that it knows. Members that run the first release (commit 08adc2c) publish no
+//! such list. For them, this module checks whether their last error message names this host as an unknown signer.
 
 use super::error::ReplicationError;
 use super::etcd::KeyValue;

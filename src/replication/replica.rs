@@ -9,8 +9,8 @@ use strongroom_base::error::Result;
 use strongroom_token::Token;
 use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
-/// The name of the token file row that records whether this host skipped an etcd value, which a later process may be
-/// able to accept.
+/// The name under which the token file stores the flag "an etcd value was skipped". A later process that finds the flag
+/// set reads all values again.
 const SKIPPED_VALUES_ROW: &str = "left-out";
 
 pub(crate) struct Replica<'a> {
@@ -20,16 +20,18 @@ pub(crate) struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    /// Returns `ActionProhibited` if the token is not a member of a cluster, or this host was removed from it.
+    /// Loads this host's replication state from the token file. Returns `ActionProhibited` if the token is not a member
+    /// of a cluster, or this host was removed from it.
     pub(crate) fn new(token: &'a Token, prefix: &str) -> Result<Replica<'a>> {
         let member = Membership::new(token, prefix)?;
         Ok(Replica { etcd: EtcdView::new(&member.store)?, member, report: ReplicationReport::default() })
     }
 
-    /// Requests a full resync if an earlier process on this host skipped a value. This process may be able to accept
-    /// the value, because the earlier one may have been an older version, or was killed too soon.
+    /// Requests a full resync if the previous replicating process on this host skipped an etcd value. That process may
+    /// have been an older release, or may have been killed before it could retry.
     pub(crate) fn resume_from_previous_process(&mut self) -> Result<()> {
-        // The disk space reserve is normally created by the first login, which may never have happened on this host.
+        // Create the file that reserves disk space for recording failed logins. The first login normally creates it,
+        // but nobody may have logged in on this host yet.
         self.member.store.renew_reserve();
         self.etcd.has_skipped_values =
             self.member.store.local_value(SKIPPED_VALUES_ROW)?.is_some_and(|row| row == [1]);
@@ -58,7 +60,8 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    /// Fails if this host was removed, or lacks the secret of the present epoch.
+    /// Fails if this host was removed from the cluster, or lacks the secret of the current epoch (cluster key
+    /// generation).
     pub(crate) fn check_epoch(&self) -> std::result::Result<(), ReplicationError> {
         match self.etcd.missing_epoch {
             _ if self.etcd.removed => Err(ReplicationError::Removed),

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
 use strongroom_token::store::sync_lock::ReplicationStatus;
 
-/// The maximum number of rejected values that are logged per minute. etcd may be full of foreign values.
+/// The maximum number of rejected etcd values that are logged per minute. The limit is needed because etcd could
+/// contain a large number of invalid values.
 const MAX_LOGGED_REJECTIONS: u64 = 20;
 
 /// Replication metrics: counters since the start, and gauges. All revisions are etcd revisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationMetrics {
     pub connected: bool,
-    /// Everything up to this revision is in the token file.
+    /// This host has applied all changes up to this etcd revision to its token file.
     pub applied_revision: i64,
     /// The latest revision at which any host wrote a record, as far as this host has read.
     pub(crate) newest_revision: i64,
@@ -20,7 +21,8 @@ pub struct ReplicationMetrics {
     pub(crate) cluster_revision: i64,
     /// etcd's current revision. It also increases for values that are not records.
     pub etcd_revision: i64,
-    /// The number of current warnings that etcd may run out of space.
+    /// The number of active warnings about etcd's storage: its database is nearly full, or its history is not being
+    /// compacted.
     pub etcd_warnings: usize,
     /// The number of records that this host has sent.
     pub sent: u64,
@@ -54,7 +56,7 @@ pub(crate) struct ReplicationReport {
     since: Option<(bool, Instant)>,
     /// The reason for the next full resync, if known.
     resync_reason: Option<String>,
-    /// The start of the current rate-limit minute, and the number of values rejected in it.
+    /// The state of the log rate limit: when the current minute began, and how many etcd values were rejected since.
     refused: Option<(Instant, u64)>,
 }
 

@@ -7,11 +7,12 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_token::store::{ReadRecords, Store, WriteTransaction};
 
-/// The name of the token file row that stores the witness. The row holds the revision (u64), the first 8 bytes of the
-/// value's SHA-256, and the etcd key.
+/// The name under which the token file stores a fingerprint of the newest value seen in etcd. The stored bytes are the
+/// revision (u64), the first 8 bytes of the value's SHA-256, and the etcd key.
 const WITNESS_ROW: &str = "witness";
 
-/// Identifies a value that etcd had at a given revision.
+/// A fingerprint of a value that etcd had at a given revision. If etcd later lacks that value, it may have been
+/// restored from an older snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EtcdWitness {
     pub revision: i64,
@@ -49,8 +50,8 @@ impl EtcdWitness {
         stored.is_some_and(|kv| kv.mod_revision == self.revision && truncated_sha256(&kv.value) == self.hash)
     }
 
-    /// Checks whether etcd has the value, currently or in its history. Also returns false if that revision has been
-    /// compacted.
+    /// Returns whether etcd still has the fingerprinted value, either as the key's current value or in its history.
+    /// Returns false if the value was overwritten and its revision has been compacted.
     pub(crate) async fn exists_in(&self, client: &mut EtcdClient) -> etcd_client::Result<bool> {
         let now = client.get(&self.key).await?;
         if self.matches(now.as_ref()) {

@@ -25,14 +25,16 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum backoff between two attempts to reach etcd.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// If etcd responded within this many seconds, it is probably still available, and only the connection broke.
+/// If a connection breaks and etcd last responded within this many seconds, etcd itself is assumed to be still
+/// available.
 const RECENT_CONTACT_SECONDS: u64 = 3;
 /// How often a long catch-up reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a new agent checks whether the locks that it waits for are free.
+/// How often a starting replication daemon (`strongroom agent`) checks whether other processes have released the
+/// token's replication locks.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a new agent waits for another process to release the replication lock before it reports the delay. The
-/// handover normally takes less.
+/// How long a starting replication daemon waits for another process to release the replication lock before it reports
+/// the delay. The handover is normally faster.
 const HANDOVER_WARNING_DELAY: Duration = Duration::from_secs(2);
 
 /// Callbacks through which the replication loop reports its state, and learns when to stop.
@@ -44,17 +46,18 @@ pub trait AgentHooks {
     fn on_progress(&self, _done: u64, _all: u64) {}
     /// Called whenever the metrics may have changed.
     fn on_metrics(&self, _now: &ReplicationMetrics) {}
-    /// Called when another process holds a lock that this one needs. The argument is a message that names the process.
+    /// Called while the replication daemon waits for a lock that another process holds. The argument is a message that
+    /// names that process.
     fn on_lock_wait(&self, _reason: &str) {}
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
 
-/// Runs as this host's agent: replicates the token on this thread until `agent` is stopped. A program that was
-/// replicating in the background hands over.
+/// Runs this host's replication daemon (the agent) on the calling thread, until `agent` signals a stop. Takes over from
+/// any program that was replicating the token in a background thread.
 ///
-/// Returns `ActionProhibited` if the token is not a member of a cluster. Returns `CantLock` if another agent is
-/// running, unless `standby` is set: then it waits for that agent to exit.
+/// Returns `ActionProhibited` if the token is not a member of a cluster. If another daemon is running, returns
+/// `CantLock`, or waits for that daemon to exit if `standby` is set.
 pub fn run(token: &Token, config: &ClusterConfig, agent: &impl AgentHooks, standby: bool) -> Result<()> {
     let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
     token.member_id()?.ok_or_else(none)?;
@@ -70,8 +73,8 @@ pub fn run(token: &Token, config: &ClusterConfig, agent: &impl AgentHooks, stand
     })?
 }
 
-/// Acquires the agent lock and then the replication lock. Other processes release the replication lock when they see
-/// that the agent lock is held.
+/// Acquires the two file locks that the replication daemon needs. The agent lock announces the daemon, which makes
+/// other processes stop replicating. The replication lock then grants the exclusive right to replicate.
 async fn acquire_agent_locks(
     path: &Path,
     agent: &impl AgentHooks,
@@ -157,7 +160,8 @@ pub(crate) async fn replicate(
         report.metrics.disconnections += u64::from(was_connected);
         report.metrics.connected = false;
         agent.on_metrics(&report.metrics);
-        // A broken connection does not mean that etcd has lost its quorum. Only the next attempt will show that.
+        // A broken connection does not mean that etcd has lost its quorum. If etcd responded recently, report this host
+        // as reconnecting until the next attempt shows otherwise.
         let responded_recently = is_etcd_error
             && super::report::unix_time_now().saturating_sub(report.metrics.last_contact)
                 < RECENT_CONTACT_SECONDS;
@@ -165,7 +169,8 @@ pub(crate) async fn replicate(
         report.condition.connected = false;
         report.condition.reading = None;
         report.condition.last_error = reason;
-        // A full disk also makes this write fail. The loop continues, and recovers when there is space.
+        // Ignore a failure to write the status file, which happens when the disk is full. The loop continues, and
+        // recovers when there is space.
         let _ = state.sync_lock.publish_status(&report.condition);
         agent.on_state_change(false, &report.condition.last_error);
         if state.host.etcd.removed {
@@ -182,8 +187,8 @@ pub(crate) async fn replicate(
 /// The state of the replication loop.
 struct ReplicationLoop<'a, A> {
     host: Replica<'a>,
-    /// On its last connection this host could not participate: it was removed, was not recognised by other members,
-    /// lacked the current epoch's secret, or was connected to the wrong etcd.
+    /// Whether the last connection ended with an error that reconnecting cannot fix: `Removed`, `NotRecognised`,
+    /// `WrongEpoch` or `WrongCluster`.
     is_excluded: bool,
     transition: EpochTransition,
     quota_monitor: QuotaMonitor,
@@ -204,8 +209,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
 
     async fn connect_and_replicate(&mut self) -> std::result::Result<Infallible, ReplicationError> {
         let mut config = self.config.clone();
-        // Try the previous endpoint last. It may be partitioned from the other etcd members too, and would respond late
-        // or never.
+        // Try the previously used etcd endpoint last. It may be partitioned from the rest of the etcd cluster, and then
+        // responds late or never.
         config.endpoints.sort_by_key(|endpoint| *endpoint == self.host.report.condition.endpoint);
         let mut client = EtcdClient::connect(&config).await?;
         self.host.report.connected(&client.endpoint);
@@ -219,11 +224,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.etcd.needs_full_resync |= self.sync_lock.pending_resync_request().is_some();
         loop {
             match self.stay_in_sync(&mut client).await {
-                // etcd has compacted the revisions that we need. The connection still works, so keep it, and local
-                // writers are not interrupted.
+                // etcd has compacted the revisions that we need. The connection still works, so catch up again on the
+                // same connection, without interrupting local writers.
                 Err(ReplicationError::Etcd(fault @ EtcdError::Compacted)) => {
-                    // A host that is not marked as connected yet has just finished a full resync, during which etcd
-                    // compacted its history. Such a host continues from its position without a second resync.
+                    // Request a full resync only if the host was already in sync. Otherwise the compaction happened
+                    // during a full resync that has just finished, and a second one is unnecessary.
                     if self.host.report.condition.connected {
                         self.host.request_full_resync(fault.to_string());
                     }
@@ -256,7 +261,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             }
             let host = &mut self.host;
             if published.is_none() {
-                // A host counts as connected only after it could write to etcd, which may be full.
+                // Publish this host's status before reporting it as connected. That proves that etcd accepts writes,
+                // which a full etcd does not.
                 status::publish_host_status(host, client, &mut published, STATUS_INTERVAL).await?;
                 if std::mem::take(&mut self.is_excluded) {
                     host.report.condition.last_error.clear();
@@ -274,8 +280,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 reported = Some(host.report.condition.clone());
             }
             tokio::select! {
-                // `biased` keeps this order: the heartbeat comes first, however much there is to receive and send. Each
-                // iteration of the loop sends a batch.
+                // `biased` polls the heartbeat first, so that heavy traffic cannot starve it.
                 biased;
                 _ = heartbeat.tick() => self.heartbeat(client, &mut published).await?,
                 changes = watch.next() => {
@@ -311,7 +316,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         Ok(())
     }
 
-    /// Catches up with etcd, and reports progress. Meanwhile programs keep using the local records.
+    /// Applies the changes that this host has missed in etcd, and reports progress. Programs can keep using the token
+    /// in the meantime.
     async fn catch_up_with_progress(
         &mut self,
         client: &mut EtcdClient,
@@ -325,7 +331,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             }
             reported = Some(Instant::now());
             condition.reading = Some((done, all));
-            // Ignore a failure here: the report after catching up fails for the same reason, and returns the error.
+            // Ignore a failure to publish the progress. The status is published again after catching up, and a lasting
+            // error is returned from there.
             let _ = sync_lock.publish_status(&condition);
             agent.on_progress(done, all);
         };

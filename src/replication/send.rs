@@ -33,13 +33,15 @@ struct OutgoingBatch {
 /// Records that etcd has stored, but that the token file does not mark as sent yet.
 struct SentBatch {
     records: Vec<RecordRow>,
-    /// The etcd key and value of one of the records, for restore detection.
+    /// The etcd key and value of one record in the batch. The host remembers them to detect later whether etcd was
+    /// restored from an older snapshot.
     witness: (Vec<u8>, Vec<u8>),
     revision: i64,
 }
 
 impl Replica<'_> {
-    /// Sends the oldest records of the outbox. Returns whether there may be more.
+    /// Sends the oldest records from the outbox (the queue of unsent changes) to etcd. Returns whether more may be
+    /// waiting.
     pub(crate) async fn send_outbox(
         &mut self,
         client: &mut EtcdClient,
@@ -78,11 +80,13 @@ impl Replica<'_> {
         Ok(more)
     }
 
-    /// Prepares the next batch: the oldest records of the outbox, except those that are `in_flight`.
+    /// Encodes the oldest unsent records as the next etcd transaction, skipping those that are `in_flight`. Returns
+    /// `None` if there is nothing to send.
     fn prepare_batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<OutgoingBatch>> {
         loop {
             let records = self.pending_records(in_flight)?;
-            // Another process may have begun an epoch, and written these records under it.
+            // Reload the cluster keys, because another process may have rotated them and written these records under
+            // the new key.
             self.member.store.refresh()?;
             let headers = records.iter().map(|row| row.record.header);
             let stale: Vec<RecordHeader> =
@@ -91,8 +95,8 @@ impl Replica<'_> {
                 let puts = records.iter().map(|row| self.encode_put(row)).collect::<Result<Vec<_>>>()?;
                 return Ok((!records.is_empty()).then_some(OutgoingBatch { records, puts }));
             }
-            // Re-encrypt the records of an earlier epoch before sending them. Members that have discarded that epoch's
-            // secret could not decrypt them.
+            // Re-encrypt records that use an old cluster key before sending them, because other members may already
+            // have discarded that key.
             self.member.write(|change| {
                 stale.iter().try_for_each(|header| change.reencrypt_record(header.kind, header.id))
             })?;
@@ -153,8 +157,8 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Sends the records of current and removed members ahead of all others. Returns [`EtcdError::Refused`] if etcd does
-    /// not accept one.
+    /// Sends all unsent membership changes (additions and removals) to etcd, ahead of other records. Returns
+    /// [`EtcdError::Refused`] if etcd does not accept one.
     pub(crate) async fn send_members(
         &mut self,
         client: &mut EtcdClient,
@@ -197,7 +201,8 @@ impl Replica<'_> {
         let id = row.record.header.id;
         for _ in 0..MAX_SEND_ATTEMPTS {
             if self.member.store.is_stale(&row.record.header) {
-                // An epoch began meanwhile. The next batch has this record under the new epoch.
+                // The cluster key was rotated after this record was read. Leave the record queued, so that the next
+                // batch re-encrypts and sends it.
                 return Ok(());
             }
             let put = self.encode_put(&row)?;
@@ -231,8 +236,8 @@ impl Replica<'_> {
     fn resolve_conflict(&mut self, local: &RecordRow, key: &[u8], stored: KeyValue) -> Result<bool> {
         let id = local.record.header.id;
         match self.member.unpack_record(key, &stored.value) {
-            // The local record is newer, so it overwrites the one in etcd. This shortcut is not taken if the record in
-            // etcd may contain data that the local one lacks; such a record is merged first.
+            // The local record wins the conflict, and etcd's version has nothing that must be merged into it. So just
+            // overwrite etcd's version on the next attempt.
             Ok(remote)
                 if !reconciliation::may_hold_unique_data(&remote)
                     && resolve_conflict_with_unreplicated(local, &remote) == MergeOutcome::KeepLocal =>
@@ -247,7 +252,7 @@ impl Replica<'_> {
                 self.apply_changes(vec![seen])?;
                 Ok(true)
             }
-            // No member wrote this value, so the local record overwrites it.
+            // The value in etcd was not written by a current member, so let the next attempt overwrite it.
             Err(refusal @ (ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_))) => {
                 self.report_rejection(key, &refusal, stored.value.get(..16));
                 self.etcd.record_revisions.insert(id, stored.mod_revision);
