@@ -1,7 +1,8 @@
-//! Tests which process replicates for a host: an agent (which has precedence), a background thread in an application
-//! that loaded the module, or the caller of a single write. The applications are separate processes on host B, which
-//! fork, are killed, and exit in various ways. The tests share one cluster (`support/shared.rs`), so each must use
-//! unique names.
+//! Tests which process replicates a host's changes. It can be the agent (`strongroom agent`), which has precedence; a
+//! background thread in an application that loaded the module; or the thread that makes a write.
+//!
+//! The test applications are separate processes on host B. They fork, are killed, and exit in various ways. The tests
+//! share one cluster (`support/shared.rs`), so each must use unique names.
 
 use crate::support::{A, B, TestCluster, shared};
 use cryptoki_sys::*;
@@ -20,20 +21,23 @@ use std::time::{Duration, Instant};
 const LONG_QUORUM_TIMEOUT: &str = "quorum_timeout_ms = 30000";
 const LONG_QUORUM_TIMEOUT_NO_THREAD: &str = "background = false\nquorum_timeout_ms = 30000";
 
-/// Returns the shared cluster after killing host B's agent.
+/// Returns the shared test cluster after killing host B's replication agent, so that applications on B must replicate
+/// for themselves.
 fn cluster_without_agent_on_b() -> shared::ClusterGuard {
     let mut hosts = shared::hosts();
     hosts.kill_agent(B);
     hosts
 }
 
-/// Starts B's agent, and checks that the hosts converge whatever state partitioned or killed applications left behind.
+/// Starts host B's replication agent, and checks that all hosts converge, even if the test's applications were killed
+/// or partitioned.
 fn assert_converges_with_agent(hosts: &mut TestCluster) {
     hosts.start_agent(B);
     hosts.assert_all_converged();
 }
 
-/// Starts a program on host B, which calls C_Initialize and logs in.
+/// Starts an application process on host B, which calls C_Initialize and logs in. `threads` is `allowed` or
+/// `forbidden`, and says whether the module may create threads.
 fn program(config: &Path, threads: &str) -> Role {
     let mut role = Role::start(config, "role_program");
     let answer = role.request(&format!("initialize {threads}"));
@@ -58,7 +62,7 @@ fn time_key_generation(role: &mut Role, label: &str) -> Duration {
     Duration::from_micros(micros.parse().expect("a number"))
 }
 
-/// Waits until this process is the one that replicates for B. Returns how long that took.
+/// Waits until the process with this ID has taken over replication for host B. Returns how long that took.
 fn wait_until_replicator_is(hosts: &TestCluster, process: u32) -> Duration {
     let since = Instant::now();
     poll_until_some("it keeps B in step", || {
@@ -98,7 +102,8 @@ fn caller_replicates_its_write_without_background_thread() {
     let user = hosts.user(A);
     poll_until_some("all are on A", || hosts.find(user, "alone-forbidden-6").first().copied());
     assert_eq!(hosts.find(user, "alone-allowed-6").len(), 1);
-    // With many concurrent applications, they connect one at a time, and each also sends the others' pending changes.
+    // When several applications without a replication thread write at once, they connect to etcd one at a time. Each
+    // also sends the others' pending changes.
     let mut roles: Vec<_> = (0..6).map(|_| program(&never, "allowed")).collect();
     let begun = Instant::now();
     roles.iter_mut().enumerate().for_each(|(n, role)| role.send(&format!("pair crowd-{n}")));
@@ -106,7 +111,7 @@ fn caller_replicates_its_write_without_background_thread() {
     println!("6 programs at once, each by itself: {:?}", begun.elapsed());
     assert!(responses.iter().all(|answer| answer.starts_with("0:")), "{responses:?}");
     roles.into_iter().for_each(Role::finish);
-    // Without a connection, the errors are the same as with an agent.
+    // When etcd is unreachable, a write fails with the same error as it does with a replication agent.
     hosts.proxies[B].cut();
     let mut role = program(&never, "allowed");
     let answer = role.request("pair unreachable");
@@ -117,7 +122,8 @@ fn caller_replicates_its_write_without_background_thread() {
     role.finish();
 }
 
-/// The applications keep the default SIGPIPE action, so a SIGPIPE would kill them.
+/// Checks that a broken etcd connection does not raise SIGPIPE. The test applications use the default action, so the
+/// signal would kill them.
 #[test]
 fn caller_survives_broken_connection() {
     let hosts = &mut *cluster_without_agent_on_b();
@@ -137,10 +143,12 @@ fn caller_survives_broken_connection() {
     assert_converges_with_agent(hosts);
 }
 
-/// A daemon that closes all descriptors also closes the etcd connection, the runtime's descriptors and the lock file.
-/// It can no longer reach etcd itself, but its own files stay intact, and an agent replicates for it.
+/// Simulates a daemon that closes all file descriptors, including the module's etcd connection and lock file, and
+/// reuses their numbers. The module can no longer reach etcd, but must not damage the daemon's files. A replication
+/// agent can then send its changes.
 ///
-/// This application has no background thread. A connected one would race with the application: see docs/token-files.md.
+/// The daemon runs without the module's background thread, which would race with the closing of descriptors: see
+/// docs/token-files.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *cluster_without_agent_on_b();
@@ -195,16 +203,16 @@ fn replication_fails_over_when_process_is_killed() {
     // A write succeeds even between the death of one replicating process and the takeover by the next.
     first.kill();
     println!("the first write after a kill: {:?}", time_key_generation(&mut second, "in-the-gap"));
-    // The replicating process dies before it has sent a change. The waiting application then sends it, from its
-    // background thread or in the call itself.
+    // Kill the replicating process before it has sent another application's change. That application must then send the
+    // change itself, from its background thread or within the blocked call.
     let first = kill_replicator_during_write(hosts, second, program(&config, "allowed"), "by-its-thread");
     let threadless = program(&hosts.single_host_config(B, LONG_QUORUM_TIMEOUT_NO_THREAD), "allowed");
     kill_replicator_during_write(hosts, first, threadless, "by-itself").finish();
     assert_converges_with_agent(hosts);
 }
 
-/// `writer` generates a key while `replicator`, the process that replicates for B, is frozen. Then `replicator` is
-/// killed.
+/// Freezes the process that replicates for host B, lets `writer` start generating a key, and then kills the frozen
+/// process. Asserts that the write still succeeds, and returns `writer`.
 fn kill_replicator_during_write(
     hosts: &TestCluster,
     replicator: Role,
@@ -257,8 +265,8 @@ fn forked_child_inherits_no_connection_or_lock() {
     let ours = |link: &&String| link.contains("inotify") || link.contains(".sync");
     assert_eq!(inherited.iter().find(ours), None);
     time_key_generation(&mut parent, "after-a-fork");
-    // The parent's background thread receives keys from A while children are forked, and each child uses the inherited
-    // module.
+    // Fork repeatedly while the parent's background thread is receiving keys from host A. Each child uses the module
+    // that it inherited.
     let user = hosts.user(A);
     parent.send("forks 60");
     (0..20).for_each(|n| hosts.generate_pair(user, &format!("while-b-forks-{n}")));
@@ -283,7 +291,7 @@ fn forked_child_inherits_no_connection_or_lock() {
 }
 
 fn send_signal(process: u32, signal: i32) {
-    // SAFETY: the process was started by this test or one of its roles, and lives until the test ends it.
+    // SAFETY: the target was started by this test or by one of its helper processes, and lives until the test kills it.
     assert_eq!(unsafe { libc::kill(process as i32, signal) }, 0);
 }
 
@@ -331,8 +339,8 @@ fn a_program_starts_and_ends_without_waiting_for_etcd() {
     let config = hosts.single_host_config(B, "");
     hosts.proxies[B].cut();
     let mut role = Role::start(&config, "role_program");
-    // A call that waits for etcd could never meet these limits. One that does not wait may still be slow on a busy
-    // machine, so retry.
+    // A call that waited for etcd would always exceed the time limits below. A correct call may exceed them
+    // occasionally on a busy machine, so retry.
     let took =
         |answer: String| -> u64 { answer.strip_prefix("0:").expect("CKR_OK").parse().expect("a number") };
     poll_until_some("C_Initialize and C_Finalize are fast without etcd", || {
@@ -374,7 +382,7 @@ fn program_with_background_thread_exits_cleanly() {
     }
 }
 
-/// The application subprocess, which uses the module as the test requests.
+/// The state of the test application, a subprocess that calls the module when the test requests it.
 struct Program {
     own: ApplicationFiles,
     module: Option<Module>,
@@ -524,7 +532,8 @@ fn cpu_time() -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// Returns the `/proc` directories of the module's threads, and the number of other threads.
+/// Returns the `/proc` directories of the threads that the PKCS#11 module started, and the number of all other threads
+/// in this process.
 fn process_threads() -> (Vec<std::path::PathBuf>, usize) {
     let process_threads =
         std::fs::read_dir("/proc/self/task").expect("tasks").flatten().map(|task| task.path());
@@ -534,7 +543,7 @@ fn process_threads() -> (Vec<std::path::PathBuf>, usize) {
     (ours, others.len())
 }
 
-/// The signals that the library's thread blocks, as the kernel shows them.
+/// Returns the signal mask of the module's background thread, in hex, from the `SigBlk` line in `/proc`.
 fn blocked_signals() -> String {
     let status = std::fs::read_to_string(process_threads().0[0].join("status")).expect("status");
     let line = status.lines().find(|line| line.starts_with("SigBlk:")).expect("a line");

@@ -1,7 +1,7 @@
-//! Tests that commands which change cluster membership can be interrupted and rerun: the rerun finishes the work, and
-//! the hosts converge. Also covers changes to etcd's users, and a host that some members do not know.
+//! Tests that cluster membership commands can be interrupted and rerun: the rerun finishes the work, and the hosts
+//! converge. Also tests changes to etcd's user accounts, and a host that some other members do not recognise.
 //!
-//! Here etcd issues signed login tokens (JWT), which every change to its users invalidates.
+//! In these tests etcd issues JWT login tokens, which become invalid whenever its user accounts change.
 
 mod interrupted;
 
@@ -30,7 +30,8 @@ fn cluster_converges_after_interrupted_membership_changes() {
     hosts.assert_all_converged();
 }
 
-/// A approves B's join request while A's agent is frozen. Repeated approvals return the same code.
+/// Checks that host A can approve host B's join request while A's replication agent is frozen, and that a repeated
+/// approval returns the same code.
 fn check_approval_while_agent_is_frozen(hosts: &mut TestCluster) {
     hosts.signal_agent(A, libc::SIGSTOP);
     let pending_join = PendingJoin::new(hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
@@ -61,8 +62,8 @@ fn member_id(hosts: &TestCluster, name: &str) -> String {
     row["peer"].as_str().expect("an id").to_owned()
 }
 
-/// Regression test: a repeated approval could leave etcd with only the member record that host B wrote about itself.
-/// Host C had received no other record of B, so it did not recognise B as a member.
+/// Checks recovery when host C does not recognise host B as a member. This happens if the only membership record for B
+/// in etcd is the one that B wrote itself. A repeated approval used to cause that.
 fn check_member_unknown_to_another_host(hosts: &mut TestCluster) {
     let record = format!("{}m/{}", hosts.etcd_prefix(), member_id(hosts, "b"));
     for host in [A, B] {
@@ -109,8 +110,8 @@ fn check_etcd_user_changes(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
 }
 
-/// B's agent runs in a user namespace that allows no inotify instance. Its log lines have no time, because systemd's
-/// journal adds one.
+/// Checks that host B's replication agent works without inotify, by running it in a user namespace that allows no
+/// inotify instance. Also checks that it omits timestamps when it logs to systemd's journal.
 fn check_agent_without_inotify(hosts: &mut TestCluster) {
     hosts.stop_agent(B);
     let log = hosts.directory().join("without-inotify.log");

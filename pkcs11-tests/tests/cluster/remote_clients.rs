@@ -35,7 +35,7 @@ impl Cluster {
         self.start_service(host);
     }
 
-    /// Enrols a client, and waits until that has replicated to all hosts.
+    /// Enrols a remote client, and waits until all hosts list it. Returns the path of the client's configuration.
     fn enroll(&self, name: &str) -> PathBuf {
         let client = enroll(&self.services.iter().collect::<Vec<_>>(), name, &[]);
         let lists = |host: &Host| run_for_json(&host.config, &["serve", "clients"]);
@@ -45,7 +45,8 @@ impl Cluster {
         client
     }
 
-    /// Returns a logged-in application, its session, and the index of its preferred host.
+    /// Loads the module as a remote client, and logs in. Returns the module, the session, and the index of the host
+    /// that the client chose.
     fn connect_client(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
         let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
         let before: Vec<usize> = self.services.iter().map(logins).collect();
@@ -55,7 +56,7 @@ impl Cluster {
         (module, session, host.expect("the client's preferred host"))
     }
 
-    /// How many private keys with this label a host's file has.
+    /// Returns the number of private keys with this label in a host's token file.
     fn count_private_keys(&self, host: usize, label: &str) -> usize {
         let listed = run_for_json(&self.services[host].config, &["key", "list"]);
         let is_it =
@@ -100,8 +101,8 @@ fn client_reads_its_own_writes_on_every_host() {
         let key = generate_key_pair(&module, session, "brief").expect("a pair");
         everywhere(key, &[CKR_OK]);
         if round == 2 {
-            // Changing the PIN gives the user new keys, which the other host needs before it accepts the new login
-            // ticket.
+            // Changing the PIN replaces the user's login keys. The other host must receive them before it can accept
+            // the client's new login ticket.
             module.set_pin(session, PIN, b"their-own-1").expect("C_SetPIN");
             everywhere(key, &[CKR_OK]);
         }
@@ -216,7 +217,8 @@ fn membership_changes_and_client_revocations_propagate() {
         cluster.services[preferred].connections().is_empty().then_some(())
     });
 
-    // Host B is compromised, and does not receive its removal. The client's login survives the new epoch.
+    // Treat host B as compromised: it is removed from the cluster, but keeps serving as if it were still a member. The
+    // client must stay logged in, although the removal rotates the cluster key.
     let (module, session, _) = cluster.connect_client(&client);
     let key = generate_key_pair(&module, session, "site").expect("a pair");
     cluster.hosts.assert_all_converged();

@@ -20,7 +20,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The vendor-defined session flag that requests local durability, from `include/strongroom.h`.
+/// The vendor-defined `C_OpenSession` flag that makes writes return without waiting for etcd (local durability). From
+/// `include/strongroom.h`.
 const CKF_STRONGROOM_LOCAL: CK_FLAGS = 0x4000_0000;
 
 #[test]
@@ -34,7 +35,7 @@ fn keys_generated_on_one_host_work_on_another() {
     let key = poll_until_some("the key is on B", || hosts.find(there, "made-on-a").first().copied());
     println!("made in {made:?}, found on another host {:?} after the call began", begun.elapsed());
     assert_eq!(hosts.sign(there, key), CKR_OK);
-    // The key is shared with another user on A, who then uses it on B.
+    // Share the key with another user on host A. That user can then use it on host B.
     hosts.strongroom(A, &["user", "create", "bob", "--role", "CU"], "bob-9876");
     hosts.strongroom(A, &["key", "share", "made-on-a", "--with", "bob"], "");
     let bob = poll_until_some("bob can log in on B", || hosts.log_in(B, b"bob:bob-9876").ok());
@@ -80,7 +81,7 @@ fn objects_of_every_class_are_the_same_on_all_hosts() {
     }
 }
 
-/// A and B encrypt with the same key, and never generate the same nonce.
+/// Checks that hosts A and B never generate the same GCM nonce when they encrypt with the same key.
 #[test]
 fn hosts_never_generate_the_same_nonce() {
     let hosts = &*hosts();
@@ -166,8 +167,8 @@ fn partitioned_host_keeps_serving() {
     let key = hosts.find(user, "before")[0];
     [B, C].iter().for_each(|host| hosts.partition(*host));
     assert_eq!(hosts.sign(user, key), CKR_OK, "signing should work during a partition");
-    // With durability `quorum`, the call is rejected and has no effect. With `local`, it succeeds and is replicated
-    // later.
+    // A partitioned host with durability `quorum` rejects the write, which has no effect. With durability `local`, the
+    // write succeeds and is replicated later.
     assert_eq!(hosts.try_generate_pair(user, "refused").err(), Some(CKR_TOKEN_WRITE_PROTECTED));
     assert!(hosts.find(user, "refused").is_empty());
     // A caller can request local durability, with a session flag or a command-line option.
@@ -179,8 +180,8 @@ fn partitioned_host_keeps_serving() {
     hosts.run_expecting_failure(B, &["user", "create", "dora"]);
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
     let session_c = hosts.user(C);
-    // Take a baseline of pending changes. The login may have added one to the user's record on C, if an earlier login
-    // on another host had not replicated before the partition.
+    // Count host C's unsent changes first, because there may already be one: the login above may have updated the
+    // user's record.
     let pending = || hosts.status(C)["pending"].as_u64().expect("a number");
     let counted = pending();
     hosts.generate_pair(session_c, "made-alone");
@@ -226,7 +227,8 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     assert!(output.contains("was refused: the value was altered"), "{output}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     poll_until_some("the right one is back", right);
-    // Also try another record's value, an older value of the same record, a deletion, and junk.
+    // Also overwrite the etcd entry with another record's value, replay an older value, delete an entry, and add junk
+    // entries.
     hosts.etcd.put(&one, &newer);
     poll_until_some("the right one is back", || (hosts.etcd.get(&one) != newer).then_some(()));
     hosts.etcd.put(&other, &old);
@@ -249,7 +251,8 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
         }
     }
     hosts.assert_all_converged();
-    // No member wrote these records, so none overwrites them. The operator who forged them has to delete them.
+    // The hosts have no genuine value for the forged etcd keys, so they do not overwrite them. The test must delete
+    // them itself.
     invented.iter().for_each(|(name, _)| drop(hosts.etcd.etcdctl(&["del", name])));
 }
 

@@ -19,7 +19,8 @@ struct Acknowledged {
     destroyed: Mutex<Vec<String>>,
 }
 
-/// The workload of one host. It keeps most of its keys and destroys some. All hosts use and modify three shared keys.
+/// Runs one host's workload until `stop` is set. It generates key pairs and destroys every third one. It also modifies
+/// and signs with three keys that all hosts use.
 fn run_workload(
     programs: &Pkcs11Client,
     host: usize,
@@ -46,8 +47,8 @@ fn run_workload(
     }
 }
 
-/// Injects one random fault, waits for a while, and repairs it. Only the caller may start or stop agents and etcd
-/// members.
+/// Injects one random fault, waits for a while, and repairs it. No other thread may start or stop replication agents or
+/// etcd members meanwhile.
 fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
     let (host, member) = (rng.next_below(3), rng.next_below(3));
     let fault_duration = Duration::from_millis(100 + rng.next_below(1500) as u64);

@@ -1,4 +1,5 @@
-//! A test cluster of three hosts. Each is a slot of one configuration, and has its own agent.
+//! A test cluster of three hosts on this machine. Each host is a slot of one configuration, with its own token file and
+//! replication agent (`strongroom agent`).
 
 mod client;
 mod contents;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 pub const A: usize = 0;
 pub const B: usize = 1;
-/// The host with durability `local`.
+/// The index of the third host. It has durability `local`: its writes do not wait for etcd.
 pub const C: usize = 2;
 
 /// Calls `f` for each of these hosts in parallel.
@@ -41,7 +42,8 @@ pub struct TestCluster {
     pub proxies: Vec<FaultProxies>,
     /// Environment variables for the agent and the commands of each host.
     pub environments: [Vec<(String, String)>; 3],
-    /// The join requests of B and C as stored in etcd: fingerprint and bytes.
+    /// The join requests of hosts B and C, as they were stored in etcd. Each is a pair of the fingerprint and the
+    /// request's bytes.
     pub requests: Vec<(String, Vec<u8>)>,
     agents: Vec<Option<Child>>,
     /// One session for each slot, reused across logins.
@@ -71,7 +73,8 @@ fn format_cluster_config(proxies: &[FaultProxies]) -> String {
 }
 
 impl TestCluster {
-    /// Creates a cluster on A, which B and C then join. The default user exists, and every host runs an agent.
+    /// Creates a cluster on host A, and joins hosts B and C to it. The default user exists, and every host runs a
+    /// replication agent.
     pub fn new() -> TestCluster {
         TestCluster::with_etcd_options(&[])
     }
@@ -87,8 +90,8 @@ impl TestCluster {
         hosts
     }
 
-    /// Creates a cluster of only A, with the default user and an agent. The caller joins the other hosts, and then
-    /// initialises the module.
+    /// Creates a cluster that has only host A, with the default user and a replication agent. `options` are passed to
+    /// etcd. The caller must join the other hosts, and then initialise the module.
     pub fn with_first_host(options: &[&str]) -> TestCluster {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let etcd = Etcd::start_with(directory.path(), options);
@@ -175,7 +178,8 @@ impl TestCluster {
         assert!(joined, "{output}");
     }
 
-    /// Approves a join request as an officer on A. Returns the approval code.
+    /// Approves a join request as an officer on host A. Returns the code that the joining host must enter, or `None` if
+    /// the command failed.
     pub fn approve(&self, fingerprint: &str) -> Option<String> {
         approval_code(&self.try_strongroom(A, &["cluster", "approve", fingerprint, "--json"], ""))
     }
@@ -185,7 +189,7 @@ impl TestCluster {
         self.wait_until_connected(host);
     }
 
-    /// Starts the agent, without waiting until it is connected.
+    /// Starts a host's replication agent, without waiting until it is connected to etcd.
     pub fn spawn_agent(&mut self, host: usize) {
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -202,12 +206,12 @@ impl TestCluster {
         self.directory().join(format!("agent-{host}.log"))
     }
 
-    /// What a host's agent wrote to its standard error.
+    /// Returns everything that a host's replication agent has written to standard error.
     pub fn log(&self, host: usize) -> String {
         std::fs::read_to_string(self.agent_log_path(host)).unwrap_or_default()
     }
 
-    /// Whether the agent is dead.
+    /// Returns whether a host's replication agent has exited or was never started.
     pub fn is_agent_dead(&mut self, host: usize) -> bool {
         let dead = self.agents[host].as_mut().is_none_or(|agent| agent.try_wait().expect("agent").is_some());
         if dead {
@@ -222,7 +226,8 @@ impl TestCluster {
         });
     }
 
-    /// Waits until the agent reports that it is disconnected, and returns the reason.
+    /// Waits until a host's replication agent reports that it is disconnected from etcd, and returns the reported
+    /// error.
     pub fn wait_until_disconnected(&self, host: usize) -> String {
         poll_until_some("the agent knows", || {
             let output = self.replicator_status(host)?;
@@ -239,13 +244,13 @@ impl TestCluster {
         path
     }
 
-    /// Returns the status reported by the process that replicates for a host. `None` if there was no such process, or
-    /// it was killed.
+    /// Reads the status file of the process that replicates for a host. Returns `None` if the file is missing or is not
+    /// valid JSON.
     pub fn replicator_status(&self, host: usize) -> Option<Value> {
         serde_json::from_slice(&std::fs::read(self.file(host).with_extension("sync")).ok()?).ok()
     }
 
-    /// Starts another agent, which the caller has to stop.
+    /// Starts an additional replication agent for a host. The fixture does not track it, so the caller must stop it.
     pub fn spawn_extra_agent(&self, host: usize, args: &[&str]) -> Child {
         let args = [&["agent"], args].concat();
         self.command(host, &args).stderr(Stdio::piped()).spawn().expect("agent")
@@ -274,7 +279,7 @@ impl TestCluster {
         std::fs::read_to_string(log).expect("log")
     }
 
-    /// Stops the agent with SIGTERM. Returns how long that took.
+    /// Stops a host's replication agent with SIGTERM. Returns how long it took to exit.
     pub fn stop_agent(&mut self, host: usize) -> Duration {
         let mut agent = self.agents[host].take().expect("an agent");
         let begun = Instant::now();
@@ -297,7 +302,7 @@ impl TestCluster {
         self.wait_until_connected(host);
     }
 
-    /// The host's own row of `cluster status`.
+    /// Runs `cluster status` on a host, and returns the JSON row that describes that host.
     pub fn status(&self, host: usize) -> Value {
         let output = self.strongroom(host, &["cluster", "status", "--json"], "");
         let output: Value = serde_json::from_str(&output).expect("JSON");
@@ -305,12 +310,12 @@ impl TestCluster {
         rows.into_iter().find(|row| row["here"] == true).expect("this host")
     }
 
-    /// Waits until all hosts have the same digest, and verifies every token file.
+    /// Waits until all three hosts report the same digest of their records, and then verifies each token file.
     pub fn assert_all_converged(&self) {
         self.assert_converged(&[A, B, C]);
     }
 
-    /// Waits until these members have the same digest, and verifies their token files.
+    /// Waits until these hosts report the same digest of their records, and then verifies their token files.
     pub fn assert_converged(&self, members: &[usize]) {
         poll_until_some("all hold the same", || {
             let output = self.strongroom(members[0], &["cluster", "status", "--json"], "");
@@ -381,7 +386,7 @@ pub struct PendingJoin {
 }
 
 impl PendingJoin {
-    /// Spawns `join`, the command for a host without a token, and waits until its request is in etcd.
+    /// Starts a `cluster join` command for a host that has no token yet, and waits until its join request is in etcd.
     pub fn new(hosts: &TestCluster, mut join: Command) -> PendingJoin {
         join.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = join.spawn().expect("strongroom");
@@ -396,7 +401,7 @@ impl PendingJoin {
 
     /// Enters the approval code. Returns whether the host joined, and the command's output.
     pub fn enter_code(mut self, code: &str) -> (bool, String) {
-        // Ignore the error: the process may have been killed already.
+        // Ignore a write error, because the test may already have killed the `cluster join` process.
         let _ = writeln!(self.child.stdin.take().expect("stdin"), "{code}");
         let output: Vec<String> = self.lines.by_ref().map(|line| line.expect("line")).collect();
         (self.child.wait().expect("strongroom").success(), output.join("\n"))

@@ -8,7 +8,8 @@ use pkcs11_tests::wait::poll_until_some;
 
 const REGION: &str = "eu-central-1";
 
-/// Returns a host's own health status, and the number of hosts that it lists.
+/// Sends an XKS health check to a proxy. Returns the health status of the proxy's own host, and the number of hosts in
+/// the response.
 fn query_health(proxy: &Proxy, store: &ExternalKeyStore) -> (String, usize) {
     let response = proxy.connect().request(&store.health()).expect_ok();
     let hosts = response["ekmFleetDetails"].as_array().expect("hosts").clone();

@@ -96,7 +96,8 @@ fn names_after<'a>(line: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a s
     line.split(prefix).skip(1).filter_map(name).filter(|name| !name.is_empty())
 }
 
-/// Returns the entries of `names` that directly follow `prefix` in a line.
+/// Returns the entries of `names` (module name and layer number) whose name directly follows `prefix` in a line of
+/// source code.
 fn find_imports<'a>(line: &str, prefix: &str, names: &'a [(&'a str, u32)]) -> Vec<&'a (&'a str, u32)> {
     names_after(line, prefix).filter_map(|name| names.iter().find(|(known, _)| *known == name)).collect()
 }
@@ -132,8 +133,8 @@ fn client_crate_has_no_token_database_or_async_dependency() {
     }
 }
 
-/// With tokio's `signal` feature, the library's runtime panics once the host program has closed all descriptors. Cargo enables
-/// a feature for the whole workspace, so the command must not use it either.
+/// With tokio's `signal` feature, the library's runtime panics if the application closes all file descriptors. Cargo
+/// unifies features across the workspace, so the `strongroom` executable must not enable that feature either.
 #[test]
 fn tokio_is_built_without_signal_handling() {
     let lock = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.lock");
@@ -143,8 +144,8 @@ fn tokio_is_built_without_signal_handling() {
     assert!(tokio.contains("\"mio\"") && !tokio.contains("signal-hook-registry"), "{tokio}");
 }
 
-/// Returns the path prefixes with which a file, `depth` levels below the directory `parent`, can refer to that
-/// directory's modules.
+/// Returns the `use` prefixes (such as `crate::session::` or `super::`) by which a file can import modules of the
+/// directory `parent`. `depth` is the file's depth below `parent`.
 fn import_prefixes(parent: &str, depth: usize) -> Vec<String> {
     let from_root =
         parent.split_once('/').map_or_else(|| "crate/".into(), |(_, rest)| format!("crate/{rest}/"));
@@ -194,7 +195,7 @@ fn modules_import_only_from_lower_layers() {
     }
 }
 
-/// `key.rs` uses all of its submodules, so any import from it would create a dependency cycle.
+/// `cli/key.rs` imports all of its submodules, so a submodule that imported from it would create a dependency cycle.
 #[test]
 fn key_subcommands_do_not_import_from_parent_module() {
     let (_, order) =
@@ -312,9 +313,9 @@ fn source_files_are_short_and_have_module_docs() {
     }
 }
 
-/// The two backends implement each primitive in files of the same name. Every function that both provide must be
-/// covered by the differential tests (`ci/differential`). The exceptions: random bytes never match, `set` only returns
-/// the key's parameter set, and `complete` has a single implementation.
+/// Checks that the differential tests (`ci/differential`) cover every function that both crypto backends, AWS-LC and
+/// portable, provide. Three functions are exempt: `random::fill` is not deterministic, `ml_kem::set` only returns the
+/// key's parameter set, and `rsa::complete` has a single implementation.
 #[test]
 fn differential_tests_cover_functions_of_both_backends() {
     const NOT_COMPARED: [&str; 3] = ["random::fill", "ml_kem::set", "rsa::complete"];

@@ -67,7 +67,8 @@ fn markdown_links_resolve() {
     assert!(links > 100, "only {links} links found: the scan is broken");
 }
 
-/// Comments and messages refer to pages as `docs/page.md`, or `docs/page.md, "Heading"`.
+/// Checks that the pages and headings cited in comments and messages exist. Citations have the form `docs/page.md`, or
+/// `docs/page.md, "Heading"`.
 #[test]
 fn pages_referenced_in_code_exist() {
     let mut named = 0;
@@ -96,9 +97,9 @@ fn pages_referenced_in_code_exist() {
     assert!(named > 10, "only {named} page references found: the scan is broken");
 }
 
-/// Readers run documented commands on production machines. Options that erase a token must therefore have a warning in
-/// the same or the preceding paragraph. No example may overwrite the configuration in /etc, which may define other
-/// slots.
+/// Checks that the documentation's commands are safe to paste on a production machine. An option that erases a token
+/// must have a warning in the same or the preceding paragraph. No example may overwrite the configuration in /etc,
+/// which may define other slots.
 #[test]
 fn documented_commands_do_not_destroy_data_without_warning() {
     const CONFIG: &str = "/etc/strongroom/config.toml";
@@ -172,7 +173,8 @@ fn each_row_of_the_threat_model_has_a_test() {
     assert!(rows.len() > 40, "only {} rows found: the scan is broken", rows.len());
 }
 
-/// The last cell of each row must name existing tests or scripts, or explain why there are none.
+/// Checks the table in `docs/assumptions.md`: the last cell of each row must name existing tests or scripts, or explain
+/// why there are none.
 #[test]
 fn each_documented_assumption_has_a_test() {
     let page = fs::read_to_string(repository_root().join("docs/assumptions.md")).expect("the page");

@@ -1,4 +1,5 @@
-//! Tests the harness's process isolation, by running this test program.
+//! Tests that the test harness runs each module in a separate process. The tests do so by starting this test executable
+//! again.
 
 use std::process::Command;
 

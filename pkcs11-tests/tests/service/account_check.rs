@@ -10,8 +10,8 @@ use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Returns the UID and name of a non-root account: the current one, or 65534 when running as root, since only root can
-/// switch accounts.
+/// Returns the UID and name of a non-root OS account for the mock service. This is the current account, or UID 65534 if
+/// the test runs as root.
 fn choose_non_root_account() -> (u32, String) {
     // SAFETY: `geteuid` has no preconditions.
     let own = unsafe { libc::geteuid() };
@@ -83,7 +83,8 @@ fn only_the_configured_service_account_is_trusted() {
         configure(&right);
         assert_eq!(probe_slot(&module, &config), (true, CKR_OK), "{right}");
     }
-    // With socket activation, systemd opens the socket as root. This can only be tested as root.
+    // A listener that belongs to root is always trusted, because with socket activation systemd opens the socket as
+    // root. This part needs root.
     // SAFETY: `geteuid` has no preconditions.
     if unsafe { libc::geteuid() } == 0 {
         std::fs::remove_file(&socket).expect("remove the socket");

@@ -1,9 +1,10 @@
-//! Tests that a compromised service cannot corrupt a client's memory. A mock service responds to each function with
-//! writes to every address that it knows, and with oversized lengths. The client's memory may change only where PKCS#11
-//! defines an output.
+//! Tests that a compromised service cannot corrupt a client's memory. A malicious mock service answers each call with
+//! writes to every client address that it knows, and with oversized lengths. The client's memory may change only where
+//! PKCS#11 defines an output.
 //!
-//! `all_functions` makes the calls, through a proxy that forwards them to a real service. Before each call is forwarded, a
-//! second copy of the module replays it with the same memory against the malicious mock.
+//! The `all_functions` helper calls every PKCS#11 function, through a proxy that forwards the calls to a real service.
+//! Before forwarding a call, the proxy makes a second copy of the module send the same call, with the same buffers, to
+//! the mock.
 
 mod memory;
 mod outputs;
@@ -19,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use victim::VictimClient;
 
-/// Functions that the client library handles itself: those that involve no token, and those for sessions and searches.
+/// The PKCS#11 functions that the client library handles without forwarding them directly to the service: those that
+/// involve no token, and those for sessions and searches.
 const LOCAL_FUNCTIONS: [&str; 15] = [
     "C_CloseAllSessions",
     "C_CloseSession",
@@ -66,8 +68,8 @@ fn compromised_service_can_write_only_to_output_buffers() {
             return pass(message);
         }
         let call = Call::read(message);
-        // The client may defer a repeated Init call until the next call, when the Init call's arguments are no longer
-        // valid. So only the first occurrence of each call is replayed.
+        // Replay only the first occurrence of each call. The client may send a repeated Init call late, together with
+        // the next call, and by then the Init call's pointers are no longer valid.
         let first =
             call.memory.first().and_then(|(_, _, content)| content.as_ref()?.first_chunk::<8>().copied());
         let is_programs = call.name.starts_with("C_") && !LOCAL_FUNCTIONS.contains(&&*call.name);

@@ -41,11 +41,12 @@ use target::Target;
 /// The default number of seeds to run against the services. Each seed costs one to two seconds of CPU time in a debug
 /// build.
 const DEFAULT_SEED_COUNT: u64 = 3;
-/// The number of seeds that together must cover all required functions and situations.
+/// The number of random seeds in the coverage test. Together, their sequences must reach all required functions and
+/// situations.
 const COVERAGE_SEED_COUNT: u64 = 8;
 const STEPS_PER_SEQUENCE: usize = 300;
 
-/// The coverage seeds must call each of these successfully.
+/// The functions and events that must each succeed at least once in the coverage test's random sequences.
 const REQUIRED_FUNCTIONS: &str = "C_OpenSession C_CloseSession C_CloseAllSessions C_Login C_Logout C_GetSessionInfo \
     C_GetTokenInfo C_CreateObject C_GenerateKey C_GenerateKeyPair C_UnwrapKey C_DeriveKey C_CopyObject \
     C_SetAttributeValue C_GetAttributeValue C_DestroyObject C_FindObjects C_Digest C_DigestKey C_DigestFinal C_Sign \
@@ -53,7 +54,7 @@ const REQUIRED_FUNCTIONS: &str = "C_OpenSession C_CloseSession C_CloseAllSession
     C_SignEncryptUpdate C_SignMessage C_VerifyMessage C_EncryptMessage C_DecryptMessage C_SessionCancel \
     C_GetOperationState C_SetOperationState C_Finalize search probe fork exit restart stop";
 
-/// The return codes and situations that the coverage seeds must each reach at least once.
+/// The return codes and situations that must each occur at least once in the coverage test's random sequences.
 const REQUIRED_SITUATIONS: &str = "CKR_ARGUMENTS_BAD, CKR_BUFFER_TOO_SMALL, CKR_KEY_HANDLE_INVALID, \
     CKR_OBJECT_HANDLE_INVALID, CKR_OPERATION_ACTIVE, CKR_OPERATION_NOT_INITIALIZED, CKR_PIN_INCORRECT, \
     CKR_SESSION_HANDLE_INVALID, CKR_USER_NOT_LOGGED_IN, C_SignUpdate CKR_USER_NOT_LOGGED_IN, repeated Init, \
@@ -124,8 +125,8 @@ fn tolerated_differences_match_the_manual() {
     );
 }
 
-/// Coverage is checked with two local slots, because that run is deterministic. With a service, a tolerated difference
-/// changes the steps that are generated after it.
+/// Checks the generator's coverage by comparing two in-process slots, because that run is deterministic. With a
+/// service, a tolerated difference would change the steps that are generated after it.
 #[test]
 fn two_local_slots_agree_and_the_generator_covers_all_actions() {
     let coverage = run_seeds(&mut ["local", "local"].map(Target::new), 0..COVERAGE_SEED_COUNT);
@@ -167,13 +168,15 @@ fn read_env_list(variable: &str, default: &str) -> Vec<String> {
     text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-/// Creates the local target, followed by the targets that `EQUIVALENCE_TARGETS` selects for comparison with it.
+/// Creates the slots to compare: the in-process reference slot first, then those that the variable
+/// `EQUIVALENCE_TARGETS` selects.
 fn create_selected_targets() -> Vec<Target> {
     let others = read_env_list("EQUIVALENCE_TARGETS", "socket,hosts");
     ["local"].into_iter().chain(others.iter().map(String::as_str)).map(Target::new).collect()
 }
 
-/// Runs a sequence for each seed. Panics with the shrunk sequences that fail.
+/// Runs one random call sequence for each seed, and returns the combined coverage. If any sequence fails, panics with
+/// its shrunk form.
 fn run_seeds(targets: &mut [Target], seeds: impl Iterator<Item = u64>) -> Coverage {
     let (mut coverage, mut failures) = (Coverage::new(), BTreeMap::new());
     for seed in seeds {

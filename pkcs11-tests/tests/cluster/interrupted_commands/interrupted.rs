@@ -8,13 +8,15 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Only every n-th step is tested, because each needs a host to join and leave.
+/// A command is killed only at every n-th file operation, because each round needs a host to join and leave.
 const STEP_STRIDE: usize = 20;
 const PASSPHRASE: &str = "correct horse battery";
 
-/// Runs one round for each step: a host is approved, joins and is removed, an epoch begins, and a backup is merged.
-/// Each of these commands is killed at that step. `STEPS=all` tests every step, until all commands finish before it
-/// (except `join`, whose new file takes more steps).
+/// Kills cluster commands at successive file operations, and reruns them. Each round joins, approves and removes a
+/// host, rotates the cluster key, and merges a backup.
+///
+/// The rounds end when every command except `join` finishes before the kill; `join` takes more operations, because it
+/// creates a file. `STEPS=all` tests every operation.
 pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
     let library = steps::build(hosts.directory());
     let (mut step, stride) = first_step_and_stride(STEP_STRIDE);
@@ -38,15 +40,16 @@ struct KillRound<'a> {
 }
 
 impl KillRound<'_> {
-    /// Runs a command, and kills it at its `self.step`-th file operation in `directory`. Returns whether it finished
-    /// before that, and its output.
+    /// Runs a command, and kills it at file operation number `self.step` in `directory`. Returns whether the command
+    /// finished before the kill, and its output.
     fn run_with_kill(&self, mut command: Command, directory: &Path) -> (bool, Output) {
         let fault_env = steps::environment(self.library, directory, "kill", self.step);
         let output = command.envs(fault_env).run();
         (output.status.code().is_some(), output)
     }
 
-    /// Runs a command on A with fault injection, and then reruns it. Returns whether the first run finished.
+    /// Runs a command on host A, kills it at the chosen file operation, and runs it again. Returns whether the first
+    /// run finished before the kill.
     fn kill_and_rerun(&self, words: &[&str]) -> bool {
         let directory = self.hosts.file(A).parent().expect("the parent directory").to_owned();
         let (survived, _) = self.run_with_kill(self.command(words), &directory);
@@ -88,8 +91,8 @@ impl KillRound<'_> {
         assert!(approval_code(&first).is_none_or(|first| first == code));
         let (joined, output) = pending_join.enter_code(&code);
         if !joined {
-            // The rerun continues if the token was created. Otherwise it sends a new join request, which nobody
-            // approves.
+            // If the killed `cluster join` had already created the token, the rerun finishes the join. Otherwise the
+            // rerun sends a new join request, which this test does not approve.
             let again = join(&["--wait", "1"]).run();
             let output = output + &String::from_utf8_lossy(&again.stderr);
             let made = directory.join("token.db").exists();
@@ -111,7 +114,8 @@ impl KillRound<'_> {
         survived
     }
 
-    /// Merges a backup of host C, which is disconnected and has a key that no other host has.
+    /// Interrupts and reruns the merge of a backup of host C, which is disconnected and has a key that no other host
+    /// has. Returns whether the first run finished before the kill.
     fn merge_backup(&self) -> bool {
         let (hosts, label) = (self.hosts, format!("merged-{}", self.step));
         hosts.generate_pair(hosts.user(C), &label);

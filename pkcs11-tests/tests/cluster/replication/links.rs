@@ -15,8 +15,8 @@ const MIN_TRANSFER_TIME: Duration = Duration::from_secs(5);
 /// The slow link's bandwidth, in bytes per second.
 const BYTES_PER_SECOND: usize = 100_000;
 
-/// B has missed so many records that downloading them, all in one page, takes longer than its timeout for an
-/// unresponsive etcd.
+/// Checks that a slow download is not mistaken for a dead connection. Host B has missed so many records that one
+/// response from etcd takes longer than B's timeout for an unresponsive etcd.
 #[test]
 fn a_host_catches_up_over_a_slow_link() {
     let hosts = &mut *hosts();
@@ -38,8 +38,8 @@ fn a_host_catches_up_over_a_slow_link() {
     hosts.assert_all_converged();
 }
 
-/// Starts B's agent with the endpoints in `more`, followed by the real ones if `own` is set. DNS lookups of names that
-/// end in `.silent` hang.
+/// Starts host B's replication agent with the etcd endpoints listed in `more`, followed by the real endpoints if `own`
+/// is true. A preloaded library makes DNS lookups hang for names that end in `.silent`.
 fn spawn_agent_with_endpoints(hosts: &TestCluster, more: &str, own: bool) -> Child {
     let config = hosts.single_host_config(B, "");
     let text = std::fs::read_to_string(&config).expect("configuration");

@@ -23,7 +23,8 @@ struct CapturedProcess {
 }
 
 impl CapturedProcess {
-    /// Captures standard error if `standard_error` is set, and otherwise standard output.
+    /// Starts the command, and captures one of its output streams: standard error if `standard_error` is true, and
+    /// otherwise standard output.
     fn start(mut command: Command, standard_error: bool) -> CapturedProcess {
         let mut child = match standard_error {
             true => command.stderr(Stdio::piped()).spawn(),
@@ -177,8 +178,8 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     assert_eq!(number("peer_digest_differs c"), 0.0);
     assert_eq!(now[format!("strongroom_build_info {}", env!("CARGO_PKG_VERSION"))], 1.0, "{now}");
 
-    // While B is partitioned, the log reports that only once, however often the agent retries. Metrics are still
-    // served.
+    // While host B is partitioned, its agent must log the disconnection only once, however often it retries, and must
+    // keep serving metrics.
     hosts.proxies[B].cut();
     agent.wait_for_output("cluster: disconnected from etcd after");
     poll_until_some("it tried often", || {
@@ -197,7 +198,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     hosts.start_agent(B);
 }
 
-/// One host has a setting that the others do not have.
+/// Checks that `cluster status` reports hosts whose login policy (here `max_failures`) differs from this host's.
 #[test]
 fn status_reports_hosts_with_different_settings() {
     let hosts = &*hosts();
@@ -229,8 +230,8 @@ fn records_missing_from_etcd_are_reported_and_resent() {
         output["data"]["records"],
         find_member_row(&run_json(hosts, A, &["cluster", "status"]).1["data"], "a")["records"]
     );
-    // With no agent running to repair them, alter one record in etcd, delete one, forge one, and create a key pair on C
-    // only.
+    // Stop all replication agents, so that nothing is repaired. Then alter one record in etcd, delete another, forge a
+    // third, and create a key pair that only host C has.
     let locate_record = |label: &str| {
         let key = hosts.find(user, label)[0];
         (hosts.unique_id(key), format!("{}r/{}", hosts.etcd_prefix(), hosts.unique_id(key)))
@@ -267,7 +268,8 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert!(
         output["shown"]["members"].as_array().expect("members").iter().all(|row| row["same_digest"] != false)
     );
-    // Without an agent, the command itself reads everything, and sends all that etcd lacks.
+    // When no agent is running, `cluster resync` itself reads all records from etcd, and sends those that are missing
+    // there.
     let (code, output) = run_json(hosts, C, &["cluster", "resync"]);
     assert_eq!((code, &output["data"]["by_agent"]), (0, &false.into()), "{output}");
     assert!(output["data"]["sent"].as_u64() >= Some(4), "{output}");
@@ -283,7 +285,8 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert_eq!(run_json(hosts, A, &["cluster", "verify"]).0, 0);
 }
 
-/// A change was never replicated, as after the loss of an outbox: nothing is pending, yet the host has diverged.
+/// Deletes a host's outbox (its queue of unsent changes), so that the host differs from the others although nothing is
+/// pending. The difference must be reported, and `cluster resync` must repair it.
 #[test]
 fn divergence_is_detected_and_repaired() {
     let hosts = &mut *hosts();
@@ -299,7 +302,8 @@ fn divergence_is_detected_and_repaired() {
     assert_eq!(renamed, CKR_OK);
     let (_, described) = run_json(hosts, C, &["status"]);
     let file = described["data"]["file"].as_str().expect("a file").to_owned();
-    // Use a subprocess: opening and closing the file in this process would release the module's locks.
+    // Edit the token file in a subprocess. Opening and closing it in this process would release the POSIX locks that
+    // the loaded module holds.
     let lose = "import sqlite3, sys\ndb = sqlite3.connect(sys.argv[1])\ndb.execute('DELETE FROM outbox')\ndb.commit()";
     let lost = Command::new("python3").args(["-c", lose, &file]).status().expect("python3");
     assert!(lost.success());
@@ -308,7 +312,8 @@ fn divergence_is_detected_and_repaired() {
     let (code, output) = run_json(hosts, A, &["cluster", "status"]);
     let row = find_member_row(&output["data"], "c");
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
-    // `cluster status --check` reports it immediately too, and C reports that it is the host that differs.
+    // `cluster status --check` also reports the divergence at once, and host C reports that it is the one that differs
+    // from the others.
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     let line = cli::combined_output(&check);
     assert!(line.contains("c differs") || line.contains("the digest of c differs"), "{line}");

@@ -6,8 +6,8 @@ use pkcs11_tests::role;
 use rusqlite::Connection;
 use std::time::Instant;
 
-/// Queries for the columns that must be identical on all hosts. Replication positions, outboxes, logs and seals are
-/// local to each host.
+/// SQL queries for the columns that must be identical on all hosts. They leave out per-host data: the replication
+/// position, the queue of unsent changes, the audit log, and each row's seal.
 const QUERIES: [&str; 3] = [
     "SELECT 'record ' || hex(id) || ' kind ' || kind || ' version ' || version || ' epoch ' || epoch || ' by ' || hex(author)
      || ' of ' || hex(owner) || ' flags ' || flags || ' element ' || hex(element) || ' body ' || hex(body)
@@ -45,8 +45,8 @@ impl TestCluster {
     /// Asserts that these hosts hold identical records, and that etcd has each of them.
     pub fn assert_identical_records(&self, members: &[usize]) {
         let mine = self.wait_for_identical_files(members);
-        // Query etcd only once: each query starts a process and checks a password, and a stress test leaves thousands
-        // of records.
+        // List etcd's keys once, instead of querying for each record. Each query starts etcdctl and logs in, and a
+        // stress test leaves thousands of records.
         let prefix = self.etcd_prefix();
         let etcd_keys: std::collections::BTreeSet<String> = self.etcd.keys(&prefix).into_iter().collect();
         let ids = mine.iter().filter_map(|line| line.strip_prefix("record ")?.split_once(" kind "));

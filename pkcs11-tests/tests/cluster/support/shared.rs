@@ -1,5 +1,4 @@
-//! A cluster that the tests of one module share, one at a time, because creating a cluster takes longer than most
-//! tests.
+//! One cluster that all tests of a module use in turn, because creating a cluster takes longer than most tests.
 
 use super::TestCluster;
 use pkcs11_tests::call;

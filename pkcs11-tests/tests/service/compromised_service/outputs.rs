@@ -8,8 +8,8 @@ use std::mem::offset_of;
 #[derive(Clone, Copy, Debug)]
 pub struct OutputBuffer {
     pub start: u64,
-    /// `count` is the buffer's capacity in items, and `size` is the size of one item in bytes. A size of 0 means that
-    /// the function need not write the items.
+    /// The buffer's capacity, in items. The next field, `size`, is the size of one item in bytes, or 0 if the function
+    /// need not write the items.
     pub count: u64,
     pub size: u64,
     /// The address to which the function writes the item count. `None` if it fills the whole buffer.
@@ -52,16 +52,16 @@ impl Outputs {
         }
     }
 
-    /// Adds a variable-length output. The value at `length` is its capacity before the call, and the item count
-    /// afterwards.
+    /// Records a variable-length output buffer at `start`. The address `length` holds the buffer's capacity before the
+    /// call, and the number of items afterwards.
     fn add_variable_output(&mut self, start: u64, length: u64, size: u64) {
         self.add_writable_region(length, 8);
         let count = if start == 0 { 0 } else { read_value(length) };
         self.buffer(OutputBuffer { start, count, size, length: Some(length), codes: &[CKR_OK] });
     }
 
-    /// Adds the outputs of an attribute template. Entries of a nested template need not be written, because it may have
-    /// fewer attributes than the caller provided for.
+    /// Records the outputs of an attribute template. The entries of a nested template are optional outputs, because the
+    /// object's template may have fewer attributes than the caller allocated.
     fn add_template_outputs(&mut self, (template, count): (u64, u64), is_inner: bool) {
         for index in 0..count {
             let entry = template + index * size_of::<CK_ATTRIBUTE>() as u64;
@@ -151,8 +151,8 @@ impl Outputs {
         }
     }
 
-    /// Adds the nonce that the token generates when it wraps a key. With the option `token_ivs`, it also generates an
-    /// AES-GCM IV to replace one of 12 zero bytes.
+    /// Records the nonce in a mechanism parameter as writable, if the token may generate it. That is the case for key
+    /// wrapping with a nonce generator, and for an AES-GCM IV of 12 zero bytes (option `token_ivs`).
     fn add_generated_nonce(&mut self, mechanism: &CK_MECHANISM) {
         let (parameter, length) = (mechanism.pParameter as u64, mechanism.ulParameterLen as usize);
         if mechanism.mechanism == CKM_AES_GCM && length == size_of::<CK_GCM_WRAP_PARAMS>() {

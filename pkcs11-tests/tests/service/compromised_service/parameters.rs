@@ -16,8 +16,8 @@ fn leak_address<T: Clone + 'static>(items: &[T]) -> u64 {
     leak_copy(items) as u64
 }
 
-/// Returns AES-GCM and AES-CCM mechanisms: for key wrapping with a nonce from the caller or from the token, and with a
-/// blank IV that the token may fill in.
+/// Returns AES-GCM and AES-CCM key wrapping mechanisms, each once with the caller's nonce and once with a generated
+/// one. Also returns an AES-GCM mechanism with an all-zero IV, which the token may fill in.
 fn mechanisms_with_nonces() -> Vec<CK_MECHANISM> {
     let (aad, length) = (leak_copy(AAD), AAD.len() as CK_ULONG);
     let mut all = Vec::new();
@@ -105,8 +105,8 @@ fn message_calls() -> Vec<Call> {
     all
 }
 
-/// Returns a call for each capability of each mechanism that has a parameter, plus calls with message parameters and
-/// nested templates.
+/// Returns the PKCS#11 calls whose arguments contain nested pointers. There is one call for each operation that each
+/// mechanism with a parameter supports, plus calls with per-message parameters and with nested templates.
 pub fn calls(known: &BTreeMap<CK_MECHANISM_TYPE, CK_FLAGS>) -> Vec<Call> {
     let standard = known.keys().map(|kind| any_mechanism(*kind)).filter(|one| !one.pParameter.is_null());
     let (data, length, handle) = (leak_address(&[7u8; 64]), leak_address(&[64u64]), leak_address(&[7u64]));

@@ -10,7 +10,7 @@ use pkcs11_tests::{Module, RW, call, module_path};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// The mock's scripted responses to the next calls, and the last request that received one.
+/// The responses that the mock service will send to the next calls, and the last call that it answered from this queue.
 #[derive(Default)]
 struct ResponseScript {
     responses: VecDeque<Vec<u8>>,
@@ -20,7 +20,7 @@ struct ResponseScript {
 pub struct VictimClient {
     module: Module,
     script: Arc<Mutex<ResponseScript>>,
-    /// Canary memory that no call refers to.
+    /// A buffer that is never passed to any call. If it changes, a forged response has written to arbitrary memory.
     canary: Box<[u8; 32]>,
     _directory: tempfile::TempDir,
 }
@@ -44,8 +44,8 @@ impl VictimClient {
                 return message.iter().map(|byte| byte | 0x81).collect();
             }
             let (call, mut script) = (Call::read(message), shared.lock().expect("a script"));
-            // These are the library's internal requests, which open a session or make a login resumable. They always
-            // succeed, and consume no scripted response.
+            // Recognise the requests that the library sends on its own, to open a session or to keep a login across
+            // reconnects. The mock lets them succeed without using up a scripted response.
             let own = match &*call.name {
                 "C_OpenSession" => Some(call.words[4]),
                 name if !name.starts_with("C_") => Some(0),
@@ -67,8 +67,9 @@ impl VictimClient {
         VictimClient { module, script, canary: Box::new([7; 32]), _directory: directory }
     }
 
-    /// Signs twice, so that the second `C_SignInit` is pipelined with `C_Sign`. The response to that `C_SignInit` tries
-    /// to write a signature. Returns the code of `C_Sign`, and the signature buffer.
+    /// Signs twice, so that the library sends the second `C_SignInit` together with `C_Sign`. The mock's response to
+    /// that `C_SignInit` tries to write the signature buffer. Returns the second `C_Sign`'s return code, and the
+    /// buffer.
     pub fn sign_twice(&self) -> (CK_RV, [u8; 4]) {
         let (mut by, mut signature, mut length) = (mechanism(CKM_SHA256_HMAC), [7; 4], 4);
         let place = signature.as_mut_ptr();
@@ -93,8 +94,8 @@ impl VictimClient {
         type Function = unsafe extern "C" fn(u64, u64, u64, u64, u64, u64, u64, u64, u64, u64) -> CK_RV;
         let mut all = [0; 10];
         all[..words.len()].copy_from_slice(words);
-        // Close all sessions first. Otherwise the library would restore the objects of earlier calls, and that request
-        // would consume the scripted response.
+        // Close all sessions first. Otherwise the library would send a request to recreate the session objects of
+        // earlier calls, and that request would use up the scripted response.
         self.script.lock().expect("a script").responses.clear();
         assert_eq!(call!(self.module, C_CloseAllSessions, 0), CKR_OK);
         all[0] = if SLOT_FUNCTIONS.contains(&name) { 0 } else { self.module.session(RW).expect("a session") };
@@ -130,7 +131,8 @@ impl VictimClient {
         let mut targets = vec![(self.canary.as_ptr() as u64, self.canary.len())];
         for (start, length, content) in &request.memory {
             targets.extend([(*start, *length), (start - 1, 1), (start + *length as u64, 1)]);
-            // The memory may hold a structure, so also target each 8-byte field: pointers, lengths and types.
+            // The buffer may hold a C structure, so also try to overwrite each 8-byte field separately: pointers,
+            // lengths and types.
             let fields = if content.is_some() { length.min(&256) / 8 } else { 0 };
             targets.extend((0..fields).map(|field| (start + 8 * field as u64, 8)));
         }
@@ -153,7 +155,8 @@ impl VictimClient {
         found
     }
 
-    /// Checks responses that report more items than the buffer holds, or more than they wrote.
+    /// Checks that the client rejects a response whose item count exceeds the buffer's capacity, or the number of items
+    /// actually sent. Returns a description of each violation.
     fn check_forged_lengths(&self, name: &str, words: &[u64], buffers: &[OutputBuffer]) -> Vec<String> {
         let items =
             |capacity: &OutputBuffer| (capacity.start, vec![0xaa; (capacity.count * capacity.size) as usize]);

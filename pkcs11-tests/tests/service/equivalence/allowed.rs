@@ -37,8 +37,9 @@ pub fn parse_documented_difference_ids() -> Vec<&'static str> {
     rows.skip(2).filter_map(|row| row.split('|').nth(1)).map(|cell| cell.trim().trim_matches('`')).collect()
 }
 
-/// Returns the identifier of the documented difference that permits these outcomes, if any. `model` is the state before
-/// the step. If there is one, the caller must cancel the session's operations in all slots.
+/// Returns the identifier of the documented difference that explains why the local and remote outcomes differ, or
+/// `None`. `model` is the state before the step. After a tolerated difference, the caller must cancel the session's
+/// operations in all slots.
 pub fn find_tolerated_difference(
     model: &Model,
     step: &Step,
@@ -50,7 +51,8 @@ pub fn find_tolerated_difference(
     }
     let (local, remote) = (local.code(), remote.code());
     if step.function() == "C_SetOperationState" {
-        // A remote slot reports a lost key or saved state before it checks the key arguments of the call.
+        // A remote slot may report that the saved state or its key is gone before it checks the call's key arguments.
+        // So the local slot may return a key argument error instead of CKR_OK.
         let is_valid_state =
             ["CKR_OK", "CKR_KEY_NEEDED", "CKR_KEY_NOT_NEEDED", "CKR_KEY_CHANGED"].contains(&local);
         return find_tolerated_restore_difference(model, step, remote).filter(|_| is_valid_state);
@@ -60,7 +62,8 @@ pub fn find_tolerated_difference(
     if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
         return None;
     }
-    // If the remote operation was lost, it no longer blocks a new operation, and its state cannot be saved.
+    // Recognise two signs that the remote slot has lost an operation: a new Init call succeeds there, or
+    // C_GetOperationState finds no operation.
     let shows_end = step.begins_operation() && (local, remote) == ("CKR_OPERATION_ACTIVE", "CKR_OK")
         || is_saving && remote == "CKR_OPERATION_NOT_INITIALIZED";
     let wants_pin_again = is_context_login
@@ -78,7 +81,8 @@ pub fn find_tolerated_difference(
         .map(|(row, _)| row)
 }
 
-/// Returns the documented differences that may have ended an operation, each with the return codes that it permits.
+/// Returns the documented reasons why a remote slot may have lost this operation in a restart, failover or fork, each
+/// with the return codes that it permits.
 fn possible_losses(operation: &Operation) -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
     let rows = [
         (is_too_long_to_replay(operation), LONG_OPERATION_DIFFERENCE, &["CKR_DEVICE_ERROR"][..]),
@@ -104,9 +108,10 @@ fn find_tolerated_restore_difference(model: &Model, step: &Step, remote: &str) -
     })
 }
 
-/// Finds a session copy of a deleted token key, which the documented difference `lost-key` allows to be gone. Returns
-/// its name and its session. The caller checks it once and then destroys it in all slots, so that searches can still be
-/// compared exactly.
+/// Finds a session object that is a copy of a deleted token key. A remote slot may lose such a copy in a restart,
+/// failover or fork (documented difference `lost-key`). Returns the names of the copy and of its session.
+///
+/// The caller destroys the copy in all slots, so that later searches can still be compared exactly.
 pub fn find_orphaned_key_copy(model: &Model) -> Option<(String, String)> {
     model.objects.iter().find_map(|(name, object)| {
         let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);

@@ -7,8 +7,8 @@ use super::step::{Outcome, Purpose, Step, step};
 use super::target::{ProgramProcess, Target};
 use std::collections::BTreeMap;
 
-/// Occurrence counts for each return code, each combination of function and return code, each situation and each
-/// tolerated difference.
+/// Counts how often each event occurred in a test run, by name. The events are return codes, pairs of function and
+/// return code, named situations, and tolerated differences.
 pub type Coverage = BTreeMap<String, usize>;
 
 pub struct Comparison<'a> {
@@ -19,8 +19,8 @@ pub struct Comparison<'a> {
     pub coverage: Coverage,
 }
 
-/// A difference that the manual does not permit. It occurred at the last step of `history`, or in the checks that
-/// follow it.
+/// An undocumented difference between the outcomes of the local slot and another slot. It occurred at the last step of
+/// `history`, or in the clean-up after that step.
 pub struct Difference {
     pub target: String,
     pub history: Vec<(Step, Outcome)>,
@@ -90,8 +90,8 @@ impl<'a> Comparison<'a> {
         Ok(Some(local))
     }
 
-    /// Runs a step that brings the slots back into the same state. A remote slot may return `lost_key_code`, under the
-    /// documented difference `lost-key`.
+    /// Runs a clean-up step that brings all slots back into the same state. A remote slot may return `lost_key_code`
+    /// instead of the local result, if it has lost the key (documented difference `lost-key`).
     fn resynchronize(&mut self, step: &Step, lost_key_code: &str) -> ComparisonResult<()> {
         let outcomes = self.execute(step);
         self.compare(step, &outcomes, |_, remote| {
@@ -101,7 +101,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Executes a step in all programs concurrently, and applies any service restart while they run.
+    /// Sends a step to the test process of every slot, and returns their outcomes. If the step restarts a service, that
+    /// happens while the processes are executing it.
     fn execute(&mut self, step: &Step) -> Vec<Outcome> {
         for (target, process) in &mut self.slots {
             process.send(step);

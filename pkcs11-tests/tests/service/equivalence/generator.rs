@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
 
-/// Each action's name for `EQUIVALENCE_WITHOUT`, and its weight.
+/// The generator's actions. Each row has the name by which `EQUIVALENCE_WITHOUT` disables the action, its weight in the
+/// random choice, and the function that plans its steps.
 const ACTIONS: [(&str, usize, Action); 19] = [
     ("open", 6, |generator, _, _| vec![generator.build_open_session_step()]),
     ("close", 6, Generator::plan_close_session),
@@ -38,13 +39,14 @@ pub struct Generator {
     /// The disabled features: action names from [`ACTIONS`], or `threads` or `mistakes`.
     disabled: Vec<String>,
     plans: Vec<VecDeque<Step>>,
-    /// Steps that run before any plan continues.
+    /// Steps that must run next, before any of the interleaved step lists in `plans` continues.
     urgent: VecDeque<Step>,
     /// The index in `plans` of the plan that supplied the most recent step.
     current: usize,
     name_counter: usize,
     steps_left_in_child: usize,
-    /// The most recent workload of each session, kept so that the generator can repeat it.
+    /// The most recent workload (an operation with its mechanism, key and data) of each session, kept so that the
+    /// generator can repeat it.
     pub last_workloads: BTreeMap<String, Workload>,
     /// Workloads whose outputs can be verified or decrypted.
     pub reversible: Vec<Workload>,
@@ -75,7 +77,7 @@ impl Generator {
             }
             self.steps_left_in_child -= 1;
         }
-        // Most bugs only show after a disruption in the middle of an operation.
+        // While an operation is active, sometimes insert a service restart or a fork, because most bugs only show then.
         if model.sessions.values().any(|session| !session.operations.is_empty()) {
             match self.rng.next_below(100) {
                 0 if self.is_enabled("restart") => return self.plan_restart(model, "").remove(0),
@@ -140,7 +142,7 @@ impl Generator {
         }))
     }
 
-    /// Returns whether any pending plan still has calls for this session's operation.
+    /// Returns whether any queued step continues this kind of operation in this session.
     pub fn is_planned(&self, session: &str, purpose: Purpose) -> bool {
         self.plans
             .iter()
@@ -238,7 +240,8 @@ impl Generator {
         vec![step!("C_GetSessionInfo session={session}"), step!("C_GetTokenInfo")]
     }
 
-    /// Returns the step arguments for a new object. Labels are often duplicates.
+    /// Returns the step arguments for a new object, as text. The label is `a` or `b`, so that objects often share a
+    /// label.
     fn new_object_arguments(&mut self, model: &Model, session: &str, prefix: char) -> String {
         let is_user = model.login.as_deref() == Some("user");
         let can_write =
@@ -257,8 +260,9 @@ impl Generator {
         self.create_object_of_kind(model, session, kind)
     }
 
-    /// Plans the creation of an object of this kind. Generated secret keys are named `g`, not `k`, so that no injected
-    /// mistake passes one to a call whose output is compared.
+    /// Returns the steps that create an object of this kind. Randomly generated secret keys get the name prefix `g`
+    /// instead of `k`. Their values differ between slots, so they must not be picked when a step's key is replaced at
+    /// random.
     pub fn create_object_of_kind(&mut self, model: &Model, session: &str, kind: &str) -> Vec<Step> {
         let new = self.new_object_arguments(model, session, if kind == "generated" { 'g' } else { 'k' });
         let made = match kind {

@@ -1,11 +1,12 @@
-//! A model of the program's sessions, objects and operations, built from the local slot's outcomes. The generator uses
-//! it to choose calls that succeed, and `allowed.rs` to check preconditions. It never predicts an outcome: the local
-//! slot is the oracle.
+//! Tracks the test application's sessions, objects and operations, from the outcomes of the local slot. The generator
+//! uses this model to choose calls that succeed, and `allowed.rs` uses it to decide whether a difference is permitted.
+//! The model never predicts an outcome: the local slot is the oracle.
 
 use super::step::{Outcome, Purpose, Step};
 use std::collections::BTreeMap;
 
-/// The per-call overhead, in bytes, that the manual counts towards the size of an operation.
+/// The number of bytes that each call adds to an operation's size, besides its data. The manual counts this overhead
+/// towards the largest operation that survives a service restart.
 const OVERHEAD_BYTES_PER_CALL: usize = 150;
 
 #[derive(Clone, Default)]
@@ -16,7 +17,7 @@ pub struct Model {
     pub login: Option<String>,
     /// The saved operation states, oldest first.
     pub saved_states: Vec<SavedState>,
-    /// The length of each named output.
+    /// The length of each output that a step has stored under a name, such as a signature or ciphertext.
     output_lengths: BTreeMap<String, usize>,
     /// In a forked child, the model of the parent process, which is waiting for the child to exit.
     pub parent: Option<Box<Model>>,
@@ -50,11 +51,12 @@ pub struct Operation {
     pub has_pin: bool,
     /// Whether one of the operation's keys was destroyed or made unusable.
     pub has_lost_key: bool,
-    /// Whether the operation was restored from a saved state older than the 16 most recent ones.
+    /// Whether the operation was restored from a saved state that is not among the 16 most recent ones. A remote slot
+    /// may lose such an operation in a restart.
     pub is_from_old_state: bool,
     /// Whether the operation was active during a restart, failover or fork.
     pub is_disrupted: bool,
-    /// The values of `bytes` and `has_pin` at the last disruption.
+    /// The operation's `bytes` and `has_pin` at the time of the last restart, failover or fork.
     pub bytes_at_disruption: usize,
     pub had_pin_at_disruption: bool,
 }

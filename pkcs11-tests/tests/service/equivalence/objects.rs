@@ -25,7 +25,8 @@ const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
     ("always-authenticate", CKA_ALWAYS_AUTHENTICATE),
 ];
 
-/// Attributes that show where a key came from. A key that was recreated in another way would differ in them.
+/// The attributes that record how a key was created. They reveal whether a client recreated a session key by a
+/// different route after a restart.
 const PROVENANCE_ATTRIBUTES: [CK_ATTRIBUTE_TYPE; 5] =
     [CKA_CLASS, CKA_LOCAL, CKA_ALWAYS_SENSITIVE, CKA_NEVER_EXTRACTABLE, CKA_KEY_GEN_MECHANISM];
 
@@ -41,7 +42,8 @@ pub fn secret_key_template(kind: &str) -> Vec<Attribute> {
     class.into_iter().chain(usage.iter().copied().map(yes)).collect()
 }
 
-/// Returns the attributes among a step's arguments. A new key gets its name as `CKA_ID`, for `lookup`.
+/// Returns the attributes that a step's arguments specify. A new key also gets its name in the test as its `CKA_ID`, so
+/// that a `lookup` step can find it again.
 fn parse_step_attributes(step: &Step) -> Vec<Attribute> {
     let template_attributes = ATTRIBUTES.iter().filter_map(|&(name, kind)| match step.get(name) {
         "" => None,
@@ -98,8 +100,8 @@ impl Program {
         Some((code, String::new()))
     }
 
-    /// Executes a step that creates an object. Keys that are created, unwrapped or derived have the same value in each
-    /// slot. Generated keys do not.
+    /// Executes a step that creates an object, or returns `None` for any other step. Imported, unwrapped and derived
+    /// keys have the same value in every compared slot; generated keys do not.
     fn create_object(
         &mut self,
         step: &Step,
@@ -181,8 +183,8 @@ impl Program {
         (code, list.iter().zip(&values).map(describe).collect::<Vec<_>>().join(" "))
     }
 
-    /// Returns the names of the objects found. Those that no step created, such as profiles, become `x0`, `x1` and so
-    /// on.
+    /// Returns the test's names for these object handles, separated by spaces. Objects that no step created, such as
+    /// profile objects, are named `x0`, `x1` and so on.
     fn format_object_names(&mut self, found: &[CK_OBJECT_HANDLE]) -> String {
         let mut name_of = |handle: &CK_OBJECT_HANDLE| {
             let known =

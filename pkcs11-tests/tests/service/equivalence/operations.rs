@@ -1,5 +1,6 @@
-//! Executes the cryptographic steps, in the program under test. Deterministic outputs are reported by their bytes. An
-//! ECDSA signature is verified here, without the module, against the data for which the module returned `CKR_OK`.
+//! Executes the cryptographic steps in the test application. Deterministic outputs are compared by their bytes. ECDSA
+//! signatures are random, so each is instead verified here, without the module, against the data that the module
+//! accepted.
 
 use super::program::Program;
 use super::step::{Step, step};
@@ -156,8 +157,8 @@ impl Program {
         }
     }
 
-    /// Tracks the effect of a successful call on an ECDSA operation. If the call produced a signature, returns whether
-    /// it is valid, as text.
+    /// Records the data that a successful call added to an ECDSA operation. If the call produced a signature, verifies
+    /// it and returns the verdict as text; otherwise returns `None`.
     fn track_ecdsa(&mut self, step: &Step, data: &[u8], output: Option<&[u8]>) -> Option<String> {
         let own = (step.get("session").to_owned(), step.function().contains("Message"));
         let key = step.get("key").to_owned();
@@ -195,8 +196,8 @@ impl Program {
         None
     }
 
-    /// Encrypts fixed data with a generated key. Generated keys differ between slots, so this reports the index of the
-    /// ciphertext among the distinct ones seen so far. A key and its copies must always give the same index.
+    /// Encrypts fixed data with a randomly generated key. The ciphertext differs between slots, so the outcome is its
+    /// position among the distinct ciphertexts seen so far. A key and its copies must always give the same position.
     fn probe_generated_key(&mut self, step: &Step) -> (CK_RV, String) {
         let (session, key) = (step.get("session"), step.get("key"));
         self.outputs.remove("probe");

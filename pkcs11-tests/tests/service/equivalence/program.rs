@@ -1,5 +1,6 @@
-//! The program under test: a process that loads the module, executes each step that it receives, and reports the
-//! outcome. It knows nothing about the kind of its slot. This file has sessions, logins, threads and forks.
+//! The test application: a process that loads the module, executes each step that it receives, and reports the outcome.
+//! It does not know whether its slot is local or remote. This file handles the steps for sessions, logins, threads and
+//! forks.
 
 use super::operations::EcdsaOperation;
 use super::requests;
@@ -30,7 +31,8 @@ pub struct Program {
     /// The ECDSA operations, indexed by the name of the session or saved state, and by whether the operation is
     /// message-based.
     pub signing: HashMap<(String, bool), EcdsaOperation>,
-    /// The distinct results of `probe` so far.
+    /// The distinct ciphertexts that `probe` steps, which encrypt fixed data with a generated key, have produced so
+    /// far.
     pub probes: Vec<Vec<u8>>,
 }
 
@@ -97,8 +99,9 @@ impl Program {
         self.handles.get(step.get(argument)).copied().unwrap_or(undefined)
     }
 
-    /// Executes a step, with its threading options. `thread=1` executes it on a new thread. `requests=N` makes two
-    /// other threads serve N requests each: concurrently with the step, unless the order would affect an outcome.
+    /// Executes a step, with its threading options. With `thread=1`, the step runs on a new thread. With `requests=N`,
+    /// two other threads each run N signing requests. They run concurrently with the step, or before it if the order
+    /// could affect an outcome.
     fn execute_with_threads(&mut self, step: &Step) -> String {
         let (module, count) = (self.module, step.numeric_argument("requests"));
         if step.has_argument("thread") {

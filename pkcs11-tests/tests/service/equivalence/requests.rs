@@ -12,11 +12,12 @@ use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::Barrier;
 
-/// The label of the private token key that signs the requests.
+/// The label of the private HMAC token key with which the background threads sign.
 const KEY_LABEL: &[u8] = b"requests";
 
-/// Resets the token so that it holds only the request-signing key, and clears the failed-login counters. Opens the
-/// token file directly, so that a faulty client cannot affect the next sequence.
+/// Resets the token so that it holds only the background threads' HMAC key, and clears the failed-login counters. Opens
+/// the token file directly instead of through a service, so that a bug in the remote client cannot affect the next
+/// sequence.
 pub fn reset_token(module: &Module, config: &Path) {
     module.initialize(config).expect("C_Initialize");
     let session = module.session(RW).expect("C_OpenSession");
@@ -35,7 +36,8 @@ pub fn reset_token(module: &Module, config: &Path) {
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
 }
 
-/// Calls `meanwhile` while two threads serve `count` requests each. Returns the distinct results of the requests.
+/// Calls `meanwhile` while two background threads each run `count` signing requests. Returns the distinct results of
+/// those requests as one string, and the result of `meanwhile`.
 pub fn run_with_background_requests<T>(
     module: &Module,
     count: usize,

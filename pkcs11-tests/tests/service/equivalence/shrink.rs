@@ -85,7 +85,8 @@ impl Difference {
         self.history.iter().map(|(step, _)| step.clone()).collect()
     }
 
-    /// Returns a key for deduplication: two differences with the same signature are probably the same bug.
+    /// Returns a summary of the difference, for deduplication. Two differences with the same summary are probably the
+    /// same bug.
     pub fn deduplication_key(&self) -> String {
         if self.local.background_results() != self.remote.background_results() {
             return "the requests of other threads".to_owned();

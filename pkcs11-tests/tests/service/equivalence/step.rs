@@ -3,10 +3,11 @@
 use cryptoki_sys::*;
 use std::fmt;
 
-/// A function or an event, followed by `name=value` arguments: `C_SignInit session=s1 mechanism=hmac key=k2`.
+/// One step of a test sequence, as text: a PKCS#11 function or an event, followed by `name=value` arguments. For
+/// example: `C_SignInit session=s1 mechanism=hmac key=k2`.
 ///
-/// Sessions, objects and outputs have names, given by `as=`. A name that nothing defined stands for an invalid handle
-/// or for empty data, so any step can be removed from a sequence.
+/// The argument `as=` names the session, object or output that a step creates. An undefined name stands for an invalid
+/// handle or for empty data, so any step can be removed from a sequence.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step(pub String);
 
@@ -112,8 +113,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// The result of a step: the name of a return code, then the outputs in a form that is equal for equivalent slots. The
-/// results of concurrent background threads follow after ` | `.
+/// The result of a step, as text: the name of the return code, then the outputs in a form that can be compared between
+/// slots. The results of concurrent background threads follow after ` | `.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome(pub String);
 

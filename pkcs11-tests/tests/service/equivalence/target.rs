@@ -1,4 +1,5 @@
-//! The slots that are compared: each has its own token, its services, and a program for each sequence.
+//! The slots that the equivalence test compares. Each has its own token and services, and starts a new application
+//! process for each sequence.
 
 use super::step::{Outcome, Step};
 use pkcs11_tests::cli::run_for_json;
@@ -32,7 +33,9 @@ pub struct Target {
 }
 
 impl Target {
-    /// `name` is `local`, `socket` or `hosts`; or `other-defaults`, a local slot that is deliberately not equivalent.
+    /// Creates a token and its services. `name` selects how the application reaches the token: `local` (in-process),
+    /// `socket` (one service) or `hosts` (two TLS hosts). `other-defaults` is an in-process slot that deliberately
+    /// behaves differently, to test the comparison.
     pub fn new(name: &str) -> Target {
         // Prefer a directory in memory: on a disk, `fsync` would take half of the test's time.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
@@ -73,7 +76,8 @@ impl Target {
         !matches!(self.services, Services::None)
     }
 
-    /// Starts all services, and a program that finds the token in its initial state.
+    /// Starts all of this slot's services, and a new application process, which first resets the token to its initial
+    /// state.
     pub fn start_program(&mut self) -> ProgramProcess {
         self.start_services();
         let (test_end, child_end) = UnixStream::pair().expect("a socket pair");
@@ -89,9 +93,9 @@ impl Target {
         ProgramProcess { child, socket: BufReader::new(test_end) }
     }
 
-    /// Executes a `restart`, `stop` or `start` step on the hosts that it selects (`host=0`, `1` or `both`). A stopped
-    /// host stays down until the next such step, so one host is always running. A Unix socket target has only one
-    /// service, which is restarted immediately.
+    /// Executes a `restart`, `stop` or `start` step on the hosts that it selects (`host=0`, `1` or `both`). Any stopped
+    /// host is started first, so a single `stop` never leaves both hosts down. A slot behind a Unix socket has only one
+    /// service, which is always restarted immediately.
     pub fn apply_restart_step(&mut self, step: &Step) {
         if !matches!(step.function(), "restart" | "stop" | "start") {
             return;
