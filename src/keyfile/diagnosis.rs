@@ -209,8 +209,8 @@ fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: boo
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
             import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
-                "convert the key to a named curve with `openssl pkey {options}-in {file} -ec_param_enc \
-                 named_curve -out new.pem`."
+                "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` converts it to a named \
+                 curve."
             ))
         }
         _ => import_error(path, "its EC key does not name its curve").next("export the key again in PKCS#8 format."),

@@ -115,8 +115,7 @@ pub fn import_error(path: &Path, what: &str) -> Problem {
 
 pub(crate) fn wrong_password(path: &Path) -> Problem {
     import_error(path, "the password is wrong").next(
-        "type the password again, or pass it with --key-password-file. If the password is correct, the file was \
-         altered.",
+        "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
 }
 

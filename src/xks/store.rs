@@ -260,7 +260,7 @@ impl UserView {
         match found[..] {
             [key] => Ok(key),
             [] => Err(Problem::new(format!("There is no secret key {name}."))
-                .next("run `strongroom key list` to see the available keys.")),
+                .next("`strongroom key list` shows the available keys.")),
             _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
                 .next("specify the key by its id; `strongroom key list` shows the ids.")),
         }
