@@ -256,8 +256,8 @@ fn module_logins_are_recorded() {
         format!("{} {}", entry["event"].as_str().expect("event"), person["name"].as_str().expect("name"))
     };
     let report: Vec<_> = report.iter().map(about).collect();
-    // The officer's login is recorded only as a repeat, because the officer already logged in when the token was
-    // created.
+    // The officer's login appears as `logins-repeated`, not `login`, because this process already logged in as the
+    // officer to create the token.
     assert_eq!(report[..2], ["logout user", "login-failed mallory"]);
     assert_eq!(report[2..4], ["logins-repeated so", "password-reset so"], "{report:?}");
     assert!(report[4..].contains(&"login user".to_owned()), "{report:?}");
@@ -365,8 +365,8 @@ fn token_log_must_extend_earlier_export() {
     run_audit_successfully(fixture, &["export", "--output", &export]);
     generate_aes_token_key(fixture, &[]);
     run_audit_successfully(fixture, &["verify", "--against", &export]);
-    // A copy of the token that then receives different entries. Its log is complete and signed, but diverges from the
-    // exported one.
+    // Copy the token, and let the copy and the original diverge. Each audit log is valid by itself, but the original
+    // must not verify against the copy's export.
     for name in ["config.toml", "token.db", "token.db-wal", "token.seal"] {
         std::fs::copy(fixture.directory().join(name), directory.path().join(name)).expect("copy");
     }

@@ -49,7 +49,8 @@ fn role_worker() {
     }
 }
 
-/// Child process: `login PIN` prints the return code.
+/// Runs as a child process. For each command `login PIN` from the parent test, it calls C_Login and prints the return
+/// code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_login() {
@@ -145,7 +146,7 @@ fn login_concurrently(module: &Module, pins: &[Vec<u8>]) -> BTreeMap<CK_RV, usiz
     code_counts
 }
 
-/// Uses the default KDF parameters, which take 64 MiB for each login.
+/// Concurrent logins must not all run the password KDF at once. With the default parameters, each run takes 64 MiB.
 #[test]
 fn a_hundred_threads_that_log_in_at_once_need_little_memory() {
     let (_directory, config) = cheap_config();

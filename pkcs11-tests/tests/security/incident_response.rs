@@ -11,7 +11,7 @@ use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, create_crypto_us
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
-/// A token that holds the user's key `site`, and the service that serves the token.
+/// Test fixture: a token that holds a key pair labelled `site`, and a running server for that token.
 struct Deployment {
     host: Host,
     config: PathBuf,
@@ -121,7 +121,8 @@ fn idle_application_is_logged_out_permanently() {
                 site.host.restart(&[]);
             }
             for (signer, config) in signers.iter().zip(&configs) {
-                // A search reads the file's current state, whereas a cached key may stay usable for another 50 ms.
+                // Search first, to make the module re-read the token file. Otherwise a cached key could stay usable for
+                // another 50 ms.
                 let found = signer.module.find(signer.session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]);
                 let case = format!("{name}, restart: {restarts}, {}", config.display());
                 assert!(found.unwrap_or_default().is_empty(), "{case}");
@@ -209,7 +210,8 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         assert_eq!(site.read_user_info("user")["failures"], 0);
     }
-    // A correctly configured application keeps resetting the failure count.
+    // Alternate a stale PIN with the correct one, as two applications of one user would. Each success resets the
+    // failure count, but the audit log must still not be flooded.
     let (module, before) = (
         load_client_module(&site.socket_client()),
         site.audit_entries("login-failed").len() + site.audit_entries("login").len(),
@@ -221,7 +223,7 @@ fn stale_or_empty_pin_causes_no_lockout_or_audit_flood() {
         assert_eq!(call!(module, C_Logout, session), CKR_OK);
     }
     assert!(site.audit_entries("login-failed").len() + site.audit_entries("login").len() < before + 12);
-    // Each command runs in a new process, like the workers of a forking server.
+    // Retry the stale password from eight separate processes, as the workers of a forking server would.
     let (stale, before) =
         (site.write_file("stale", b"last-year \n"), site.audit_entries("login-failed").len());
     for _ in 0..8 {

@@ -18,9 +18,11 @@ fn find_private_keys(module: &Module, session: CK_SESSION_HANDLE, label: &str) -
     module.find(session, &wanted).expect("find")
 }
 
-/// Child process, logged in as bob. `make LABEL` generates a key. `find LABEL` prints the number of keys with that
-/// label. `sign MS` signs repeatedly with the last key found, until signing fails or the time is up, and prints the
-/// last return code.
+/// Runs as a child process that is logged in as the user bob, and serves commands from the parent test.
+///
+/// * `make LABEL` generates a key.
+/// * `find LABEL` prints the number of keys with that label.
+/// * `sign MS` signs with the last key found until it fails or MS milliseconds pass, and prints the last return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -71,7 +73,7 @@ fn check_sharing_through_module(module: &Module, session: CK_SESSION_HANDLE, bob
     assert_eq!(set(module, session, key, SHARED_WITH, b"carol"), CKR_OK);
     assert_eq!(bob.read_response(), CKR_KEY_HANDLE_INVALID.to_string());
     assert_eq!(bob.request_number("find signing"), 0);
-    // After the transfer bob has the key, and its previous owner does not.
+    // Transfer ownership of the key to the user bob. The previous owner must lose access.
     assert_eq!(set(module, session, key, OWNER, b"bob"), CKR_OK);
     assert_eq!(bob.request_number("find signing"), 1);
     assert_eq!(bob.request_number("sign 0"), CKR_OK);
@@ -132,8 +134,8 @@ fn sharing_and_transfer_take_effect_immediately_in_all_processes() {
     assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
 }
 
-/// When bob replaces his temporary password, he gets new user keys. His running programs cannot obtain them and are
-/// logged out.
+/// When a user replaces a temporary password, the user's internal encryption keys are replaced too. This logs out that
+/// user's running applications, so the command must list them.
 #[test]
 fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     let (_directory, config) = cheap_config();
@@ -146,7 +148,8 @@ fn replacing_temporary_password_lists_the_processes_it_logs_out() {
     assert_eq!(bob.request("make own"), "0");
     assert_eq!((bob.request_number("find own"), bob.request_number("sign 0")), (1, CKR_OK));
     let named = format!("(process {})", bob.pid());
-    // On a terminal the command asks for confirmation. Without one it proceeds.
+    // On a terminal, `user change-password` asks before it logs out running applications. Without a terminal, it does
+    // not ask.
     let change = "strongroom user change-password --user bob";
     for (result, asks, ended) in [("no", true, false), ("", false, true)] {
         let mut command = Command::new("sh");

@@ -122,8 +122,8 @@ impl TestKeys {
         code
     }
 
-    /// Tries every operation. For each, returns its name, whether it only processes previously protected data, and its
-    /// return code.
+    /// Tries every cryptographic operation. Each result is the operation's name, a flag that is true if it only
+    /// decrypts, verifies or unwraps, and its return code.
     fn try_all_operations(&self) -> Vec<(&'static str, bool, CK_RV)> {
         // SAFETY: the function list belongs to the loaded module and stays valid while it is loaded.
         let list = unsafe { &*self.at.module.list };
@@ -142,8 +142,8 @@ impl TestKeys {
         ]
     }
 
-    /// Checks the return codes of operations that protect new data, and of those that process existing data. Runs
-    /// twice, to cover the module's cached key as well.
+    /// Asserts that operations such as sign and encrypt return `protect_code`, and that decrypt, verify and unwrap
+    /// return `process_code`. Runs twice, to cover the module's key cache too.
     fn assert_operation_codes(&self, when: &str, protect_code: CK_RV, process_code: CK_RV) {
         for _ in 0..2 {
             for (name, reads, code) in self.try_all_operations() {
@@ -219,8 +219,8 @@ fn suspended_key_cannot_be_used() {
     keys.assert_operation_codes("resumed", CKR_OK, CKR_OK);
 }
 
-/// Child process: bob signs with the key of a given label until that fails or the time is up, and replies with the
-/// return code.
+/// Runs as a child process, logged in as the user bob. Signs with the requested key until that fails or a timeout
+/// expires, and prints the last return code.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_bob() {
@@ -239,7 +239,7 @@ fn role_bob() {
             }
             let (mut data, mut out, mut length) = ([1; 32], [0; 64], 64);
             let at = (data.as_mut_ptr(), out.as_mut_ptr());
-            // The key may be suspended between the two calls.
+            // C_Sign may fail even though C_SignInit succeeded, if the key is suspended between the two calls.
             let code = call!(module, C_Sign, session, at.0, 32, at.1, &mut length);
             if code != CKR_OK {
                 return code.to_string();
@@ -251,8 +251,8 @@ fn role_bob() {
     });
 }
 
-/// The command suspends a key while another user's process signs with it. The signing ends, and works again after the
-/// key is resumed.
+/// `strongroom key suspend` must stop another user's process that is signing with the key. After `key resume`, signing
+/// works again.
 #[test]
 fn suspension_by_cli_takes_effect_in_other_processes() {
     let at = fixture();
@@ -276,8 +276,8 @@ fn suspension_by_cli_takes_effect_in_other_processes() {
     );
     let suspended = strongroom(&["key", "suspend", "shared"], PIN);
     assert!(suspended.status.success(), "{}", String::from_utf8_lossy(&suspended.stderr));
-    // The key is suspended while bob's process is signing. Otherwise the process would sign until its time is up, and
-    // reply `CKR_OK`.
+    // Both signing requests must report the suspension: the one that was already running, and a new one. Otherwise the
+    // first would run until its timeout and return `CKR_OK`.
     assert_eq!(bob.request_number("shared 0"), NOT_PERMITTED);
     assert_eq!(bob.read_response(), NOT_PERMITTED.to_string());
     assert!(strongroom(&["key", "resume", "shared"], PIN).status.success());

@@ -147,7 +147,7 @@ fn check_all_calls_share_the_limit(module: &Module) {
         0,
         "a successful login should reset the failure count"
     );
-    // A context-specific login, while the user is logged in.
+    // Wrong PINs in CKU_CONTEXT_SPECIFIC logins also count towards the lockout.
     let private = [yes(CKA_ALWAYS_AUTHENTICATE)];
     let pair = module
         .generate_pair(session, CKM_EC_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, P256)], &private)
@@ -179,7 +179,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
     // While logged in, alice cannot change her PIN by giving another user's PIN as the old one.
     assert_eq!(set_pin(module, session, PIN, b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     assert_eq!(set_pin(module, session, b"user:user-1234", b"stolen-pin"), Err(CKR_PIN_INCORRECT));
-    // A PIN with colons, set and used with and without the name.
+    // Set a PIN that contains colons. It must work both after a `name:` prefix and with C_LoginUser.
     set_pin(module, session, ALICE_PIN, b"a:b:c-long").expect("C_SetPIN");
     logout(module, session);
     module.login(session, CKU_USER, b"alice:a:b:c-long").expect("colons in a PIN");
@@ -275,7 +275,8 @@ fn account_locks_after_five_wrong_pins() {
     assert_ne!(token_flags(&module) & CKF_SO_PIN_LOCKED, 0, "the lock should survive a restart");
 }
 
-/// Applies to a process that can read the token file but not write it: another Unix user's, or one on a read-only disk.
+/// A process that can read but not write the token file cannot record failed logins. Its error message must say that
+/// the attempt was not counted.
 #[test]
 fn read_only_token_reports_that_failures_are_not_counted() {
     let (directory, config) = cheap_config();

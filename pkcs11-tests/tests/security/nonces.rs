@@ -42,7 +42,7 @@ impl<'a> NonceGenerator<'a> {
         out
     }
 
-    /// With `token_ivs`, the generated nonce overwrites an all-zero IV.
+    /// Encrypts with an all-zero AES-GCM IV, which the token overwrites with a generated nonce, and returns that nonce.
     fn nonce_from_zero_iv(&self) -> Nonce {
         let mut iv = [0; 12];
         let (place, none) = (iv.as_mut_ptr(), null_mut());
@@ -56,12 +56,13 @@ impl<'a> NonceGenerator<'a> {
         iv
     }
 
-    /// CloudHSM's mechanism puts the nonce in front of the ciphertext.
+    /// Encrypts with CloudHSM's AES-GCM mechanism, and returns the generated nonce that it prepends to the ciphertext.
     fn nonce_from_ciphertext_prefix(&self) -> Nonce {
         self.encrypt(&mut mechanism(CLOUDHSM_AES_GCM))[..12].try_into().expect("12 bytes")
     }
 
-    /// CloudHSM's mechanism puts the nonce in front of a wrapped key as well. The key wraps itself here.
+    /// Wraps the test key under itself with CloudHSM's AES-GCM mechanism, and returns the generated nonce that it
+    /// prepends to the output.
     fn nonce_from_wrapped_key_prefix(&self) -> Nonce {
         let (mut out, mut length, mut with) = ([0; 64], 64, mechanism(CLOUDHSM_AES_GCM));
         let (key, target) = (self.key, out.as_mut_ptr());
@@ -121,7 +122,7 @@ impl<'a> NonceGenerator<'a> {
                 [CKG_GENERATE, CKG_GENERATE_RANDOM].map(|generator| self.nonce_from_message(generator)),
             );
             made.extend([self.nonce_from_zero_iv(), self.nonce_from_ciphertext_prefix()]);
-            // Each of these calls is written into the audit log, and so waits for the disk.
+            // Wrap only in every tenth round, because each wrap writes an audit log entry and waits for the disk.
             if round % 10 == 0 {
                 made.extend([self.nonce_from_wrapped_key_prefix(), self.nonce_from_authenticated_wrap()]);
             }
@@ -129,7 +130,7 @@ impl<'a> NonceGenerator<'a> {
         made
     }
 
-    /// Writes the nonces into a file for the other process.
+    /// Generates a batch of nonces and writes it to `file`, for the parent test process to read.
     fn write_batch(&self, file: &Path) {
         std::fs::write(file, self.generate_batch().concat()).expect("nonces");
     }
@@ -158,7 +159,7 @@ fn create_token() -> ExclusiveFixture {
     let text = std::fs::read_to_string(&at.config).expect("configuration");
     let text = text.replace("[slot.kdf]", "token_ivs = true\n[slot.kdf]");
     std::fs::write(&at.config, text).expect("configuration");
-    // These switches let one key do everything, including wrapping itself.
+    // Relax the key protection rules, so that one key can both encrypt data and wrap itself.
     allow(&at.config, &["wrap_and_decrypt", "wrap_wrapping_keys", "foreign_wrapping_keys"]);
     at.module.initialize(&at.config).expect("C_Initialize");
     at.module.create_token();
@@ -169,7 +170,8 @@ fn create_token() -> ExclusiveFixture {
     at
 }
 
-/// Child process: `make FILE` writes nonces to the file.
+/// Runs as a child process. For each command `make FILE` from the parent test, it writes a batch of token-generated
+/// nonces to FILE.
 #[test]
 #[ignore = "a role of the test below"]
 fn role_maker() {
@@ -193,7 +195,7 @@ fn generated_nonces_never_repeat() {
     let maker = NonceGenerator::new(module);
     seen.add(maker.generate_batch(), "after a restart");
 
-    // One child uses its parent's sessions, another calls C_Initialize.
+    // Fork twice. The first child uses the inherited sessions; the second calls C_Initialize again.
     let inheriting_child = ForkedChild::start(|| {
         maker.write_batch(&file("heir"));
         true

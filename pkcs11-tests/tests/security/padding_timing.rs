@@ -12,11 +12,11 @@ use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{call, check, fixture};
 
 const MODULUS_BYTES: usize = 256;
-/// The number of ciphertexts in each class, so that no single value dominates the timing.
+/// The number of different ciphertexts for each kind of padding, so that no single value dominates the timing.
 const CIPHERTEXTS_PER_CLASS: usize = 64;
-/// Two classes differ if their t statistic exceeds this.
+/// The threshold of Welch's t statistic above which two timing distributions count as different.
 const T_THRESHOLD: f64 = 4.5;
-/// The fraction of measurements that is kept. The slowest ones in each class are machine noise.
+/// The fraction of timing measurements that is kept. The slowest are discarded as machine noise.
 const KEPT_FRACTION: f64 = 0.9;
 
 /// A non-cryptographic xorshift generator.
@@ -62,7 +62,8 @@ const PADDING_CLASSES: [(&str, CorruptFn); 9] = [
     }),
 ];
 
-/// The index of the control class whose measurements include an added delay of `DELAY_NANOS`.
+/// The index in `PADDING_CLASSES` of the positive control: valid padding with an artificial delay, which the timing
+/// test must detect.
 const DELAYED_CLASS: usize = 2;
 const DELAY_NANOS: u64 = 1_500;
 
@@ -108,7 +109,7 @@ fn pkcs1_decryption_time_does_not_reveal_padding() {
             let mut one = || {
                 let mut block = valid_padded_block(&mut rng);
                 corrupt(&mut block);
-                // Makes the number smaller than the modulus, whose first bit is set.
+                // Clear the top bit, so that the block is smaller than the RSA modulus.
                 block[0] &= 0x7f;
                 raw(&block)
             };

@@ -1,5 +1,6 @@
-//! Tests the password reset policies `quorum` and `destroys`, through the module and the `strongroom` command. Each
-//! command runs in a separate process. (All other tests use the default, `keeps`, which is key escrow.)
+//! Tests two password reset policies: `quorum` (several officers must approve a reset) and `destroys` (a reset discards
+//! the user's keys). All other tests use the default, `keeps`, which is key escrow. Each `strongroom` command runs in a
+//! separate process.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand, stdout_of_success};
@@ -102,15 +103,15 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
         1,
         "the user should be able to create keys after the reset"
     );
-    // A later change of the configuration does not change the policy.
+    // The password reset policy is fixed when the token is created. Editing the configuration later must not change it.
     check(call!(module, C_Finalize, null_mut())).expect("C_Finalize");
     let text = std::fs::read_to_string(&config).expect("configuration");
     std::fs::write(&config, text.replace("destroys", "keeps")).expect("configuration");
     assert!(read_status_json(&config).contains("\"reset_policy\":\"destroys\""));
 }
 
-/// The first `C_SetPIN` after `C_InitPIN` gives the user new keys. The calling process stays logged in, and its handles
-/// stay valid. Other processes are logged out, which `src/token/token/tests/key_renewal.rs` tests.
+/// The first `C_SetPIN` after `C_InitPIN` replaces the user's internal encryption keys. The calling process must stay
+/// logged in, with valid handles. (`src/token/token/tests/key_renewal.rs` tests that other processes are logged out.)
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
     let _guard = MODULE_LOCK.lock();
@@ -177,7 +178,8 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     module.login(session, CKU_USER, PIN).expect("login");
     generate_user_key(&module, session);
     check(call!(module, C_Logout, session)).expect("logout");
-    // `so` requests the reset, eve approves it, and `so` finishes it, with the module or with the command.
+    // Reset the user's password by quorum: the officer `so` requests it, the officer eve approves it, and `so`
+    // completes it with C_InitPIN.
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
     let set = ["user", "set-password", "user"];
@@ -216,8 +218,8 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
     stdout_of_success(&verified);
 }
 
-/// The officer `so` tries to reach a user's key, using their own password and any officers that they can create. The
-/// quorum is three officers; `second` and `third` are honest.
+/// A malicious officer, `so`, tries to reach a user's key by creating more officers. A password reset needs three
+/// officers, and the other two, `second` and `third`, are honest.
 #[test]
 fn officers_below_the_quorum_cannot_access_user_keys() {
     let _guard = MODULE_LOCK.lock();
@@ -232,15 +234,15 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     check(call!(module, C_Logout, session)).expect("logout");
     module.login(session, CKU_USER, PIN).expect("login");
     generate_user_key(&module, session);
-    // The user changes their own password from time to time, and the attacker waits for that moment.
+    // Simulates the user changing their own password, which the malicious officer hopes to exploit.
     let user_changes = || module.set_pin(session, PIN, PIN).expect("C_SetPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     let no = |name: &str, arguments: &[&str]| {
         let output = run_as_officer(&config, name, arguments);
         assert!(!output.status.success(), "{name}: {arguments:?}: {output:?}");
     };
-    // The attacker's officers can manage users, request resets and approve for each other, but hold no shares of
-    // reset keys.
+    // Officers that the attacker creates can manage users and request password resets. They cannot approve one, because
+    // they hold no Shamir shares of the keys that escrow users' secrets.
     let puppets = ["eve", "mallory", "trudy"];
     puppets.iter().for_each(|name| create_officer(&config, name));
     for name in puppets {
@@ -258,8 +260,8 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     // The honest officers can be neither reset nor deleted, because they are needed for a quorum.
     no("so", &["user", "set-password", "second"]);
     no("so", &["user", "delete", "third"]);
-    // One honest officer approves the request for an officer that the attacker created. That is not enough, because the
-    // quorum is three.
+    // One honest officer approves a password reset for one of the attacker's officers. This is not enough, because
+    // three approvals are needed.
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "eve"]));
     stdout_of_success(&run_as_officer(&config, "second", &["reset", "approve", "eve"]));
     no("second", &["reset", "approve", "eve"]);
@@ -279,8 +281,8 @@ fn officers_below_the_quorum_cannot_access_user_keys() {
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
     check(call!(module, C_Logout, session)).expect("logout");
     stdout_of_success(&run_as_officer(&config, "so", &["user", "unlock", "user"]));
-    // The quorum can reset the password and keep the objects. A new user with the same name inherits nothing from the
-    // deleted one.
+    // The three legitimate officers together can reset the password and keep the user's objects. Deleting and
+    // recreating the user gives no access to them.
     stdout_of_success(&run_as_officer(&config, "so", &["reset", "request", "user"]));
     ["second", "third"]
         .iter()

@@ -23,7 +23,7 @@ const ROLES: [(&str, Option<Credentials>); 5] = [
     ("officer", Some((CKU_SO, SO_PIN))),
 ];
 
-/// The owner's objects, recreated for each check.
+/// Handles of the test objects that the owning user creates afresh for each permission check.
 struct OwnedObjects {
     private: CK_OBJECT_HANDLE,
     public: CK_OBJECT_HANDLE,
@@ -106,7 +106,7 @@ fn wrap(
     if code == CKR_OK { Ok(out) } else { Err(code) }
 }
 
-/// Wraps a key of the role under test with the owner's key, and unwraps it again.
+/// Generates a session key as the current user, wraps it with the key `with`, and unwraps it again.
 fn try_wrap_and_unwrap_with(module: &Module, session: CK_SESSION_HANDLE, with: CK_OBJECT_HANDLE) -> CK_RV {
     let own = module.generate(
         session,
@@ -268,11 +268,11 @@ const PERMISSION_MATRIX: &[(&str, [CK_RV; 5], Operation)] = &[
 #[test]
 fn each_role_has_exactly_the_expected_permissions() {
     let (_directory, config) = cheap_config();
-    // These switches allow one secret key to have all uses.
+    // Relax the key protection rules, so that one AES key can have every usage attribute.
     allow(&config, &["wrap_and_decrypt", "foreign_wrapping_keys"]);
     let module = Module::load();
     module.initialize(&config).expect("C_Initialize");
-    // A token without an officer can only be activated.
+    // Until the token has been initialised with an officer, no session can be opened.
     assert_eq!(module.session(RW), Err(CKR_TOKEN_NOT_RECOGNIZED));
     check_unactivated_token(&module, &config);
     module.create_token();
@@ -309,7 +309,7 @@ fn run_cli(config: &Path, arguments: &[&str]) -> Output {
         .run()
 }
 
-/// The commands that need a login.
+/// The arguments of `strongroom` commands that require a login.
 const LOGIN_COMMANDS: &[&[&str]] = &[
     &["user", "create", "eve"],
     &["user", "delete", "user"],
@@ -344,8 +344,8 @@ fn check_unactivated_token(module: &Module, config: &Path) {
     assert!(run_cli(config, &["mechanism", "list"]).status.success());
 }
 
-/// Checks the appliance user (AU), which is the host's own identity: no one can log in as it, and no user can take its
-/// name. It verifies the token's state, which needs no login.
+/// Checks the appliance user (AU), the built-in account that represents the host itself. Nobody can log in as it,
+/// create it or delete it. `strongroom verify` runs under it without a login.
 fn check_appliance_user(module: &Module, session: CK_SESSION_HANDLE, config: &Path) {
     for kind in 3..8 {
         assert_eq!(module.login(session, kind, PIN), Err(CKR_USER_TYPE_INVALID));

@@ -24,8 +24,8 @@ struct OperationCase {
     name: &'static str,
     begin: SessionKeyCall,
     step: SessionKeyCall,
-    /// Whether it protects new data (encrypts or signs). Decryption and verification may continue with a retired or
-    /// expired key.
+    /// Whether the operation encrypts or signs. Decryption and verification may continue after the key is rotated out
+    /// or expires.
     protects_new_data: bool,
 }
 
@@ -35,7 +35,7 @@ macro_rules! begun {
     };
 }
 
-/// Builds a step that passes 16 bytes to a multi-part function and receives output.
+/// Expands to a closure that calls the named `C_…Update` function with 16 input bytes and an output buffer.
 macro_rules! part {
     ($name:ident) => {
         |module, session, _| {
@@ -45,7 +45,8 @@ macro_rules! part {
     };
 }
 
-/// Builds a step that only queries the output length of a single-part operation, which leaves the operation active.
+/// Expands to a closure that queries the output length of the named single-part function, which leaves the operation
+/// active.
 macro_rules! query {
     ($name:ident) => {
         |module, session, _| {
@@ -123,7 +124,7 @@ fn begin_decrypted_message(module: &Module, session: CK_SESSION_HANDLE, key: CK_
     ])
 }
 
-/// Builds a step that processes one part of a multi-part message.
+/// Expands to a closure that passes one part of a multi-part AES-GCM message to the named function.
 macro_rules! message_part {
     ($name:ident) => {
         |module, session, _| {
@@ -158,7 +159,7 @@ const OPERATION_CASES: &[OperationCase] = &[
         },
         absorbed!(C_VerifySignatureUpdate),
     ),
-    // Single-part operations, initialised long before they are used.
+    // Single-part operations, whose key may be revoked between the Init call and the actual call.
     operation_case("C_Encrypt", true, begun!(C_EncryptInit CKM_AES_ECB), query!(C_Encrypt)),
     operation_case("C_Decrypt", false, begun!(C_DecryptInit CKM_AES_ECB), query!(C_Decrypt)),
     operation_case("C_Sign", true, begun!(C_SignInit CKM_AES_CMAC), query!(C_Sign)),
@@ -229,7 +230,8 @@ const OPERATION_CASES: &[OperationCase] = &[
     operation_case("C_SetOperationState", true, begin_sign_from_saved_state, absorbed!(C_SignUpdate)),
 ];
 
-/// The ways to revoke access to a key: the key's label, the command's arguments, and whether all operations end.
+/// The ways to revoke access to a key. Each row has the key's label, the CLI arguments, and a flag that is true if
+/// decryption and verification must stop too.
 const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
     ("unshared", &["key", "unshare", "unshared", "bob"], true),
     ("suspended", &["key", "suspend", "suspended"], true),
@@ -237,7 +239,7 @@ const REVOCATION_METHODS: &[(&str, &[&str], bool)] = &[
     // Retiring a key and ending its validity still allow decryption and verification.
     ("retired", &["key", "rotate", "retired", "--retire-now"], false),
     ("over", &["key", "set-validity", "over", "--until", "2020-01-01"], false),
-    // Must come last, because it ends all access.
+    // Deleting the user must be the last case, because it ends that user's access to all keys.
     ("of-nobody", &["user", "delete", "bob"], true),
 ];
 

@@ -80,14 +80,15 @@ fn read_database_files(file: &Path) -> Vec<u8> {
     all
 }
 
-/// The traces that objects leave in the files: their encrypted bodies, data keys, index terms and plaintext key values.
+/// The byte strings that objects leave in the token's files, each with a description. They include encrypted records,
+/// wrapped per-object keys, search index entries and plaintext key values.
 struct OnDiskTraces(Vec<(&'static str, Vec<u8>)>);
 
 const MIN_TRACE_MATCH_LENGTH: usize = 16;
 
 impl OnDiskTraces {
-    /// Collects the traces of the objects that are not in `before`. Index terms that earlier objects share (such as the
-    /// class, or the key type for the same owner) are excluded.
+    /// Collects the stored byte strings of all objects whose IDs are not in `before`. Skips search index entries that
+    /// older objects share, such as the one for the object class.
     fn of_new_objects(file: &Path, before: &ObjectIds, labels: &[&str]) -> OnDiskTraces {
         let connection = Connection::open(file).expect("the file");
         let mut traces = Vec::new();
@@ -113,7 +114,7 @@ impl OnDiskTraces {
         OnDiskTraces(traces)
     }
 
-    /// Returns the kinds of traces that are still in the files.
+    /// Scans the token's files for the collected byte strings, and returns the kinds that are still present.
     fn remaining(&self, file: &Path) -> Vec<&str> {
         let mut wanted = HashMap::new();
         for (name, piece) in &self.0 {
@@ -136,8 +137,8 @@ fn query_column(connection: &Connection, query: &str, object: &[u8]) -> Vec<Vec<
 
 type ObjectIds = Vec<Vec<u8>>;
 
-/// Returns the IDs of all objects. Ownerless records are skipped: they hold the restrictions that owners set on a key,
-/// outlive it on purpose, and contain none of its data.
+/// Returns the IDs of all objects in the token file. Skips the ownerless records that store a key's usage restrictions;
+/// those deliberately outlive the key and contain none of its data.
 fn object_ids(file: &Path) -> ObjectIds {
     let connection = Connection::open(file).expect("the file");
     let query = "SELECT id FROM records WHERE kind = 3 AND owner != x'ffffffffffffffffffffffffffffffff'";
@@ -146,7 +147,8 @@ fn object_ids(file: &Path) -> ObjectIds {
     rows.map(|row| row.expect("id")).collect()
 }
 
-/// The kinds of traces expected before deletion: ciphertexts and index terms, never plaintext key values.
+/// The kinds of stored data that the token's files should contain before a key is deleted: ciphertexts and search index
+/// entries, but no plaintext key value.
 const ENCRYPTED_TRACES: [&str; 4] = ["body", "data key", "element", "term"];
 
 #[test]
@@ -215,7 +217,8 @@ fn open_reader_only_delays_erasure() {
     assert_eq!(traces.remaining(&file), [""; 0]);
     owner.request("make by-command");
     let traces = OnDiskTraces::of_new_objects(&file, &before, &["by-command"]);
-    // Before it exits, a command waits up to a second for readers. This reader takes a third of that.
+    // A CLI command waits up to a second for SQLite readers before it exits. Hold a read transaction for 300 ms, so
+    // that the command can still erase the key.
     begin();
     let deleting = std::thread::spawn({
         let config = config.clone();

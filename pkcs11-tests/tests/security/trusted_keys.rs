@@ -1,5 +1,5 @@
-//! Tests how an officer sets `CKA_TRUSTED` on a key that only its user can see, by naming the key's ID: what the flag
-//! permits in a running program, what it does not, and how long it lasts.
+//! Tests how an officer sets `CKA_TRUSTED` on a user's private object, which the officer cannot see and must name by
+//! ID. Covers what the flag permits in a running application, and when it is lost.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand, combined_output};
@@ -37,8 +37,8 @@ impl KeySession {
         call!(self.at.module, C_WrapKey, self.session, &mut by, wrapping, key, out.as_mut_ptr(), &mut length)
     }
 
-    /// Runs `strongroom key set-attribute KEY --name trusted`. `password` is the name and value of the environment
-    /// variable.
+    /// Sets CKA_TRUSTED on `key` with the CLI. `password` is an environment variable's name and the password to put in
+    /// it.
     fn set_trusted(&self, key: &str, value: &str, password: (&str, &[u8])) -> Output {
         cli::command(&self.at.config, &["key", "set-attribute", key, "--name", "trusted", "--value", value])
             .env(password.0, std::str::from_utf8(password.1).expect("text"))
@@ -93,8 +93,8 @@ fn officer_can_trust_a_users_key_by_its_id() {
     assert!(!at.is_trusted(wrapping));
 }
 
-/// Officers cannot see the key, so they cannot vet it. A key whose value may be known outside the token (imported or
-/// extractable) therefore does not become trusted by its ID.
+/// An officer cannot inspect a user's private key object before marking it CKA_TRUSTED. The mark therefore has no
+/// effect on an imported or extractable key, whose value may be known outside the token.
 #[test]
 fn imported_or_extractable_key_does_not_become_trusted() {
     let at = KeySession { at: fixture(), session: fixture().open() };

@@ -8,8 +8,8 @@ use pkcs11_tests::Result;
 use pkcs11_tests::keys::{Attribute, no, number, template, template_attribute, yes};
 use pkcs11_tests::params::{mechanism, with};
 
-/// Usages that can leak other keys. The first four can leak the keys that a key unwraps, and all six can leak the keys
-/// that it derives.
+/// Usage attributes through which a key can leak other keys. The first four can leak keys that it unwraps; all six can
+/// leak keys that it derives.
 const REVEALING_USAGES: [CK_ATTRIBUTE_TYPE; 6] =
     [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP];
 
@@ -18,7 +18,7 @@ fn kwp_mechanism() -> CK_MECHANISM {
 }
 
 impl AttackSession {
-    /// Returns `key` wrapped under `under`, as an external party that knows both values would wrap it.
+    /// Wraps the raw bytes `key` under the raw AES key `under`, as a party outside the token would.
     fn wrap_externally(&self, under: &[u8], key: &[u8]) -> Result<Vec<u8>> {
         self.encrypt(kwp_mechanism(), self.import_aes(under, &[yes(CKA_ENCRYPT)])?, key)
     }
@@ -36,8 +36,8 @@ fn double_unwrap_of_unwrapping_key_is_blocked() {
         at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), duplicate, &inner)?);
         Ok(())
     });
-    // If the outer key's CKA_UNWRAP_TEMPLATE forbids the revealing usages, a key unwrapped with it may itself unwrap
-    // keys.
+    // The legitimate case: an unwrapped key may have CKA_UNWRAP if the outer key's CKA_UNWRAP_TEMPLATE forbids encrypt,
+    // decrypt, sign, verify and extraction.
     let (at, ruled_out) = (
         AttackSession::strict(),
         REVEALING_USAGES[..4].iter().copied().chain([CKA_EXTRACTABLE]).map(no).collect::<Vec<_>>(),
@@ -55,7 +55,8 @@ fn double_unwrap_of_unwrapping_key_is_blocked() {
     assert_eq!(duplicate, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// A wrapped root key is unwrapped once to derive, and once to sign.
+/// The attack: unwrap a KDF base key twice, once with CKA_DERIVE and once with CKA_SIGN. An HMAC with the second copy
+/// then reveals keys derived from the first.
 #[test]
 fn double_unwrap_of_derivation_key_is_blocked() {
     let generic = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];
@@ -72,7 +73,8 @@ fn double_unwrap_of_derivation_key_is_blocked() {
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), duplicate, b"text\x01")?);
         Ok(())
     });
-    // A key shared with a partner may have an unwrap template that restricts unwrapped keys to derivation.
+    // The legitimate case: an imported wrapping key may unwrap a CKA_DERIVE key if its CKA_UNWRAP_TEMPLATE forbids all
+    // other usages.
     let at = AttackSession::strict();
     let ruled_out: Vec<Attribute> = REVEALING_USAGES.into_iter().chain([CKA_EXTRACTABLE]).map(no).collect();
     let imposed = template(&ruled_out);
@@ -83,16 +85,16 @@ fn double_unwrap_of_derivation_key_is_blocked() {
         .unwrap(kwp_mechanism(), shared, &sent, &as_one_that(CKA_DERIVE))
         .expect("unwrap the derivation key");
     at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32).expect("derive from the unwrapped key");
-    // Such a template is not enough for a wrapping key generated in the token, because that key can also wrap local
-    // keys that have other usages.
+    // A restrictive CKA_UNWRAP_TEMPLATE is not enough for a wrapping key generated in the token. Such a key can wrap
+    // local keys, whose originals keep their other usages.
     let under = at.generate_aes(32, &own).expect("a key");
     let root =
         at.unwrap(kwp_mechanism(), under, &stored(&at, under).expect("wrapped"), &as_one_that(CKA_DERIVE));
     assert_eq!(root, Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
-/// Unwrapping succeeds if the template explicitly requests all of `REVEALING_USAGES`. The resulting key can process
-/// data, but can derive only keys that those usages cannot reveal.
+/// A key may be unwrapped with CKA_DERIVE if the template also explicitly requests its other usages, such as CKA_SIGN.
+/// The token then refuses only derivations whose output those usages could recompute.
 #[test]
 fn unwrapped_key_with_all_usages_works() {
     let at = AttackSession::strict();
@@ -123,7 +125,7 @@ fn downgrading_aes_256_to_xts_is_blocked() {
             at.unwrap(kwp_mechanism(), strong, &at.wrap(kwp_mechanism(), strong, target)?, &halves)?;
         at.wrap(kwp_mechanism(), weak, duplicate).map(drop)
     });
-    // A key generated as AES-XTS is only as strong as one of its halves.
+    // A key generated as a 32-byte AES-XTS key has only 128-bit strength, so AES-128 may wrap it.
     let at = AttackSession::strict();
     let xts = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE)];
     let xts = at.module.generate(at.session, CKM_AES_XTS_KEY_GEN, &xts).expect("a key");

@@ -168,7 +168,8 @@ fn raw_rsa_signing_with_wrapping_pair_is_blocked() {
         );
         Ok(())
     });
-    // An officer who trusts the public key relies on the private key never signing, now or later.
+    // The private key of a wrapping pair must not gain CKA_SIGN later, because an officer may have set CKA_TRUSTED on
+    // the public key in the meantime.
     assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = at.generate_rsa_pair(2048, &[yes(CKA_WRAP)], &[])?;
         assert_eq!(
@@ -266,7 +267,8 @@ fn signing_with_intermediate_key_is_blocked() {
         let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[number(CKA_VALUE_LEN, 100)]);
         attack(at, root, hkdf_expand_mechanism(b"text"), (root, mechanism(CKM_SHA256_KEY_DERIVATION)))
     });
-    // These derivations compute the same value as HKDF-Extract, by using the HKDF salt as their base key.
+    // The IKE and SP 800-108 KDFs can also reproduce HKDF-Extract, if the attacker passes the HKDF salt as their base
+    // key.
     let by_ike = |root| ike1_extended(CKM_SHA256_HMAC, Some(root), b"");
     let by_kdf = |root: CK_OBJECT_HANDLE| {
         let fields = [iteration_variable(), byte_array_field(b""), field(CK_SP800_108_KEY_HANDLE, root)];
@@ -283,9 +285,9 @@ fn signing_with_intermediate_key_is_blocked() {
     }
 }
 
-/// IKE shortens a long key for AES-CMAC by applying AES-CMAC under an all-zero key. An attacker can reproduce this with
-/// an imported all-zero key. That derivation needs a data prefix, but `ZERO_BLOCK_PREIMAGE` encrypts to zeros under
-/// that key, so the prefix leaves the CBC chaining value at zero.
+/// IKE shortens a long key by computing its AES-CMAC under an all-zero key. An attacker could reproduce that with the
+/// SP 800-108 KDF and an imported all-zero key. That KDF needs a data prefix, so the test uses a block that encrypts to
+/// zeros and leaves the CMAC state unchanged.
 #[test]
 fn reproducing_ike_key_shortening_is_blocked() {
     const ZERO_BLOCK_PREIMAGE: [u8; 16] =
@@ -339,8 +341,8 @@ fn guessing_bytes_via_longer_derived_key_is_blocked() {
     });
 }
 
-/// The result of HKDF-Extract is made extractable by the CKA_DERIVE_TEMPLATE of the attacker's salt key. It is then
-/// wrapped, and unwrapped as a signing key.
+/// The attack: use a salt key's CKA_DERIVE_TEMPLATE to make the output of HKDF-Extract extractable. Then wrap that
+/// output, and unwrap it as an HMAC key to recompute the derived key.
 #[test]
 fn wrapping_intermediate_key_is_blocked() {
     assert_blocked_unless_allowed("loosening", CKR_KEY_NOT_WRAPPABLE, |at| {
@@ -364,7 +366,7 @@ fn wrapping_intermediate_key_is_blocked() {
     });
 }
 
-/// A base key is wrapped, and unwrapped as a signing key.
+/// The attack: wrap a KDF base key and unwrap it as an HMAC key, which can recompute the keys derived from it.
 #[test]
 fn unwrapping_derivation_key_as_signing_key_is_blocked() {
     let kwp = || mechanism(CKM_AES_KEY_WRAP_KWP);
@@ -380,7 +382,7 @@ fn unwrapping_derivation_key_as_signing_key_is_blocked() {
     });
 }
 
-/// A sensitive key is used as an input to the derivation of a readable one.
+/// The attack: pass a sensitive key in the mechanism parameter of a derivation whose output is readable.
 #[test]
 fn leaking_key_via_derivation_parameter_is_blocked() {
     let own = |at: &AttackSession| {
@@ -393,7 +395,8 @@ fn leaking_key_via_derivation_parameter_is_blocked() {
             .derive(at.session, ike2_prf_plus(CKM_SHA256_HMAC, Some(target), b""), own(at), &short)
             .map(drop)
     });
-    // If the key is used as the HKDF salt, the output is an HMAC under that key of data that the attacker knows.
+    // If a sensitive key is passed as the HKDF salt, the output is an HMAC under that key over data that the attacker
+    // knows.
     assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, |at| {
         let salt = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let params =

@@ -10,8 +10,8 @@ use std::ptr::null_mut;
 
 const SECRET: [u8; 20] = *b"\x8ea secret of twenty.";
 
-/// C_UnwrapKey reveals whether CBC padding is right. With IVs that the attacker chooses, this reveals the key byte by
-/// byte.
+/// The attack: C_UnwrapKey reveals whether CBC padding is valid. By choosing IVs, the attacker recovers the wrapped key
+/// byte by byte.
 #[test]
 fn cbc_padding_oracle_is_blocked() {
     let pad = |iv: [u8; 16]| with(CKM_AES_CBC_PAD, iv);
@@ -25,7 +25,7 @@ fn cbc_padding_oracle_is_blocked() {
             let mut iv = [3; 16];
             iv[15] = *guess;
             let first = is_right(iv);
-            // Rules out longer paddings, which would also depend on the previous byte.
+            // Change the second-to-last byte as well, to confirm that the valid padding is exactly one byte long.
             iv[14] ^= 0xff;
             first && is_right(iv)
         });
@@ -91,8 +91,8 @@ fn pkcs1_has_no_padding_oracle() {
         assert_eq!(rsa.decrypt(CKM_RSA_PKCS, block), Ok(opened.clone()));
         assert_ne!(opened, [7; 16]);
     }
-    // Short buffers leak nothing either: each result, including a synthetic one, needs a buffer of exactly its own
-    // length.
+    // CKR_BUFFER_TOO_SMALL must not reveal invalid padding either. A synthetic (implicit rejection) plaintext needs a
+    // buffer of exactly its length, like a real one.
     for block in bad.iter().chain([&good]) {
         let length = rsa.decrypt(CKM_RSA_PKCS, block).expect("a plaintext").len();
         assert_eq!(rsa.decrypt_into(length, block), CKR_OK);
@@ -104,8 +104,8 @@ fn pkcs1_has_no_padding_oracle() {
         Ok((at.attribute(key, CKA_VALUE_LEN)?, at.attribute(key, CKA_CHECK_VALUE)?))
     };
     assert_eq!(unwrap(&at, &rsa, &good), Err(CKR_MECHANISM_INVALID));
-    // With `unauthenticated_wrap`, unwrapping is allowed but is still not an oracle: neither invalid padding nor a
-    // wrong key length causes an error.
+    // If the slot allows PKCS#1 v1.5 unwrapping, C_UnwrapKey must still not be a padding oracle: neither invalid
+    // padding nor a wrong key length causes an error.
     let at = AttackSession::with_switch("unauthenticated_wrap");
     let rsa = RsaOracleProbe::new(&at, &[CKA_UNWRAP]);
     let sixteen = 16 as CK_ULONG;
@@ -119,8 +119,8 @@ fn pkcs1_has_no_padding_oracle() {
     }
 }
 
-/// OAEP returns the same error whether the first byte (Manger), the label hash or the end of the padding is wrong. The
-/// same holds for mechanisms in which RSA only encrypts an intermediate key.
+/// RSA-OAEP must return the same error for every kind of invalid padding, including a wrong first byte (Manger's
+/// attack). This also applies to CKM_RSA_AES_KEY_WRAP.
 #[test]
 fn oaep_has_no_padding_oracle() {
     let at = AttackSession::strict();

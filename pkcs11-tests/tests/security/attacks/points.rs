@@ -15,8 +15,8 @@ fn ec_public_key_template(key_type: CK_KEY_TYPE, params: &[u8], point: &[u8]) ->
     [&class[..], &[bytes(CKA_EC_PARAMS, params), bytes(CKA_EC_POINT, &octets)]].concat()
 }
 
-/// Biehl, Meyer, Müller 2000; Jager, Schwenk, Somorovsky 2015: agreements with invalid points reveal the private key
-/// piece by piece.
+/// Invalid-curve attack: ECDH with points that are not on the curve reveals the private key piece by piece (Biehl,
+/// Meyer, Müller 2000; Jager, Schwenk, Somorovsky 2015).
 #[test]
 fn points_off_the_curve_are_rejected() {
     let at = AttackSession::strict();
@@ -43,7 +43,8 @@ fn points_off_the_curve_are_rejected() {
         .expect("valid input should be accepted");
 }
 
-/// RFC 7748 §6.1, Chalkias and others 2020: with points of small order, agreements and signatures prove nothing.
+/// Public keys of small order must be rejected, because they give predictable shared secrets and forgeable signatures
+/// (RFC 7748 §6.1; Chalkias and others 2020).
 #[test]
 fn small_order_points_are_rejected() {
     let at = AttackSession::strict();
@@ -105,8 +106,8 @@ fn generate_rsa_components(at: &AttackSession) -> Vec<Attribute> {
         .collect()
 }
 
-/// Clulow 2003, and Boneh, DeMillo, Lipton 1997: if one part of a private key is wrong, a signature reveals the
-/// primes.
+/// If one component of an RSA private key is wrong, a signature can reveal its primes (Clulow 2003; Boneh, DeMillo,
+/// Lipton 1997).
 #[test]
 fn inconsistent_private_keys_are_rejected() {
     let at = AttackSession::strict();
@@ -145,8 +146,8 @@ fn rsa_public_key_template(modulus: &[u8], exponent: &[u8], wraps: bool) -> Vec<
     [&class[..], &numbers, &wraps].concat()
 }
 
-/// Clulow 2003, small exponents; ROCA (Nemec et al. 2017). Values that are not a valid RSA key are rejected regardless
-/// of switches.
+/// RSA keys with small exponents (Clulow 2003) or the ROCA fingerprint (Nemec et al. 2017) are rejected unless the slot
+/// allows `weak_rsa_keys`. Invalid RSA keys are always rejected.
 #[test]
 fn weak_rsa_keys_are_rejected() {
     assert_blocked_unless_allowed("weak_rsa_keys", CKR_ATTRIBUTE_VALUE_INVALID, |at| {

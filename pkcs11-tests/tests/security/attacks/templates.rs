@@ -14,7 +14,7 @@ fn generate_base_key(at: &AttackSession, length: CK_ULONG, more: &[Attribute]) -
     at.module.generate(at.session, CKM_GENERIC_SECRET_KEY_GEN, &attributes).expect("a base key")
 }
 
-/// Bortolozzo and others 2010: a sensitive key is wrapped, and unwrapped as one that can be read.
+/// The attack (Bortolozzo and others 2010): wrap a sensitive key, and unwrap it as a non-sensitive one.
 #[test]
 fn unwrapping_as_non_sensitive_is_blocked() {
     assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
@@ -28,7 +28,8 @@ fn unwrapping_as_non_sensitive_is_blocked() {
     });
 }
 
-/// Protective attributes cannot be relaxed by C_SetAttributeValue or C_CopyObject, for any user and with any switch.
+/// Neither C_SetAttributeValue nor C_CopyObject can relax CKA_SENSITIVE, CKA_EXTRACTABLE or CKA_WRAP_WITH_TRUSTED, even
+/// if the slot relaxes its key protection rules.
 #[test]
 fn set_and_copy_cannot_weaken_protection() {
     let kept = [yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), yes(CKA_WRAP_WITH_TRUSTED)];
@@ -76,8 +77,8 @@ fn imported_keys_are_never_always_sensitive() {
     assert_eq!(at.attribute(own, CKA_ALWAYS_SENSITIVE), Ok(vec![CK_TRUE]));
 }
 
-/// Three ways to recover a derived key: derive a readable duplicate; derive short keys and search their check values
-/// byte by byte; or derive the same bytes as a data object.
+/// Tests three attacks that repeat a derivation to recover the derived key. The repeat produces a non-sensitive key, a
+/// one-byte key whose check value reveals it, or a data object.
 #[test]
 fn deriving_a_readable_duplicate_is_blocked() {
     let derive = || kdf(CKM_HKDF_DERIVE, b"text");
@@ -124,7 +125,7 @@ fn sha1(at: &AttackSession, data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Clulow 2003: a key is read in pieces so short that each one's check value reveals it.
+/// The attack (Clulow 2003): derive one-byte keys from the target, and identify each byte by its CKA_CHECK_VALUE.
 #[test]
 fn bytewise_key_extraction_is_blocked() {
     assert_blocked_unless_allowed("joined_keys", CKR_MECHANISM_INVALID, |at| {

@@ -23,7 +23,8 @@ fn decrypting_a_wrapped_key_is_blocked() {
     });
 }
 
-/// Bortolozzo, Centenaro, Focardi, Steel 2010: the key's usage is switched from wrap to decrypt.
+/// The attack (Bortolozzo, Centenaro, Focardi, Steel 2010): wrap the target, change the wrapping key's usage to
+/// CKA_DECRYPT, and decrypt the result.
 #[test]
 fn switching_from_wrap_to_decrypt_is_blocked() {
     assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
@@ -56,7 +57,8 @@ fn default_usages_never_combine_wrapping_and_encryption() {
     assert!(flag(key, CKA_ENCRYPT) && flag(key, CKA_DECRYPT) && !flag(key, CKA_WRAP));
 }
 
-/// The attacker encrypts a chosen value and unwraps it as a key: at once, or after the key has lost CKA_ENCRYPT.
+/// The attack: encrypt a chosen value, and unwrap the ciphertext with the same key to plant a known key. A variant
+/// clears CKA_ENCRYPT before unwrapping.
 #[test]
 fn encrypt_and_unwrap_is_blocked() {
     let attack = |at: &AttackSession, later: bool| {
@@ -73,8 +75,8 @@ fn encrypt_and_unwrap_is_blocked() {
     assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| attack(at, true));
 }
 
-/// Java and Vault request all usages at once. Such a key can process data, but wraps only keys that are readable
-/// anyway.
+/// Java and HashiCorp Vault create keys with all usage attributes. Such a key can encrypt and decrypt data, but may
+/// wrap only non-sensitive keys.
 #[test]
 fn key_with_all_usages_can_process_data() {
     let at = AttackSession::strict();
@@ -87,7 +89,8 @@ fn key_with_all_usages_can_process_data() {
     assert_eq!(at.wrap(kwp_mechanism(), key, open), Ok(sealed));
 }
 
-/// The public key wraps and the private key decrypts, whether the public key was generated or imported.
+/// The attack: wrap the target with an RSA public key, generated or imported, and decrypt the result with the matching
+/// private key.
 #[test]
 fn key_pair_wrap_and_decrypt_is_blocked() {
     let oaep = || mechanism(CKM_RSA_PKCS_OAEP);
@@ -111,8 +114,8 @@ fn key_pair_wrap_and_decrypt_is_blocked() {
     });
 }
 
-/// The private key recovers what the public key wrapped, by ECDH with the ephemeral point at the start of the wrapped
-/// key.
+/// The attack: wrap the target with CKM_ECDH_AES_KEY_WRAP. Then recompute the AES wrapping key by ECDH between the
+/// private key and the ephemeral point in the output.
 #[test]
 fn key_pair_wrap_and_ecdh_is_blocked() {
     let by = || mechanism(CKM_ECDH_AES_KEY_WRAP);
@@ -129,7 +132,8 @@ fn key_pair_wrap_and_ecdh_is_blocked() {
         at.assert_key_recovered(target, &at.decrypt(kwp_mechanism(), opener, &wrapped[133..])?);
         Ok(())
     });
-    // An officer who trusts the public key relies on the private key never being used for key agreement, now or later.
+    // The private key of a wrapping pair must not gain CKA_DERIVE later, because an officer may have set CKA_TRUSTED on
+    // the public key in the meantime.
     assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
         let pair = pair(at, &[])?;
         assert_eq!(
@@ -154,7 +158,8 @@ fn wrapping_under_known_key_is_blocked() {
         assert_eq!(at.wrap(kwp_mechanism(), own, at.generate_aes(32, &kept)?), Err(CKR_KEY_NOT_WRAPPABLE));
         Ok(())
     });
-    // The value of a wrapping key that was once readable may be known.
+    // A wrapping key that was once non-sensitive must not wrap sensitive keys, because the attacker may have read its
+    // value.
     assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let own = at.generate_aes(32, &[yes(CKA_WRAP), no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)])?;
         let (value, target) = (at.attribute(own, CKA_VALUE)?, at.generate_target_key(32));
@@ -192,7 +197,7 @@ fn reimporting_wrapping_key_with_other_usage_is_blocked() {
         let inner = at.generate_aes(32, &[yes(CKA_WRAP), yes(CKA_EXTRACTABLE)])?;
         at.wrap(kwp_mechanism(), inner, at.generate_target_key(32)).map(drop)
     });
-    // The reverse: a decryption key is wrapped, and unwrapped as a wrapping key.
+    // The reverse attack: wrap a decryption key, and unwrap it as a wrapping key.
     assert_blocked_unless_allowed("foreign_wrapping_keys", CKR_KEY_NOT_WRAPPABLE, |at| {
         let target = at.generate_target_key(32);
         let inner = at.generate_aes(32, &[yes(CKA_DECRYPT), yes(CKA_EXTRACTABLE)])?;
@@ -211,7 +216,8 @@ fn reimporting_wrapping_key_with_other_usage_is_blocked() {
     });
 }
 
-/// CKA_UNWRAP is cleared, on the key or on a copy, so that the key can be wrapped like an ordinary one.
+/// The attack: clear CKA_UNWRAP on an unwrapping key or on its copy, to evade the rule that only a trusted key may wrap
+/// it.
 #[test]
 fn clearing_unwrap_before_export_is_blocked() {
     let attack = |at: &AttackSession, by_copy: bool, kept: &[Attribute]| {
@@ -295,7 +301,7 @@ fn nonce_reuse_in_wrapping_is_blocked() {
     }
 }
 
-/// A tag of 32 bits can be guessed, and a right guess turns chosen bytes into a key.
+/// A 32-bit GCM tag can be guessed, which would let an attacker unwrap a forged ciphertext as a key.
 #[test]
 fn unwrapping_with_short_tag_is_blocked() {
     let gcm = CK_GCM_PARAMS {

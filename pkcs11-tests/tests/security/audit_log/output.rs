@@ -31,7 +31,7 @@ for _ in range(300):
     assert module.C_LoginUser(session, U(1), b"wrong", U(5), name, U(len(name))) != 0
 "#;
 
-/// A service that is killed if the test fails.
+/// A child process that is killed on drop, so that a failing test does not leave it running.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {

@@ -1,4 +1,5 @@
-//! Tests of the reset policy: how `init` prompts for it, and how `doctor` reports it.
+//! Tests the password reset policy, which decides whether a user's keys survive a reset by an officer: how `init`
+//! prompts for it, and how `doctor` reports it.
 
 use super::{serial_guard, to_lossy_string};
 use pkcs11_tests::cli::CliFixture;
