@@ -33,10 +33,10 @@ pub struct ClusterOverview {
     pub agent: Option<ReplicationStatus>,
     /// This host's current status.
     pub local: HostStatus,
-    /// This host has published an audit log entry that its token file lacks. The file is therefore an older copy, and
-    /// its agent has not caught up yet.
+    /// Whether the token file has been replaced by an older copy. This is detected because etcd holds a status from
+    /// this host that names an audit log entry which the file lacks.
     pub is_older_copy: bool,
-    /// Why etcd could not be reached.
+    /// The reason why etcd could not be reached, or `None` if it was reached.
     pub unreachable: Option<String>,
     /// The latest revision at which any host wrote a record, according to any member.
     pub newest: i64,
@@ -81,7 +81,8 @@ pub(crate) async fn publish_host_status(
     versions::cache_feature_levels(&host.member, &all.kvs);
     let key = host.member.etcd_keys.status_key(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
-        // Each login adds an audit log entry, so a change of the log alone does not trigger publishing.
+        // Ignore the audit log when deciding whether the status has changed. Otherwise every login would cause a write
+        // to etcd.
         let (time, audit_head) = (now.time.clone(), now.audit_head.clone());
         let same = HostStatus { time, audit_head, audit_entries: now.audit_entries, ..status.clone() } == now;
         at.elapsed() >= interval || !same
@@ -159,8 +160,8 @@ impl<'a> ClusterObserver<'a> {
         let published = members.iter().find(|row| row.this_host).and_then(|row| row.status.as_ref());
         let is_older_copy =
             !published.map_or(Ok(true), |status| status.matches_audit_log(&membership.store))?;
-        // This host's published revision is more recent than the position in the token file, so use it, unless a
-        // different copy of the file published it.
+        // The token file's saved revision lags behind the one in this host's published status, so prefer the published
+        // one. It does not apply if the file has since been replaced by an older copy.
         let published = published.filter(|_| !is_older_copy);
         local.revision = published.map_or(0, |status| status.revision).max(local.revision);
         local.refused = agent.as_ref().map_or(0, |agent| agent.refused);
@@ -199,8 +200,8 @@ impl<'a> ClusterObserver<'a> {
     }
 }
 
-/// Determines a member's sync state. If no process replicates on this host, the age of the member's status is taken
-/// from its timestamp.
+/// Determines whether a member is in sync, behind or unresponsive. Normally this host's replicating process detects
+/// unresponsive members. If there is no such process, the timestamp in the member's status is used.
 fn member_sync_state(row: &MemberOverview, local: &HostStatus, newest: i64) -> MemberSyncState {
     if row.this_host {
         return classify_member(Some(local), false, local, newest);

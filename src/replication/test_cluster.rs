@@ -23,7 +23,7 @@ pub(crate) fn text(kind: u64, text: &str) -> Template {
     vec![(kind, Value::Bytes(text.as_bytes().to_vec()))]
 }
 
-/// Builds an AES key object whose CKA_ID is the name of a test history.
+/// Builds an AES key object. Its CKA_ID is `history`, the name of the test run, so that a run can find its own keys.
 pub(crate) fn build_aes_key(history: &str, label: &str, private: bool) -> Object {
     let template = vec![
         (CKA_TOKEN, Value::Bool(true)),
@@ -62,7 +62,7 @@ impl TestCluster {
         first.initialize(OFFICER_PASSWORD, "test").unwrap();
         let officer = first.log_in(Role::Officer, None, OFFICER_PASSWORD).unwrap();
         if reset_policy != ResetPolicy::Keeps {
-            // A quorum needs two officers.
+            // Reset policies other than `Keeps` are tested with a second officer, because a quorum needs two.
             first.create_user(access_for_login(&officer), "deputy", Role::Officer, b"pw-0").unwrap();
             let deputy = first.log_in(Role::Officer, Some("deputy"), b"pw-0").unwrap();
             first.set_pin(access_for_login(&deputy), b"pw-0", b"pw-0").unwrap();

@@ -1,4 +1,5 @@
-//! Finds members that run a build too old to enforce restrictions.
+//! Finds cluster members whose build is too old to enforce newer access restrictions, such as those on retired key
+//! versions.
 //!
 //! Each member publishes a feature level in its status. This host caches the levels in its token file, because a
 //! command that revokes a right must list such members without waiting for etcd. The cache is advisory: no permission
@@ -21,12 +22,12 @@ use strongroom_token::store::{ReadRecords, Store};
 /// | 1 | Restrictions hold for all versions of a key. A lock, logout or revocation ends every earlier login. |
 pub const FEATURE_LEVEL: u32 = 1;
 
-/// The row of the token file with the cache: a JSON object of levels by member id.
+/// The name under which the token file caches the other members' feature levels, as a JSON object keyed by member id.
 const FEATURE_LEVEL_CACHE_ROW: &str = "member-levels";
 
 type FeatureLevels = BTreeMap<String, u32>;
 
-/// The names of the other members that may not enforce a restriction.
+/// The names of the other cluster members whose builds might be too old to enforce this build's access restrictions.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OutdatedMembers {
     /// Members whose last status had a lower feature level than this build's.
@@ -35,8 +36,8 @@ pub struct OutdatedMembers {
     pub unknown: Vec<String>,
 }
 
-/// Returns the members that may not enforce restrictions, from the cached feature levels and without contacting etcd.
-/// The result is empty if the token is not a member of a cluster.
+/// Returns the cluster members whose builds might be too old to enforce this build's access restrictions. Uses cached
+/// feature levels, and does not contact etcd. The result is empty if the token is not in a cluster.
 pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
     let mut outdated = OutdatedMembers::default();
     let Some(own) = token.member_id()? else { return Ok(outdated) };
@@ -54,8 +55,8 @@ pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
     Ok(outdated)
 }
 
-/// Caches the feature levels in these statuses, if they changed. A failure, such as a full disk, must not stop
-/// replication, so it is ignored; the next call retries.
+/// Stores the feature levels from the members' statuses in the token file, if they have changed. Failures such as a
+/// full disk are ignored, because they must not stop replication. The next call retries.
 pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) {
     let _ = without_error_logging(|| {
         let (before, mut levels) = (load_cached_levels(&own.store)?, FeatureLevels::new());
@@ -63,8 +64,8 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
             let id = member.to_string();
             let published =
                 HostStatus::find_published(own, statuses, *member).map(|(_, status)| status.feature_level);
-            // Keep the cached level if the member's status cannot be read, which happens briefly during an epoch
-            // change.
+            // Keep the cached level if the member's status cannot be decrypted, which happens briefly during a cluster
+            // key rotation.
             levels.extend(published.or(before.get(&id).copied()).map(|level| (id, level)));
         }
         if levels == before {

@@ -1,11 +1,15 @@
 //! The format of keys and values in etcd. Each value is encrypted for the members, and signed by the member that wrote
 //! it. Both the encryption and the signature are bound to the token and to the etcd key.
 //!
-//! A value consists of the member's id (16 bytes), an Ed25519 signature (64 bytes), from epoch 2 on the epoch's number
-//! (u32 LE), and the content as encrypted by [`Store::encrypt_for_members`].
+//! A value consists of:
 //!
-//! Under the configured prefix and the token's id, the keys are `m/ID` for members, `e/ID` for epochs and `r/ID` for
-//! all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
+//! * the id of the member that wrote it (16 bytes);
+//! * an Ed25519 signature (64 bytes);
+//! * the number of the epoch, or cluster key generation (u32 LE), which is omitted in epoch 1;
+//! * the content, as encrypted by [`Store::encrypt_for_members`].
+//!
+//! Under the configured prefix and the token's id, the etcd keys are `m/ID` for members, `e/ID` for epochs and `r/ID`
+//! for all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
 //! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
 
 use super::etcd_client::KeyChange;
@@ -19,7 +23,8 @@ use strongroom_model::Id;
 use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, Store};
 
 const ENCRYPTION_LABEL: &str = "strongroom cluster";
-/// The domain separation prefixes of signed data. Values with an epoch number use the second one.
+/// The domain separation prefixes for the signatures on etcd values. The second is for values that include the number
+/// of their epoch (cluster key generation), and the first is for all others.
 const SIGNATURE_PREFIXES: [&[u8]; 2] = [b"strongroom cluster 1\n", b"strongroom cluster 2\n"];
 /// The format version of a record's plaintext.
 const FORMAT_VERSION: u8 = 1;
@@ -40,7 +45,8 @@ pub(crate) enum ValueRejection {
     RemovedSigner(Id),
     /// Signed and encrypted by a member, but in a format that this version does not know.
     NewerFormat,
-    /// Signed by a member, and encrypted under an epoch whose secret this host does not have (yet).
+    /// A member signed the value, but encrypted it under an epoch (cluster key generation) whose secret this host has
+    /// not received.
     UnknownEpoch(u32),
 }
 
@@ -70,7 +76,7 @@ impl fmt::Display for ValueRejection {
 pub(crate) struct EtcdKeys {
     prefix: String,
     token: String,
-    /// The prefixes of records, members and epochs.
+    /// The etcd key prefixes for ordinary records, member records and epoch (cluster key) records, in that order.
     prefixes: [Vec<u8>; 3],
 }
 
@@ -84,7 +90,7 @@ impl EtcdKeys {
         }
     }
 
-    /// The prefix of everything that hosts watch.
+    /// Returns the etcd key prefix that hosts watch for changes. It covers all replicated records of this token.
     pub(crate) fn watch_prefix(&self) -> Vec<u8> {
         format!("{}{}/", self.prefix, self.token).into_bytes()
     }
@@ -110,7 +116,8 @@ impl EtcdKeys {
         [directory, id.to_string().into_bytes()].concat()
     }
 
-    /// The etcd key of a record. The tombstone of a removed member keeps the key of the member's record.
+    /// Returns the etcd key of a record. The tombstone of a removed member is stored under the same etcd key as that
+    /// member's record.
     pub(crate) fn key_for_record(&self, whole: &RecordRow) -> Vec<u8> {
         let header = &whole.record.header;
         self.key_for(
@@ -133,8 +140,8 @@ impl EtcdKeys {
     }
 }
 
-/// The prefix of join requests. The keys of join requests and responses contain no token id, because a new host learns
-/// it from the response.
+/// Returns the etcd key prefix of join requests. It contains no token id, because a new host learns that id only from
+/// the response.
 pub(crate) fn join_requests_prefix(prefix: &str) -> Vec<u8> {
     format!("{prefix}join/").into_bytes()
 }
@@ -158,7 +165,8 @@ fn build_signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bo
     [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
 }
 
-/// Returns whether this is the etcd key of a member record or an epoch record. Such records belong to no epoch.
+/// Returns whether the value under this etcd key is encrypted independently of the epoch (cluster key generation). That
+/// is true for member records and epoch records, which every member must always be able to read.
 fn is_epoch_independent(key: &[u8]) -> bool {
     let directory = key.rsplit(|byte| *byte == b'/').nth(1);
     directory == Some(b"m") || directory == Some(b"e")
@@ -182,20 +190,22 @@ pub(crate) fn encrypt_and_sign(
     Ok([&signer.id.0[..], &signature, &tail].concat())
 }
 
-/// Parses the epoch number at the start of `tail`. Returns `None` if `tail` is too short or the number is below 2,
-/// because values of epoch 1 carry no number.
+/// Parses the number of the epoch (cluster key generation) from `tail`, the part of an etcd value after its signature.
+/// Returns `None` if `tail` is too short or the number is below 2, because values of epoch 1 carry no number.
 fn epoch_number(tail: &[u8]) -> Option<u32> {
     tail.first_chunk().map(|number| u32::from_le_bytes(*number)).filter(|number| *number > 1)
 }
 
-/// Whether a value claims to be encrypted under the current epoch. Does not verify it.
+/// Returns whether an etcd value claims to be encrypted under the current epoch (cluster key generation). Does not
+/// verify or decrypt the value.
 pub(crate) fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool {
     let present = store.ring().current_epoch();
     let epoch_number = split_value(value).and_then(|(.., tail)| epoch_number(tail));
     is_epoch_independent(key) || present == 1 || epoch_number == Some(present)
 }
 
-/// Decrypts a value. Returns the plaintext, and whether the value has an epoch number.
+/// Decrypts `tail`, the part of an etcd value after its signature. Returns the plaintext, and whether `tail` starts
+/// with an epoch (cluster key generation) number. Returns `None` if decryption fails.
 fn decrypt_value(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
     if is_epoch_independent(key) {
         return Some((store.decrypt_from_member((ENCRYPTION_LABEL, None), key, tail)?, false));
@@ -212,7 +222,8 @@ pub(crate) fn encode_plaintext(row: &RecordRow) -> Vec<u8> {
     [&[FORMAT_VERSION][..], &row.encode()].concat()
 }
 
-/// Splits a value into its signer, its signature, and the rest.
+/// Splits an etcd value into the signer's id, the signature, and the signed data that follows. Returns `None` if the
+/// value is too short.
 fn split_value(value: &[u8]) -> Option<(Id, &[u8; SIGNATURE_LENGTH], &[u8])> {
     let (signer, rest) = value.split_first_chunk()?;
     let (signature, sealed) = rest.split_first_chunk()?;
@@ -230,8 +241,9 @@ fn verify_batch_parallel(signed: &[Signed<'_>]) -> bool {
     })
 }
 
-/// Batch-verifies the signatures of many values. For each value with a valid one, returns whether the signed data has
-/// an epoch number. `None` means that the value must be verified individually.
+/// Verifies the signatures of many etcd values as one batch, and returns one result per value. `Some` means that the
+/// signature is valid; its flag says whether the value includes an epoch (cluster key generation) number. `None` means
+/// that the value must be verified individually.
 pub(crate) fn batch_verify(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -270,7 +282,8 @@ pub(crate) fn verify_and_decrypt(
     verify_and_decrypt_with_batch_result(store, signers, (key, None), value)
 }
 
-/// Like `verify_and_decrypt`. `signed` is the result of `batch_verify` for this value.
+/// Verifies and decrypts an etcd value. Skips the signature check if `signed`, this value's result from `batch_verify`,
+/// shows that it has already passed.
 fn verify_and_decrypt_with_batch_result(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -288,8 +301,8 @@ fn verify_and_decrypt_with_batch_result(
     if public.is_none() && store.has_tombstone(signer).unwrap_or(false) {
         return Err(ValueRejection::RemovedSigner(signer));
     }
-    // Decrypt before checking that the signer is known. Values of another cluster fail here, and "not of this cluster"
-    // is a more helpful error than an unknown id.
+    // Decrypt before checking that the signer is known. A value from another cluster then gets the decryption error,
+    // which is more helpful than "unknown signer".
     let Some((plain, has_epoch_number)) = decrypt_value(store, key, tail) else {
         let later = epoch_number(tail).filter(|number| *number > store.ring().current_epoch());
         return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
@@ -317,7 +330,8 @@ pub(crate) fn unpack_record(
     unpack_signed_record(store, signers, (location.0, location.1, None), value)
 }
 
-/// Like `unpack_record`. `signed` is the result of `batch_verify` for this value.
+/// Verifies, decrypts and decodes a record from etcd. Skips the signature check if `signed`, this value's result from
+/// `batch_verify`, shows that it has already passed.
 pub(crate) fn unpack_signed_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
@@ -412,9 +426,11 @@ mod tests {
         assert!(matches!(take(&key, &foreign), Err(ValueRejection::Invalid(_))));
     }
 
-    /// A removed host still has its own key and the secrets of its time. The members have gone on to a new epoch.
+    /// A removed host keeps its signing key and the old cluster keys, but the remaining members have rotated to a new
+    /// one.
     /// Threat model, "etcd and cluster members": has a removed host with all its keys
-    /// Threat model, "etcd and cluster members": has a removed host, and a member has been offline since before the removal
+    /// Threat model, "etcd and cluster members": has a removed host, and a member has been offline since before the
+    /// removal
     #[test]
     fn removed_host_can_neither_write_nor_decrypt_new_values() {
         let directory = tempfile::tempdir().unwrap();
@@ -453,7 +469,7 @@ mod tests {
             (BTreeMap::from([(member.id, public), (out.id, his)]), encode_plaintext(&whole));
         let earlier = [&member, &out].map(|signer| encrypt_and_sign(&store, signer, &key, &plain).unwrap());
         assert!(earlier.iter().all(|value| verify_and_decrypt(&store, &signers, &key, value).is_ok()));
-        // The host is removed, and an epoch begins.
+        // Remove the host, and rotate the cluster key by starting epoch 2.
         let secret = Secret::random(32).unwrap();
         store
             .write(|change| {
@@ -470,7 +486,7 @@ mod tests {
         let mut in_anothers_name = signed_by_removed_host.clone();
         in_anothers_name[..16].copy_from_slice(&member.id.0);
         assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("the signature is invalid")));
-        // The earlier epoch's secret is discarded.
+        // Re-encrypt all records, and then discard the old cluster key (epoch 1).
         let mut mark = strongroom_token::store::ReencryptCursor::default();
         while let Some(next) = store.write(|change| change.reencrypt_batch(mark, 9)).unwrap() {
             mark = next;
@@ -493,7 +509,8 @@ mod tests {
         );
         let member_value = encrypt_and_sign(&store, &member, &standing, b"").unwrap();
         assert!(verify_and_decrypt(&kept, &removed_host_signers, &standing, &member_value).is_ok());
-        // A member's value contains a record of an expired epoch, which no host could decrypt.
+        // A validly signed value is still rejected if the record inside uses a discarded cluster key, because no host
+        // could decrypt that record.
         let taken = |plain: &[u8]| {
             let value = encrypt_and_sign(&store, &member, &key, plain).unwrap();
             unpack_record(&store, &signers, (&etcd_keys, &key), &value)
@@ -506,7 +523,7 @@ mod tests {
             taken(&super::encode_plaintext(&row)),
             Err(ValueRejection::Invalid("the record belongs to a closed epoch"))
         );
-        // The sender did not know the new epoch yet, and encrypted the value under the earlier one.
+        // If the record inside uses a newer cluster key than this host has, the rejection names that key's epoch.
         row.record.header.epoch = 3;
         assert_eq!(taken(&super::encode_plaintext(&row)), Err(ValueRejection::UnknownEpoch(3)));
         // A value that claims a later epoch is reported as `UnknownEpoch` only if a member signed that epoch number. A

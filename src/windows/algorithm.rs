@@ -39,7 +39,8 @@ pub(crate) static ALGORITHMS: [Algorithm; 4] = [
     ecdsa("ECDSA_P521", ("nistP521", b"\x06\x05\x2b\x81\x04\x00\x23"), 521, BCRYPT_ECDSA_PUBLIC_P521_MAGIC),
 ];
 
-/// Checks for the generic algorithm name `ECDSA`, whose curve is set later as a property of the new key.
+/// Returns whether `name` is the generic CNG algorithm `ECDSA`, for which the caller sets the curve later as a key
+/// property.
 pub(crate) fn is_generic(name: &str) -> bool {
     name.eq_ignore_ascii_case("ECDSA")
 }
@@ -94,8 +95,8 @@ pub(crate) struct PublicKey {
 }
 
 impl PublicKey {
-    /// Builds an RSA key from the exponent and the modulus, or an EC key from the point at the end of the
-    /// SubjectPublicKeyInfo `info`. Returns `None` if a component is missing.
+    /// Builds a public key from its components. An RSA key uses `exponent` and `modulus`. An EC key uses the point at
+    /// the end of `info`, a DER SubjectPublicKeyInfo. Returns `None` if a component is missing.
     pub(crate) fn new(
         algorithm: &'static Algorithm,
         (exponent, modulus): (&[u8], &[u8]),

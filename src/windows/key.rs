@@ -20,8 +20,8 @@ pub(crate) struct Key {
     /// The name that the application passed: a label or a CKA_UNIQUE_ID. Empty for an ephemeral key, which cannot be
     /// finalised.
     pub name: String,
-    /// The application passed `NCRYPT_MACHINE_KEY_FLAG`. The token has no separate machine keys, so this only affects the
-    /// `Key Type` property.
+    /// Whether the application passed `NCRYPT_MACHINE_KEY_FLAG`. The token has no separate machine keys, so this only
+    /// affects the `Key Type` property.
     pub is_machine_key: bool,
     pub state: Mutex<KeyState>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct KeyBuilder {
     /// The token on which the key will be generated, or `None` for an ephemeral (unnamed) key.
     pub token: Option<Arc<Token>>,
     pub algorithm: &'static Algorithm,
-    /// The application requested the generic `ECDSA`, and has not chosen a curve yet.
+    /// Whether the application requested the generic CNG algorithm `ECDSA`, and has not chosen a curve yet.
     pub accepts_any_curve: bool,
     pub bits: u32,
     /// The key usage flags: `NCRYPT_ALLOW_SIGNING_FLAG`, `NCRYPT_ALLOW_DECRYPT_FLAG`, or both.
@@ -49,7 +49,8 @@ pub(crate) struct KeyBuilder {
 
 pub(crate) struct KeyPair {
     token: Arc<Token>,
-    /// The handle of the private key, or of the public key if there is no PIN.
+    /// The token's handle of the private key. If the application has not supplied a PIN, it is the handle of the public
+    /// key.
     handle: u64,
     pub public: PublicKey,
     pub usage: u32,
@@ -57,7 +58,7 @@ pub(crate) struct KeyPair {
     always_authenticate: bool,
 }
 
-/// The attributes that are read when a key is opened. Enumeration needs only the first three.
+/// The attributes that are read from the token when a key is opened. `NCryptEnumKeys` reads only the first three.
 const KEY_ATTRIBUTES: [u64; 12] = [
     CKA_LABEL,
     CKA_KEY_TYPE,
@@ -103,8 +104,8 @@ impl KeyAttributes {
     }
 }
 
-/// Finds all keys, or those with the given attribute value. The user's own keys come first. Without a PIN, only public keys
-/// are visible.
+/// Finds the token's keys, optionally only those with the attribute value in `term`. Searches private keys if a PIN is
+/// available, and public keys otherwise. The user's own keys come first.
 fn find(token: &Token, session: &Connection, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
     find_in_class(session, if token.has_pin() { CKO_PRIVATE_KEY } else { CKO_PUBLIC_KEY }, term)
 }
@@ -115,8 +116,8 @@ fn find_in_class(session: &Connection, class: u64, term: Option<(u64, &[u8])>) -
     session.find(template)
 }
 
-/// Finds a key by its CKA_UNIQUE_ID, or else by its label. The ID takes precedence, so that a label cannot hijack a
-/// certificate's link to its key.
+/// Finds a key by its CKA_UNIQUE_ID, or else by its label. Certificates refer to their keys by that ID. So the ID takes
+/// precedence, or an attacker could substitute a key by using the ID as its label.
 fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Result<Option<u64>> {
     let first =
         |attribute, value: &[u8]| Ok(find(token, session, Some((attribute, value)))?.first().copied());
@@ -134,17 +135,19 @@ fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Resul
     first(CKA_LABEL, name.as_bytes())
 }
 
-/// Returns the SubjectPublicKeyInfo of a key pair when `id` names the other key of the pair than the one being searched
-/// for. With a PIN, the provider searches for private keys, so `id` names the public key; without a PIN it is the
-/// reverse. This is needed because the two keys have different IDs, and applications such as .NET open a key and read
-/// its properties before they set its PIN.
+/// Returns the SubjectPublicKeyInfo of the key pair that has a key with the CKA_UNIQUE_ID `id`.
+///
+/// The provider searches for private keys if it has a PIN, and for public keys otherwise. The two keys of a pair have
+/// different IDs, so `id` may name the key that the search cannot find. This happens with applications such as .NET,
+/// which open a key before they set its PIN. The caller then searches by SubjectPublicKeyInfo.
 fn public_key_info_of_counterpart(
     token: &Token,
     session: &Connection,
     id: &str,
 ) -> error::Result<Option<Vec<u8>>> {
     if !token.has_pin() {
-        // The private key is not visible without a login, but a certificate that is linked to it contains the public key.
+        // Without a login the private key is not visible. Take the public key from a certificate in the Windows store
+        // that refers to this private key.
         return Ok(system::linked_public_key(id));
     }
     let public_keys = find_in_class(session, CKO_PUBLIC_KEY, Some((CKA_UNIQUE_ID, id.as_bytes())))?;
@@ -187,7 +190,8 @@ impl KeyPair {
         let public = key
             .algorithm()
             .and_then(|algorithm| PublicKey::new(algorithm, numbers, key.bytes(CKA_PUBLIC_KEY_INFO)));
-        // Without a PIN, the key usage is taken from the public key.
+        // Without a PIN only the public key is visible, so infer signing from CKA_VERIFY and decryption from
+        // CKA_ENCRYPT.
         let (signs, decrypts) =
             if token.has_pin() { (CKA_SIGN, CKA_DECRYPT) } else { (CKA_VERIFY, CKA_ENCRYPT) };
         let usage_if = |attribute, flag| if key.flag(attribute) { flag } else { 0 };
@@ -314,7 +318,8 @@ impl KeyBuilder {
         })?;
         for old_key in conflicting_keys {
             match delete(token, old_key) {
-                // Another user's key cannot be deleted. It stays, but searches return the user's own key first.
+                // Ignore a failure to delete another user's key with the same name. That key stays, but searches return
+                // this user's own key first.
                 Ok(()) | Err(NTE_PERM | NTE_BAD_KEYSET) => {}
                 Err(error) => return Err(error),
             }

@@ -142,8 +142,8 @@ impl OutputBuffer {
         Ok(())
     }
 
-    /// Computes and writes a result of `min` to `max` bytes. If the buffer is null or shorter than `min`, reports the length
-    /// `max` without computing anything.
+    /// Runs `result` and writes its output, which is between `min` and `max` bytes long. If the buffer is null or
+    /// shorter than `min`, only reports `max` as the required length, without running `result`.
     pub(crate) fn write_with(
         &self,
         (min, max): (usize, usize),
@@ -162,7 +162,7 @@ impl OutputBuffer {
 struct Allocation {
     /// The returned structures, and the strings that they point to.
     memory: Vec<Vec<usize>>,
-    /// For a key enumeration: the remaining keys, in reverse order.
+    /// For an `NCryptEnumKeys` enumeration: the names and algorithms of the keys not yet returned, in reverse order.
     keys: Vec<(String, &'static Algorithm)>,
 }
 

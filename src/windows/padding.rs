@@ -8,8 +8,8 @@ use strongroom_model::mechanism::Params;
 use windows_sys::Win32::Foundation::{NTE_BAD_FLAGS, NTE_INVALID_PARAMETER, NTE_NOT_SUPPORTED};
 
 pub(crate) enum Padding {
-    /// The caller passed no padding info. For RSA this means PKCS#1 v1.5, with the hash inferred from the digest length,
-    /// which signtool relies on.
+    /// The caller passed no padding info. For RSA signatures this means PKCS#1 v1.5 with the hash inferred from the
+    /// digest length. Microsoft's signtool relies on that default.
     Unspecified,
     None,
     /// `NCRYPT_NO_PADDING_FLAG`: raw RSA on data that the caller has padded.

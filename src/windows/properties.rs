@@ -42,8 +42,8 @@ fn decode_pin(value: &[u8]) -> Result<Option<String>> {
     Ok(Some(decode_utf16(value).ok_or(NTE_INVALID_PARAMETER)?).filter(|pin| !pin.is_empty()))
 }
 
-/// Checks whether the caller requests an application-defined property rather than the built-in one of that name. The
-/// provider stores no such properties.
+/// Returns whether `flags` selects an application-defined property (`NCRYPT_PERSIST_ONLY_FLAG`) instead of a built-in
+/// one. This provider stores no application-defined properties.
 fn is_custom(flags: u32) -> bool {
     flags & NCRYPT_PERSIST_ONLY_FLAG != 0
 }
@@ -53,7 +53,7 @@ pub(crate) fn get_provider_property(name: &str, flags: u32) -> Result<Vec<u8>> {
         _ if is_custom(flags) => Err(NTE_NOT_FOUND),
         "Name" => encode_string(PROVIDER),
         "Version" => encode_numbers(&[0x0001_0000]),
-        // The hardware flag indicates that the keys are held outside the processes of Windows.
+        // Report a hardware provider, because the keys are on a remote token and never in a Windows process.
         "Impl Type" => encode_numbers(&[NCRYPT_IMPL_HARDWARE_FLAG]),
         "Max Name Length" => encode_numbers(&[MAX_NAME_LENGTH as u32]),
         "Security Descr Support" => encode_numbers(&[0]),
@@ -92,13 +92,14 @@ pub(crate) fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<
         "Key Type" => encode_numbers(&[if key.is_machine_key { NCRYPT_MACHINE_KEY_FLAG } else { 0 }]),
         "Export Policy" => encode_numbers(&[0]),
         "Impl Type" | "Security Descr Support" => get_provider_property(name, flags),
-        // Read access to the client's identity file grants use of the token's keys, so that file's security descriptor is
-        // the effective one.
+        // Return the security descriptor of the client's TLS identity file. Anyone who can read that file can reach the
+        // token, so it is what actually controls access to the keys.
         SECURITY_DESCRIPTOR_PROPERTY => {
             let file = state.token().and_then(|token| token.identity_file());
             system::security_descriptor(file.ok_or(NTE_NOT_FOUND)?, flags)
         }
-        // .NET interprets only this error code as "not set".
+        // These properties are never set. Return `NTE_NOT_FOUND`, because that is the only error code that .NET
+        // interprets as "not set".
         "UI Policy" | "Use Context" | "HWND Handle" | "SmartCardKeyCertificate" => Err(NTE_NOT_FOUND),
         _ => Err(NTE_NOT_SUPPORTED),
     }

@@ -70,8 +70,8 @@ pub(crate) fn security_descriptor(file: &Path, flags: u32) -> Result<Vec<u8>> {
         .map_err(|error| if windows_config::is_access_denied(&error) { NTE_PERM } else { NTE_FAIL })
 }
 
-/// Returns the SubjectPublicKeyInfo of a certificate that is linked to the key `name`. Searches the personal (`MY`) stores
-/// of the current user and the machine.
+/// Returns the SubjectPublicKeyInfo of a certificate whose private key is this provider's key `name`. Searches the
+/// personal (`MY`) certificate stores of the current user and the machine.
 pub(crate) fn linked_public_key(name: &str) -> Option<Vec<u8>> {
     [CERT_SYSTEM_STORE_CURRENT_USER, CERT_SYSTEM_STORE_LOCAL_MACHINE].into_iter().find_map(|location| {
         let flags = location | CERT_STORE_READONLY_FLAG | CERT_STORE_OPEN_EXISTING_FLAG;

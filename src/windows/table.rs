@@ -115,7 +115,7 @@ table! {
         memory::free_buffer(buffer)
     }
 
-    // The key spec is ignored: certificates are linked with 0, and legacy applications pass AT_SIGNATURE.
+    // The legacy key spec argument is ignored, because callers pass either 0 or AT_SIGNATURE for the same key.
     fn OpenKey(provider: Handle, key: *mut Handle, key_name: PCWSTR, _: u32, flags: u32) {
         let (provider, key, key_name) = (PROVIDERS.find(provider)?, OutPointer::new(key)?, read_name(key_name)?);
         check_flags(flags, NCRYPT_MACHINE_KEY_FLAG | NCRYPT_AUTHORITY_KEY_FLAG)?;
@@ -146,7 +146,7 @@ table! {
     }
 
     fn FinalizeKey(_: Handle, key: Handle, flags: u32) {
-        /// `NCRYPT_NO_KEY_VALIDATION`.
+        /// The value of the Windows flag `NCRYPT_NO_KEY_VALIDATION`.
         const NO_KEY_VALIDATION: u32 = 8;
         let key = KEYS.find(key)?;
         check_flags(flags, NO_KEY_VALIDATION | NCRYPT_WRITE_KEY_TO_LEGACY_STORE_FLAG)?;

@@ -29,7 +29,8 @@ pub(crate) struct Token {
     slot: RemoteSlot,
     pin: Option<String>,
     idle: Mutex<Vec<Connection>>,
-    /// Locked while a thread logs in, so that a wrong password is tried only once.
+    /// The connection state. A thread holds this lock while it logs in, so that concurrent threads try a wrong password
+    /// only once.
     state: Mutex<ConnectState>,
 }
 
@@ -39,7 +40,8 @@ struct ConnectState {
     host: usize,
     /// Set when a host accepts a connection, and cleared when all hosts stay unreachable for [`FAILOVER_TIMEOUT`].
     was_reachable: bool,
-    /// The token rejected the password. It is not tried again, because a server application would soon lock the user out.
+    /// Whether the token has rejected the password. If so, the password is not tried again, because repeated attempts
+    /// would lock the user out.
     is_password_rejected: bool,
 }
 
@@ -51,8 +53,8 @@ pub(crate) enum RetryPolicy {
 }
 
 impl Token {
-    /// Returns the pool for the configured slot and `pin`, or the stored PIN if `pin` is `None`. Pools are shared within the
-    /// process, and outlive the application's handles.
+    /// Returns the session pool for the configured slot and `pin`. If `pin` is `None`, uses the stored PIN. Session
+    /// pools are shared within the process, and outlive the application's CNG handles.
     pub(crate) fn from_config(pin: Option<String>) -> Result<Arc<Token>> {
         static POOLS: Mutex<Vec<Arc<Token>>> = Mutex::new(Vec::new());
         let (slot, stored_pin) = settings::read()?;
@@ -65,7 +67,7 @@ impl Token {
         Ok(token)
     }
 
-    /// Returns whether the pool has a PIN. If it does, all of its sessions are logged in.
+    /// Returns whether this session pool has a PIN, in which case all its sessions are logged in.
     pub(crate) fn has_pin(&self) -> bool {
         self.pin.is_some()
     }
@@ -87,7 +89,7 @@ impl Token {
             let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
             let (result, reasons) = error::with_reasons(|| f(&session));
             reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
-            // An officer may have ended the login while the session was idle.
+            // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
             let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
             if is_lost {
                 locked(&self.idle).clear();
@@ -173,8 +175,9 @@ impl Token {
         let pin = self.pin.as_deref().ok_or(Error::UserNotLoggedIn)?;
         if let Some((name, password)) = pin.split_once(':') {
             let name = name.to_owned();
-            // An unknown name must not count as a failed login of the default user. So a password that contains a colon
-            // always needs the `NAME:` prefix.
+            // Reject an unknown user name, instead of trying the whole PIN as the default user's password. That attempt
+            // could count as a failed login. A password that contains a colon therefore always needs the `NAME:`
+            // prefix.
             session.user(name.clone())?.ok_or(Error::PinIncorrect)?;
             return Ok((name, password.as_bytes().into()));
         }
