@@ -270,7 +270,7 @@ impl Library {
         }
         if slot.token.is_unprivileged_client() {
             return Err(Error::ActionProhibited
-                .because("a service's token must be initialised on its host: `strongroom init`"));
+                .because("a service's token cannot be initialised by a client: run `strongroom init` on the service's host"));
         }
         slot.token.initialize(pin, label)
     }

@@ -28,8 +28,8 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
     let has_others = users.iter().any(|user| user.role == role && user.name != *default);
     if has_others && !has_name {
         let hint = format!(
-            "the PIN has no user name, so it was checked as {default}'s password, and was wrong; to log in as \
-             another user, use the PIN format NAME:PASSWORD"
+            "login failed: the PIN has no user name, so it was checked as {default}'s password, and was wrong; to \
+             log in as another user, use the PIN format NAME:PASSWORD"
         );
         store::report_setup_error(Error::PinIncorrect, hint);
     }

@@ -326,7 +326,7 @@ impl WriteTransaction<'_> {
         let current_version = before.map_or(0, |before| before.version);
         if header.version != current_version + 1 {
             return Err(
-                Error::FunctionFailed.because(format_args!("record {} was changed concurrently", header.id))
+                Error::FunctionFailed.because(format_args!("record {} in the token file was changed concurrently by another writer", header.id))
             );
         }
         if before.is_some_and(|before| before.owner != header.owner) {

@@ -261,8 +261,8 @@ impl Connector {
 
     pub(crate) fn build_too_many_retries_error(&self) -> Error {
         Error::FunctionFailed.because(format_args!(
-            "{}: cannot get a consistent read: this process has no write access to the directory, and other \
-             processes change the file too often",
+            "{}: cannot get a consistent read of the token file: this process has no write access to the \
+             directory, and other processes change the file too often",
             self.path.display()
         ))
     }

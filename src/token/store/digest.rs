@@ -278,7 +278,8 @@ pub(crate) struct StateRow {
 impl StateRow {
     pub(crate) fn load(connection: &Connection, keys: &StoreKeys) -> Result<StateRow> {
         Self::read(connection, keys)?.ok_or_else(|| {
-            Error::DeviceError.because("the token file's state row fails authentication: it was altered, or the token was reinitialised")
+            Error::DeviceError.because("the token file's integrity data (state row) fails authentication: it was altered, or the token was \
+             reinitialised")
         })
     }
 

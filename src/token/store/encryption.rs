@@ -109,7 +109,8 @@ fn select_body_key<'a>(keys: &'a StoreKeys, header: &RecordHeader, key: BodyKey<
     match key {
         BodyKey::Seal => keys.body_key_for(header).ok_or_else(|| {
             Error::DeviceError.because(format_args!(
-                "record {} is encrypted with the key of epoch {}, which this token file does not have",
+                "record {} is encrypted with the key of epoch {} (a generation of cluster keys), which this token \
+                 file does not have",
                 header.id, header.epoch
             ))
         }),
@@ -219,7 +220,8 @@ pub(crate) fn encrypt_for_purpose(
 ) -> Result<Vec<u8>> {
     let unknown = || {
         Error::DeviceError
-            .because("cannot encrypt: this token file does not have the key of the requested epoch")
+            .because("cannot encrypt: this token file does not have the key of the requested epoch (generation of cluster \
+             keys)")
     };
     let key = keys.purpose(purpose, epoch).ok_or_else(unknown)?;
     encrypt_bytes(&key, &[&keys.token.0[..], associated].concat(), plain)

@@ -268,7 +268,7 @@ impl Store {
             })?;
             if !change.matches_exported_state(&identity.ok_or(Error::GeneralError)?)? {
                 return Err(
-                    Error::DeviceError.because("the copied data does not match the state of the source file")
+                    Error::DeviceError.because("the copy of the token does not match the integrity digest of the source token file")
                 );
             }
             finalize(change)

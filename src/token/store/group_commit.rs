@@ -137,7 +137,7 @@ impl WriterGuard<'_> {
         let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
         if let Some(group) = revoked.and_then(|writer| writer.open_group) {
             group.signal.complete(Err(Error::DeviceError
-                .because("the application closed the token file's descriptor during a write")));
+                .because("the application closed the token file's descriptor during a write to that file")));
         }
         if self.slot.is_none() {
             if self.store.connector.is_wal_empty() {

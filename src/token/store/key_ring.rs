@@ -192,7 +192,7 @@ fn decrypt_ring_row(token: Id, file: &Secret, row: &[u8]) -> Option<KeyRing> {
 }
 
 fn build_tampered_ring_error() -> Error {
-    Error::DeviceError.because("the token's key ring was altered")
+    Error::DeviceError.because("the token's key ring (its encrypted master secrets) was altered")
 }
 
 /// The SQL condition that selects records still encrypted under an epoch (generation of cluster keys) older than

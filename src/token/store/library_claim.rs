@@ -116,7 +116,8 @@ impl LibraryClaim {
                 Ok(None) => return Err(build_already_claimed_error(path)),
                 Err(error) => {
                     log::warn!(
-                        "{}: cannot check whether another copy of the library has this file open: {error}",
+                        "{}: cannot check whether another copy of the Strongroom library in this process has this \
+                         token file open: {error}",
                         path.display()
                     );
                     return Ok(());

@@ -20,7 +20,7 @@ pub(crate) type FileId = (u64, u64);
 pub(crate) fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
     let reason = match file_id(path) {
         Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
-        Ok(_) => "the token file was replaced by another file; programs that use it must be restarted",
+        Ok(_) => "the token file was replaced by another file; restart the programs that use it",
         Err(error) if error.kind() == ErrorKind::NotFound => "the token file was removed",
         // Ignore other errors, because a process that has changed its uid may no longer be able to see the token file.
         Err(_) => return Ok(()),

@@ -28,7 +28,7 @@ pub struct ReplicationPosition {
     pub revision: i64,
 }
 
-/// The id of this file's member, if the file is in a cluster.
+/// Returns this host's cluster member ID as stored in the token file, or `None` if the token is not in a cluster.
 pub(super) fn member_id(connection: &Connection) -> Result<Option<Id>> {
     let Some(row) = read_meta(connection, "peer")? else { return Ok(None) };
     Id::from_bytes(&row).map(Some)
@@ -49,7 +49,8 @@ pub(super) fn load_header_by_id(connection: &Connection, id: Id) -> Result<Optio
     found.map_err(sql_error)?.transpose()
 }
 
-/// Loads the record with this id, and its stored digest element.
+/// Loads the record with this ID, whatever its kind. Returns it together with its stored HMAC (digest element), which
+/// the caller must verify.
 pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(RecordRow, Vec<u8>)>> {
     let mut statement = connection
         .prepare_cached(&build_select_by_id_query(&format!("{HEADER_COLUMNS}, body, element")))
@@ -70,25 +71,27 @@ pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(
     Ok(Some((record_row, element)))
 }
 
-/// Loads the record with this id, and verifies it against its digest element.
+/// Loads the record with this ID, whatever its kind, and verifies its HMAC.
 fn load_verified_row_by_id(connection: &Connection, keys: &StoreKeys, id: Id) -> Result<Option<RecordRow>> {
     let Some((record_row, element)) = load_row_by_id(connection, id)? else { return Ok(None) };
     super::digest::check_row_element(keys, &record_row, &element)?;
     Ok(Some(record_row))
 }
 
-/// Returns whether the keys and terms are sorted and free of duplicates, as they are in the file.
+/// Returns whether a record's wrapped keys and search terms are sorted and free of duplicates, as the token file stores
+/// them.
 fn is_canonically_sorted(row: &RecordRow) -> bool {
     row.keys.is_sorted_by(|one, next| one.0 < next.0) && row.terms.is_sorted_by(|one, next| one < next)
 }
 
 impl WriteTransaction<'_> {
-    /// The author id for new writes: this member, or the token itself outside a cluster.
+    /// Returns the ID to record as the author of new writes: this host's cluster member ID, or the token's ID if it is
+    /// not in a cluster.
     pub fn author(&self) -> Id {
         self.member.unwrap_or(self.keys.token)
     }
 
-    /// The id of this member, if the file is in a cluster.
+    /// Returns this host's cluster member ID, or `None` if the token is not in a cluster.
     pub fn member_id(&self) -> Option<Id> {
         self.member
     }
@@ -102,7 +105,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Takes this file out of its cluster, deleting its replication state and outbox.
+    /// Makes this token standalone again, by deleting its cluster member ID, its replication position and its queue of
+    /// unreplicated changes.
     pub(crate) fn leave_cluster(&mut self) -> Result<()> {
         for query in [
             "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness')",
@@ -115,12 +119,14 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Marks the rest of this transaction as applying replicated changes, which are not added to the outbox.
+    /// Stops queueing this transaction's changes for replication. Use it when applying changes that came from other
+    /// cluster members.
     pub(crate) fn skip_outbox(&mut self) {
         self.outgoing = false;
     }
 
-    /// Returns whether the record qualifies for a bulk insert, provided that its id is new.
+    /// Returns whether a record can take the fast bulk insert path: its keys and search terms are sorted, and this
+    /// transaction has not touched it. The caller must also check that its ID is new.
     fn can_bulk_insert(&self, new: &RecordRow) -> bool {
         is_canonically_sorted(new)
             && !self.modified_ids.contains(&(new.record.header.kind, new.record.header.id))
@@ -153,7 +159,8 @@ impl WriteTransaction<'_> {
         // counter.
         self.account_generation.1 = true;
         match load_header_by_id(self.connection, id)? {
-            // The row itself is replaced below, and keeps its rowid.
+            // A record of the same kind exists. Delete only its wrapped keys and search terms: its row is overwritten
+            // below, which preserves its rowid.
             Some(old) if old.kind == kind => {
                 self.mark_modified(kind, id)?;
                 self.erase_keys_and_terms(id)?;
@@ -204,8 +211,8 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Marks a record as replicated by removing it from the outbox. If the record has changed locally since `expected`
-    /// was read, it stays in the outbox.
+    /// Removes a record from the replication queue (outbox) after `expected` was sent. If the record has changed
+    /// locally since then, it stays queued.
     pub fn mark_replicated(&mut self, expected: &RecordRow) -> Result<()> {
         let id = expected.record.header.id;
         if self.is_unchanged(expected)? {
@@ -217,7 +224,7 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Returns whether the stored record with this id is identical to `expected`, or absent. Compares digest elements.
+    /// Returns `true` if the stored record is identical to `expected`, or if no record with that ID exists.
     fn is_unchanged(&mut self, expected: &RecordRow) -> Result<bool> {
         let id = expected.record.header.id;
         if RecordKind::ALL.iter().any(|kind| self.modified_ids.contains(&(*kind, id))) {
@@ -243,7 +250,7 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
-    /// Records that all writes of other members up to this position have been applied.
+    /// Stores the etcd revision up to which this host has applied the other members' writes.
     pub fn set_position(&mut self, position: ReplicationPosition) -> Result<()> {
         let row = [position.etcd_cluster_id.to_le_bytes(), position.revision.to_le_bytes()].concat();
         self.set_local("position", &row)
@@ -254,7 +261,8 @@ impl WriteTransaction<'_> {
         self.member.is_some() && self.outgoing && !(self.modified_ids.is_empty() && self.pending.is_empty())
     }
 
-    /// Puts a changed record into the outbox, if the file is in a cluster.
+    /// Adds a changed record to the replication queue (outbox), if the token is in a cluster and the change originated
+    /// on this host.
     pub(super) fn queue_for_replication(&mut self, header: RecordHeader) -> Result<()> {
         if self.member.is_none() || !self.outgoing {
             return Ok(());
@@ -268,7 +276,8 @@ impl WriteTransaction<'_> {
     }
 }
 
-/// The end of the outbox at a point in time. The default value represents an empty outbox.
+/// A position in the queue of changes awaiting replication (the outbox), used to wait for all changes queued up to that
+/// point. The default value represents an empty queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutboxMark(i64);
 
@@ -284,7 +293,7 @@ pub enum ReplicationOutcome {
 }
 
 impl Store {
-    /// Like `create`, for a replica of an existing token with this id and key ring.
+    /// Creates the token file for a new replica of an existing token, which has this ID and these secrets (`ring`).
     pub fn create_replica(
         config: &SlotConfig,
         token: Id,
@@ -294,13 +303,14 @@ impl Store {
         Self::create_with_keys(config, StoreKeys::for_new_file(token, ring)?, populate)
     }
 
-    /// Computes what `derived_secret` returns for the token with this id and key ring.
+    /// Derives the secret for `purpose` from a token's ID and key ring, without opening a token file. The result equals
+    /// that of `derived_secret` on an open store.
     pub(crate) fn derive_secret(token: Id, ring: &KeyRing, purpose: &[u8]) -> Secret {
         // `derive_secret` does not use the file key, so the root secret is passed as a placeholder for that key.
         StoreKeys::new(token, ring.root.clone(), ring.clone()).derive_secret(purpose)
     }
 
-    /// The id of this file's member, if the file is in a cluster.
+    /// Returns this host's cluster member ID, or `None` if the token is not in a cluster.
     pub fn member_id(&self) -> Result<Option<Id>> {
         self.read(member_id)
     }
@@ -345,7 +355,7 @@ impl Store {
         self.count_unreplicated_up_to(OutboxMark(i64::MAX))
     }
 
-    /// Returns the current end of the outbox.
+    /// Returns the position of the newest entry in the replication queue (outbox).
     pub fn outbox_mark(&self) -> Result<OutboxMark> {
         self.read(|connection| {
             let last = "SELECT coalesce(max(number), 0) FROM outbox";
@@ -353,8 +363,8 @@ impl Store {
         })
     }
 
-    /// Counts the records that were in the outbox at `mark` and are still there. Unlike `count_unreplicated`, this
-    /// count reaches zero even under continuous writes.
+    /// Counts the records that were queued for replication at or before `mark` and have not been replicated yet. Later
+    /// writes are not counted, so the count reaches zero even under continuous load.
     pub fn count_unreplicated_up_to(&self, mark: OutboxMark) -> Result<u64> {
         self.read(|connection| {
             if member_id(connection)?.is_none() {
@@ -366,7 +376,7 @@ impl Store {
         })
     }
 
-    /// Returns the replication status of these records, up to these versions.
+    /// Returns whether the record versions in `changed` have been replicated, are still pending, or lost a conflict.
     pub fn replication_outcome(&self, changed: &[RecordHeader]) -> Result<ReplicationOutcome> {
         self.read(|connection| {
             let mut in_outbox =
@@ -391,7 +401,8 @@ impl Store {
         self.read(|connection| change::query_ids(connection, "SELECT id FROM records", []))
     }
 
-    /// The root of the state digest and the number of records. They are equal on members that have the same records.
+    /// Returns the token file's integrity hash (the state digest root) and its number of records. Cluster members that
+    /// hold the same records return the same values.
     pub fn digest_summary(&self) -> Result<([u8; 32], u64)> {
         self.read(|connection| {
             let state = super::digest::StateRow::load(connection, &self.keys)?;
@@ -399,8 +410,9 @@ impl Store {
         })
     }
 
-    /// Encrypts a message for the members that have the given epoch, or for all members if the epoch is `None`. Each
-    /// purpose uses a separate key.
+    /// Encrypts a message for other cluster members. `purpose` is a key derivation label and an optional epoch
+    /// (generation of cluster keys). With an epoch, only members that have its secret can decrypt; with `None`, all
+    /// members can.
     pub fn encrypt_for_members(
         &self,
         purpose: (&str, Option<u32>),

@@ -20,11 +20,11 @@ use strongroom_base::error::{Error, Result};
 /// to four such chunks.
 const RESERVE_CHUNK_SIZE: u64 = 32 << 10;
 const RESERVE_SIZE: u64 = 32 * RESERVE_CHUNK_SIZE;
-/// The minimum free disk space for creating a reserve. On a fuller disk, the reserve would take too much of the
-/// remaining space.
+/// The free disk space that is required before the reserve file is created. That file sets aside space for recording
+/// failed logins on a full disk.
 const MIN_FREE_SPACE_FOR_RESERVE: u64 = 8 * RESERVE_SIZE;
 
-/// The preallocated file that holds the reserved space.
+/// A preallocated file that sets aside disk space, so that failed logins can still be recorded when the disk is full.
 pub(crate) struct DiskReserve {
     path: PathBuf,
 }
@@ -49,8 +49,8 @@ impl DiskReserve {
         if found.is_file() && found.nlink() == 1 { Ok(file) } else { Err(ErrorKind::InvalidInput.into()) }
     }
 
-    /// Grows the file to at least `to` bytes. Returns `false` only if the disk is full. If the file system cannot
-    /// preallocate or the file cannot be created, returns `true`, since that is no evidence of a full disk.
+    /// Grows the reserve file to at least `to` bytes. Returns `false` only if the disk is full. Other failures, such as
+    /// a file system without preallocation, return `true`.
     fn grow(&self, token: &Path, to: u64) -> bool {
         let mut length = self.length();
         if length >= to || !self.path.exists() && !has_space_for_reserve(token) {
@@ -66,12 +66,12 @@ impl DiskReserve {
         true
     }
 
-    /// Returns whether part of the reserve is used up and cannot be refilled for lack of space.
+    /// Tries to refill the reserve file, and returns `true` if it exists but the disk is too full to refill it.
     fn is_depleted(&self, token: &Path) -> bool {
         self.path.exists() && !self.grow(token, RESERVE_SIZE)
     }
 
-    /// Returns whether the disk has space for the full reserve plus one chunk.
+    /// Returns whether the disk has free space beyond the full reserve file, by briefly allocating one more chunk.
     fn has_spare_space(&self, token: &Path) -> bool {
         let has = self.grow(token, RESERVE_SIZE + RESERVE_CHUNK_SIZE);
         if self.length() > RESERVE_SIZE {
@@ -93,7 +93,7 @@ impl DiskReserve {
         }
     }
 
-    /// Releases one chunk to the file system. Returns `false` if none is left.
+    /// Shrinks the reserve file by one chunk to free disk space. Returns `false` if no space could be freed.
     fn release_chunk(&self) -> bool {
         let length = self.length();
         let truncate = || self.truncate(length.saturating_sub(RESERVE_CHUNK_SIZE));
@@ -112,7 +112,8 @@ fn has_space_for_reserve(token: &Path) -> bool {
 }
 
 impl Store {
-    /// Prepares for an ordinary write. Returns `DeviceMemory` if the write would use space released from the reserve.
+    /// Prepares for an ordinary write. Returns `DeviceMemory` if the only free disk space is that set aside for
+    /// recording failed logins.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         self.close_read_only_reader();
         match self.connector.disk_reserve().is_depleted(self.connector.resolved_path()) {
@@ -131,13 +132,15 @@ impl Store {
             || free_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
-    /// Refills the reserve. Returns `false` if there is not enough space.
+    /// Refills the file that sets aside disk space for recording failed logins. Returns `false` if the disk is too
+    /// full.
     pub fn renew_reserve(&self) -> bool {
         self.connector.disk_reserve().grow(self.connector.resolved_path(), RESERVE_SIZE)
     }
 
-    /// Like [`Store::write`], but may use the reserve. `f` is retried after each released chunk, and must skip optional
-    /// writes (`WriteTransaction::is_using_reserve`). Returns `DeviceMemory` once the reserve is exhausted.
+    /// Runs `f` in a write transaction that may use the disk space set aside for recording failed logins. On a full
+    /// disk, that space is released in chunks and `f` is retried; `f` must skip optional writes. Returns `DeviceMemory`
+    /// once the space is used up.
     pub(crate) fn write_from_reserve<T>(
         &self,
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
@@ -167,7 +170,7 @@ impl Store {
         }
     }
 
-    /// Commits `f` by itself, outside any group commit.
+    /// Runs `f` in its own write transaction, which is not combined with other threads' writes.
     fn write_unbatched<T>(&self, f: &mut impl FnMut(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
         let mut connection = self.connector.writer()?;
         connection::restart_wal(&mut connection);
@@ -177,7 +180,8 @@ impl Store {
         })
     }
 
-    /// Refills a depleted reserve. The connections are closed first, which frees the disk space used by the WAL.
+    /// Refills the file that sets aside disk space for failed logins, if part of it was used. The SQLite connections
+    /// are closed first, which frees the space that the WAL occupies.
     pub(super) fn close_connections_and_refill_reserve(&mut self) {
         let reserve = self.connector.disk_reserve();
         if !self.read_only() && reserve.is_depleted(self.connector.resolved_path()) {

@@ -25,13 +25,15 @@ const STRICTNESS_MASK: u32 = DOUBLE_ENCRYPTED_FLAG - 1;
 const HEADER_LENGTH: usize = 65;
 
 impl RecordHeader {
-    /// How often an officer has restored the record. A restore supersedes all earlier changes.
+    /// Returns how often an officer has restored this record from a backup. In a replication conflict, the version with
+    /// the higher count wins.
     pub(crate) fn restore_count(&self) -> u32 {
         self.flags >> RESTORE_COUNT_SHIFT
     }
 
-    /// Returns the strictness bits of the flags, which rank how restricted this version is when a replication conflict
-    /// is resolved. The value only increases, unless an officer restores the record.
+    /// Returns a number that ranks how restricted this version of the record is, for example by a lockout. In a
+    /// replication conflict, the more restricted version wins. The number decreases only if an officer restores the
+    /// record.
     pub(crate) fn strictness(&self) -> u32 {
         self.flags & STRICTNESS_MASK
     }
@@ -50,8 +52,8 @@ impl RecordHeader {
         self.restore_count() << RESTORE_COUNT_SHIFT | self.kind as u32
     }
 
-    /// Returns whether the body is encrypted twice. The outer layer belongs to no epoch and is never re-encrypted,
-    /// because the inner body is still encrypted for its grantees.
+    /// Returns whether the body has a second encryption layer, which is added when an officer restores a private object
+    /// without being able to decrypt it. Cluster key rotation never re-encrypts this outer layer.
     pub(super) fn is_double_encrypted(&self) -> bool {
         self.flags & DOUBLE_ENCRYPTED_FLAG != 0
     }
@@ -61,8 +63,8 @@ impl RecordHeader {
     }
 }
 
-/// Unwraps a double-encrypted record, or returns `None` for an ordinary one. Returns `DeviceError` if it was tampered
-/// with.
+/// Removes the outer encryption layer that a restore adds to a private object, and returns the original record. Returns
+/// `None` if there is no such layer, and `DeviceError` if the record was tampered with.
 pub(super) fn inner_record(keys: &StoreKeys, record: &Record) -> Result<Option<Record>> {
     let outer = record.header;
     if !outer.is_double_encrypted() {
@@ -101,9 +103,8 @@ impl WriteTransaction<'_> {
         }
     }
 
-    /// Increments the version of a private object without decrypting it. Call this after changing the object's grantees
-    /// or terms. Otherwise the version would stay the same, and conflict resolution on other members would keep the
-    /// copy with fewer grantees.
+    /// Increments the version of a private object without decrypting it. Call this after changing who can access the
+    /// object, or its search terms, so that the change wins over other cluster members' unchanged copies.
     pub(crate) fn bump_version(&mut self, id: Id) -> Result<()> {
         let Some(row) = self.full_record(id)? else { return Ok(()) };
         let header = row.record.header;
@@ -144,9 +145,9 @@ impl Store {
         self.keys.token == other.keys.token && self.keys.ring().root == other.keys.ring().root
     }
 
-    /// Re-encrypts a record from another file of this token for this file's current epoch. `open` decrypts the
-    /// original. The record is returned unchanged if it is already under that epoch's key, or is encrypted for its
-    /// grantees. The output is deterministic.
+    /// Re-encrypts a record that came from another file of the same token, under this file's current cluster key.
+    /// `open` decrypts the original. Private objects, and records that already use that key, are returned unchanged.
+    /// The output is deterministic.
     pub(crate) fn reencrypt_for_current_epoch(
         &self,
         row: &RecordRow,

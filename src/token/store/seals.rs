@@ -19,14 +19,15 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
 
-/// Limit on seals per token, because opening the token may cost one Argon2id run per seal.
+/// The maximum number of seals (keys or passphrases that can open the token file). Opening the token may cost one
+/// Argon2id run per seal.
 const MAX_SEALS: usize = 8;
 
-/// The non-secret description of a seal.
+/// Non-secret information about one seal, meaning a key or passphrase that can open the token file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealInfo {
     pub number: u32,
-    /// `None` if the row is damaged or of a newer version.
+    /// Whether the seal is a key or a passphrase. `None` if its row in the token file is damaged or has a newer format.
     pub provider: Option<SealProvider>,
     /// Creation time in Unix seconds. `None` if the row is corrupt or of a newer version.
     pub created_at: Option<u64>,
@@ -35,25 +36,27 @@ pub struct SealInfo {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SealState {
-    /// The configured key or passphrase opens this seal.
+    /// This is the seal that the configured key or passphrase opens, so it is the one that currently unlocks the token
+    /// file.
     InUse,
-    /// Authentic, but opened by a different key or passphrase.
+    /// The seal passes its integrity check, but belongs to a key or passphrase other than the configured one.
     Intact,
     Altered,
-    /// Left by a rotation that is in progress or was interrupted.
+    /// The seal is left over from a rotation of the key or passphrase that is still in progress or was interrupted.
     LeftOver,
 }
 
-/// A seal rotation in progress. The new key is staged in a file next to the old one.
+/// The state of a rotation of the key or passphrase that unlocks the token file. Until the rotation finishes, the new
+/// key is kept in a temporary file next to the old one.
 pub(crate) struct SealRotation {
     old: UnlockedKeySlot,
     new: KeySlotKey,
-    /// `None` if the passphrase is kept and only the salt changes.
+    /// The new key or passphrase, in its temporary file. `None` if the passphrase is kept and only its salt changes.
     staged_key: Option<StagedSealKey>,
 }
 
 fn build_concurrent_change_error() -> Error {
-    Error::FunctionFailed.because("another process changed the token's seals in the meantime")
+    Error::FunctionFailed.because("another process changed the token's seals in the meantime (the keys and passphrases that open it)")
 }
 
 /// Returns the numbers of `old` and of all seals left over from interrupted rotations of `old`.
@@ -67,8 +70,8 @@ fn find_seals_in_same_rotation(old: &KeySlotRow, rows: &[KeySlotRow], keys: &Sto
     let intact = rows.iter().filter(|row| *row == old || row.is_authentic(keys));
     let pairs: Vec<_> = intact.filter_map(|row| Some([row.number, replaces(row)?])).collect();
     let mut found = BTreeSet::from([old.number]);
-    // Compute the transitive closure. Each round adds at least one seal until the set is complete, so one round per
-    // pair is enough.
+    // Repeatedly add every seal that replaces, or is replaced by, one already found. One round per pair is enough to
+    // reach them all.
     for _ in &pairs {
         let more = pairs.iter().filter(|pair| pair.iter().any(|number| found.contains(number)));
         let more: Vec<u32> = more.flatten().copied().collect();
@@ -78,12 +81,14 @@ fn find_seals_in_same_rotation(old: &KeySlotRow, rows: &[KeySlotRow], keys: &Sto
 }
 
 impl Store {
-    /// Returns the seal that the configured key or passphrase opens, if any. Holds no lock while trying them.
+    /// Returns the key slot (wrapped copy of the file key) that the configured key or passphrase opens, or `None` if it
+    /// opens none. No lock is held during key derivation.
     pub(crate) fn unlock_key_slot(&self, config: &SealConfig) -> Result<Option<UnlockedKeySlot>> {
         key_slot::unlock_with_configured_key(|| self.read(key_slot::key_slot_rows), self.keys.token, config)
     }
 
-    /// Lists all seals. `in_use` is the one that the configured key or passphrase opens.
+    /// Lists the token's seals (the keys and passphrases that can open it). `in_use` is the seal that the current
+    /// configuration opens, if any.
     pub fn list_seals(&self, in_use: Option<&UnlockedKeySlot>) -> Result<Vec<SealInfo>> {
         let rows = self.read(key_slot::key_slot_rows)?;
         let rotation_group = in_use
@@ -114,14 +119,15 @@ impl Store {
 }
 
 impl WriteTransaction<'_> {
-    /// Adds a seal. `replaces` is the number of the seal that it will replace, or 0. Returns `ActionProhibited` if the
-    /// limit is reached.
+    /// Adds a seal: a copy of the file key wrapped under `wrapping`. `replaces` is the number of the seal that it will
+    /// replace, or 0. Returns `ActionProhibited` if the token already has the maximum number of seals.
     fn insert_seal(&mut self, wrapping: &KeySlotKey, replaces: u32) -> Result<KeySlotRow> {
         StateRow::load(self.connection, self.keys)?;
         let rows = key_slot::key_slot_rows(self.connection)?;
         if rows.len() >= MAX_SEALS && replaces == 0 {
             return Err(Error::ActionProhibited.because(format_args!(
-                "a token can have at most {MAX_SEALS} seals: remove an unused seal first"
+                "a token can have at most {MAX_SEALS} seals (keys or passphrases that open it): remove an unused \
+                 seal first"
             )));
         }
         let greatest = rows.last().map_or(0, |row| row.number);
@@ -132,13 +138,14 @@ impl WriteTransaction<'_> {
         wrapping.save(self.connection, self.keys, number, replaces)
     }
 
-    /// Adds a seal and returns its number.
+    /// Allows another key or passphrase to open the token file, and returns the number of the new seal.
     pub fn add_seal(&mut self, wrapping: &KeySlotKey) -> Result<u32> {
         self.insert_seal(wrapping, 0).map(|row| row.number)
     }
 
-    /// Removes a seal and overwrites its bytes. Returns `ArgumentsBad` if no seal has this number. Returns
-    /// `ActionProhibited` if no other seal could open the token, or if the seal is in use and `force` is not set.
+    /// Removes a seal, so that its key or passphrase no longer opens the token file. Returns `ArgumentsBad` if no seal
+    /// has this number. Returns `ActionProhibited` if it is the last valid seal, or if the current configuration uses
+    /// it and `force` is not set.
     pub fn remove_seal(
         &mut self,
         number: u32,
@@ -157,8 +164,8 @@ impl WriteTransaction<'_> {
             return Err(build_concurrent_change_error());
         }
         let is_used = |row: &KeySlotRow| in_use.is_some_and(|opened| opened.row == *row);
-        // An interrupted rotation leaves two seals. If one of them is in use, only that seal can open the token. If
-        // neither is in use, the older seal counts as valid, because the newer seal's key file was never installed.
+        // Find the seals left over from an interrupted key rotation, which must not count as able to open the token. Of
+        // the rotation's two seals, the valid one is the one in use, or else the older one.
         let rotation_group = in_use
             .map(|opened| find_seals_in_same_rotation(&opened.row, &rows, self.keys))
             .unwrap_or_default();
@@ -202,7 +209,7 @@ impl SealRotation {
         Ok(SealRotation { old, new, staged_key: Some(staged_key) })
     }
 
-    /// The number of the seal that is replaced.
+    /// Returns the number of the old seal (key slot) that this rotation replaces.
     pub(crate) fn replaced_seal_number(&self) -> u32 {
         self.old.row.number
     }
@@ -216,11 +223,11 @@ impl SealRotation {
         self.staged_key.is_some()
     }
 
-    /// Adds the new key slot alongside the old one, and returns its number. Call this only if the rotation changes the
-    /// key or passphrase.
+    /// Adds a key slot for the new key or passphrase alongside the old slot, and returns its number. Do not call this
+    /// if only the salt changes.
     ///
-    /// Fails if the old slot no longer exists. Without the old slot, a crash before the key file is installed would
-    /// leave a new slot that looks valid but that no key opens.
+    /// Fails if the old slot no longer exists. Otherwise, a crash before the new key file is installed would leave a
+    /// slot that looks valid but that no key opens.
     pub(crate) fn add_new_key_slot(&self, change: &mut WriteTransaction<'_>) -> Result<u32> {
         if !key_slot::key_slot_rows(change.connection)?.contains(&self.old.row) {
             return Err(build_concurrent_change_error());
@@ -266,9 +273,8 @@ impl SealRotation {
         Ok((number, removed))
     }
 
-    /// Returns whether the new key file may have been installed, in which case its key slot must be kept. If the key
-    /// file cannot be read, this returns true to be safe: the failure that stopped the rotation may also prevent
-    /// reading.
+    /// Returns whether the new key file may already have replaced the old one, in which case its key slot must not be
+    /// deleted. To be safe, it also returns `true` if the key file cannot be read.
     pub(crate) fn may_be_installed(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
         provider::load_key_material(config).map_or(true, |now| now == staged_key.material)

@@ -30,7 +30,7 @@ impl WriteTransaction<'_> {
     }
 }
 
-/// Loads a record together with its stored digest element.
+/// Reads a record and its stored HMAC (digest element) from the `records` table, without verifying them.
 pub(super) fn select_record(
     connection: &Connection,
     kind: RecordKind,
@@ -69,7 +69,8 @@ pub(super) fn list_headers(connection: &Connection, kind: RecordKind) -> Result<
 /// What a search returns for each matching record: its header, or only its id.
 pub(super) trait SearchResult: Sized {
     const COLUMNS: &str;
-    /// Returns the start of a query by terms. `t0` is the first term.
+    /// Returns the `SELECT … FROM` part of a search by indexed terms. The table alias `t0` stands for the first search
+    /// term.
     fn term_query() -> String {
         // CROSS JOIN forces SQLite's planner to start with the first term.
         format!(
@@ -89,7 +90,8 @@ impl SearchResult for RecordHeader {
 
 impl SearchResult for Id {
     const COLUMNS: &str = "id";
-    /// The kind is not checked: callers know what kind of record has the term.
+    /// Selects only object IDs from the search index. It does not filter by record kind, because callers already know
+    /// which kind has the search term.
     fn term_query() -> String {
         "SELECT object FROM terms t0".to_owned()
     }
@@ -98,7 +100,7 @@ impl SearchResult for Id {
     }
 }
 
-/// Implements `super::Store::find`.
+/// Returns the records of a kind that have all the search `terms` in one of the `scopes` (per-user indexes).
 pub(super) fn find<T: SearchResult>(
     connection: &Connection,
     keys: &StoreKeys,
@@ -151,26 +153,26 @@ pub(super) fn append_matching_records<T: SearchResult>(
     Ok(())
 }
 
-/// The SQL queries that list a user's objects. The `keys` table has no index by grantee, so the faster of two
-/// equivalent plans is chosen: `OWNER_INDEX_QUERY_PLAN` or `TABLE_SCAN_QUERY_PLAN`.
+/// A pair of SQL queries that together list a user's objects. There are two equivalent pairs, `OWNER_INDEX_QUERY_PLAN`
+/// and `TABLE_SCAN_QUERY_PLAN`, and the faster one depends on how many objects the user owns.
 struct ObjectListingQueries {
     /// Selects the ids of the user's objects in rowid order. They are returned as one comma-separated value, because
     /// one row per id would be 25% slower. Users own no records other than objects.
     owned: &'static str,
-    /// Selects the objects whose data key, as wrapped for user `?1`, is not `?2` bytes long. The result includes every
-    /// such object that the user owns, and may include objects of other owners.
+    /// Selects the objects whose encryption key, as wrapped for user `?1`, is not `?2` bytes long. The result includes
+    /// every such object that the user owns, and may include objects of other owners.
     other_key_length: &'static str,
 }
 
-/// Uses the owner index, and so skips other users' records and data keys.
+/// The queries that list a user's objects through the owner index, and so skip other users' rows.
 const OWNER_INDEX_QUERY_PLAN: ObjectListingQueries = ObjectListingQueries {
     owned: "SELECT group_concat(id) FROM records INDEXED BY records_by_owner WHERE kind = 3 AND owner = ?",
     other_key_length: "SELECT r.id FROM records r CROSS JOIN keys k ON k.object = r.id AND k.holder = ?1 \
         WHERE r.kind = 3 AND r.owner = ?1 AND length(k.wrapped) <> ?2",
 };
 
-/// The plan that scans both tables once. For a user who owns every object, it takes less than half the time of
-/// `OWNER_INDEX_QUERY_PLAN`.
+/// The queries that list a user's objects by scanning the `records` and `keys` tables. For a user who owns every
+/// object, this is more than twice as fast as `OWNER_INDEX_QUERY_PLAN`.
 const TABLE_SCAN_QUERY_PLAN: ObjectListingQueries = ObjectListingQueries {
     owned: "SELECT group_concat(id) FROM records NOT INDEXED WHERE owner = ?",
     other_key_length: "SELECT object FROM keys WHERE length(wrapped) <> ?2 AND +holder = ?1",

@@ -29,7 +29,7 @@ pub struct ReplicationStatus {
     pub returning: bool,
     /// The reason for being disconnected, or the most recent problem, such as a rejected record.
     pub last_error: String,
-    /// Actions that the etcd operator must take before etcd runs out of space.
+    /// Warnings that etcd is running out of storage, each with the action that its operator must take.
     pub etcd_warnings: Vec<String>,
     /// Number of records from etcd that were rejected since this process started.
     pub refused: u64,
@@ -37,7 +37,7 @@ pub struct ReplicationStatus {
     pub endpoint: String,
     /// Progress while catching up: records processed, and the total.
     pub reading: Option<(u64, u64)>,
-    /// The id of the most recently completed resync request.
+    /// The ID of the most recently completed request for a full resynchronisation with etcd.
     pub resynced: String,
     /// The status of the other hosts, as far as this process knows.
     #[serde(rename = "peers")]
@@ -55,7 +55,7 @@ pub struct MemberSyncStatus {
     /// When the member was last known to be in sync.
     pub in_step: u64,
     pub standing: MemberSyncState,
-    /// When the member entered its current state.
+    /// When the cluster member entered its current replication state, in Unix seconds.
     pub since: u64,
 }
 
@@ -66,7 +66,7 @@ pub enum MemberSyncState {
     InStep,
     /// The member has not yet received or sent all changes.
     Behind,
-    /// Both the member and this host report being up to date, but their state digests differ.
+    /// The member and this host both report being up to date, but the hashes of their records differ.
     Differs,
     /// The member has sent nothing for so long that it must be partitioned or down.
     Silent,
@@ -80,10 +80,12 @@ pub struct SyncLock {
     token: PathBuf,
 }
 
-/// The lock of this host's agent. Released like [`SyncLock`].
+/// The lock held by this host's agent (the long-running replication daemon). It is released on drop, or when the
+/// process exits.
 pub struct AgentLock(#[allow(dead_code)] ProcessLock);
 
-/// Returns the lock file's path. Its modification time also signals changes to replicate: see [`notify_changes`].
+/// Returns the path of the lock file that the replicating process holds. Other processes touch this file to signal new
+/// changes: see [`notify_changes`].
 pub fn lock_path(token: &Path) -> PathBuf {
     token.with_extension("sync-lock")
 }
@@ -119,15 +121,16 @@ pub fn notify_changes(token: &Path) {
     use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let times = Timestamps { last_access: now, last_modification: now };
-    // The file does not exist if the token has never been replicated.
+    // Ignore the error: the lock file does not exist if the token has never been replicated.
     let _ = utimensat(CWD, lock_path(token), &times, AtFlags::empty());
 }
 
 impl SyncLock {
-    /// Acquires the lock. Returns `None` if it is already held.
+    /// Tries to become the one process on this host that replicates the token. Returns `None` if the lock is already
+    /// held.
     pub fn try_acquire(token: &Path) -> Result<Option<SyncLock>> {
         let Some(lock) = ProcessLock::try_acquire(&lock_path(token), token)? else { return Ok(None) };
-        // A killed process may have left a stale status file.
+        // Remove any status file that a killed replication process left behind.
         let _ = std::fs::remove_file(status_path(token));
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
@@ -137,7 +140,8 @@ impl SyncLock {
         let text = serde_json::to_vec(status).map_err(|e| Error::GeneralError.because(e))?;
         let path = status_path(&self.token);
         write_atomically(&self.token, &path, &text).inspect_err(|_| {
-            // The previous status may be stale now.
+            // If the new status cannot be written, delete the old status file so that nobody reads outdated
+            // information.
             let _ = std::fs::remove_file(&path);
         })
     }
@@ -162,13 +166,15 @@ impl Drop for SyncLock {
 }
 
 impl AgentLock {
-    /// Acquires the agent lock. Returns `None` if another process is the agent.
+    /// Tries to become this host's agent (the long-running replication daemon) for the token. Returns `None` if another
+    /// process already is.
     pub fn try_acquire(token: &Path) -> Result<Option<AgentLock>> {
         Ok(ProcessLock::try_acquire(&token.with_extension("sync-agent"), token)?.map(AgentLock))
     }
 }
 
-/// Returns the PID of the process that is, or is becoming, this host's agent.
+/// Returns the PID of the agent (the long-running replication daemon) for this token, or `None` if none is running or
+/// starting.
 pub fn agent_pid(token: &Path) -> Option<u32> {
     ProcessLock::holder_pid(&token.with_extension("sync-agent"))
 }

@@ -177,7 +177,8 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
             results.push((id.0[0], row.map(|row| row.is_some())));
             Ok(())
         });
-        // A corrupt bucket sum also invalidates the root; any other tampering leaves other records usable.
+        // Tampering with the `digest` table makes the whole bulk read fail. Any other tampering leaves the other
+        // records readable.
         if attack.contains("digest") {
             assert_eq!(many, Err(Error::DeviceError), "{attack}");
         } else {
@@ -413,7 +414,8 @@ fn stale_temp_files_are_removed() {
 fn consecutive_record_ids_share_a_prefix() {
     let ids: Vec<Id> = (0..320).map(|_| Id::random_clustered().unwrap()).collect();
     let starts: std::collections::BTreeSet<_> = ids.iter().map(|id| [id.0[0], id.0[1]]).collect();
-    // The range is wide because other tests in this process generate ids at the same time.
+    // The accepted number of distinct ID prefixes is wide, because other tests in this process generate IDs at the same
+    // time.
     assert!((10..=80).contains(&starts.len()), "{}", starts.len());
     let rest: std::collections::BTreeSet<_> = ids.iter().map(|id| id.0[2..].to_vec()).collect();
     assert_eq!(rest.len(), ids.len());

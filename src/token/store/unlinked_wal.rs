@@ -12,22 +12,22 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long the checkpoint after a write waits for readers of the WAL. Periodic checks use
-/// `PERIODIC_CHECKPOINT_READER_TIMEOUT` instead.
+/// How long to wait for readers when checkpointing a WAL file that was deleted while in use. Periodic checks use the
+/// shorter `PERIODIC_CHECKPOINT_READER_TIMEOUT`.
 const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(2);
 const PERIODIC_CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Returns whether this process is the only user of some token's unlinked WAL or WAL index, so that
-/// [`Store::release_unlinked_wal`] should be called. Usually costs two directory lookups per token.
+/// Returns whether this process alone still uses a deleted WAL or WAL index of any token. If so, the caller should call
+/// [`Store::release_unlinked_wal`]. Usually costs two directory lookups per token.
 pub fn is_sole_user_of_unlinked_wal() -> bool {
     let _gate = FORK_LOCK.read();
     vfs::is_only_user_of_unlinked_wal(|_| true)
 }
 
 impl Store {
-    /// Checkpoints and closes an unlinked WAL or WAL index that no other process uses. A non-dumpable process must do
-    /// this, because other processes cannot open its file descriptors through `/proc`. They would be unable to open the
-    /// token for as long as this process runs.
+    /// Checkpoints and closes a deleted WAL or WAL index that only this process still uses. A non-dumpable process must
+    /// call this: other processes cannot reach its deleted files through `/proc`, and so cannot open the token until it
+    /// closes them.
     pub fn release_unlinked_wal(&self) {
         // `data_version` is called for its side effect: it opens a read connection that the checkpoint can use.
         if self.read_only() || self.data_version().is_err() {
@@ -61,7 +61,8 @@ impl Store {
 
     /// Checkpoints the unlinked WAL using whichever connection is open. The caller holds [`FORK_LOCK`].
     fn checkpoint_unlinked_wal(&self, wait: Duration) {
-        // A thread that is currently writing checkpoints the WAL itself when it commits.
+        // Skip the checkpoint if another thread is writing, because that thread checkpoints the deleted WAL when it
+        // commits.
         let Some(mut writer) = self.writer.try_lock() else { return };
         if let Some(writer) = writer.as_mut() {
             if writer.connection.is_autocommit() {
@@ -90,8 +91,8 @@ impl Store {
         self.checkpoint_unlinked_wal_with(connection, CHECKPOINT_READER_TIMEOUT);
     }
 
-    /// Checkpoints an unlinked WAL into the token file. The WAL is first copied to its normal path, and the copy is
-    /// removed afterwards. If a power failure interrupts the checkpoint, the next process redoes it from that copy.
+    /// Checkpoints a deleted WAL into the token file. For crash safety, the WAL is first copied back to its normal
+    /// path, so that SQLite can recover after a power failure. The copy is removed afterwards.
     fn checkpoint_unlinked_wal_with(&self, connection: &mut Connection, wait: Duration) {
         let Some((name, log)) = self.connector.unlinked_wal() else { return };
         static WARNING_LOGGED: AtomicBool = AtomicBool::new(false);

@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
 
-/// Verifies each record against its digest element, each bucket against its records, and the root against the buckets.
-/// Also runs SQLite's integrity check. Calls `progress` with the number of records verified and the total.
+/// Checks the whole token file: SQLite's own structure, each record's HMAC, and the digest over all records. Calls
+/// `progress` with the number of records verified and the total.
 pub(crate) fn verify(
     connection: &Connection,
     keys: &StoreKeys,
@@ -52,11 +52,11 @@ pub(crate) fn verify(
         }
     }
     for bucket in sums.keys() {
-        report.faults.push(format!("digest bucket {bucket} has records but no stored digest"));
+        report.faults.push(format!("digest bucket {bucket} of the token file has records but no stored digest to verify them against"));
     }
     report.faults.extend(key_slot::describe_tampered_slots(connection, keys)?);
     match StateRow::load(connection, keys) {
-        Err(_) => report.faults.push("the token file's state row was altered".into()),
+        Err(_) => report.faults.push("the token file's state row was altered (it holds the file's integrity data)".into()),
         Ok(state) => {
             if digest::compute_root_from_table(connection, keys)? != state.root {
                 report
@@ -64,7 +64,7 @@ pub(crate) fn verify(
                     .push("the root of the state digest does not match the stored bucket digests".into());
             }
             if state.records != report.records {
-                report.faults.push(format!("found {} records, expected {}", report.records, state.records));
+                report.faults.push(format!("found {} records in the token file, expected {}", report.records, state.records));
             }
         }
     }

@@ -35,9 +35,8 @@ use strongroom_base::error::{Error, Result};
 const UNIX_VFS_NAME: &CStr = c"unix";
 const VFS_NAME: &CStr = c"strongroom";
 
-/// The maximum number of pages in a token file. The limit makes B-tree pages recognisable by their first byte, which is
-/// a page type of 2 or more. Other pages start with a big-endian page number, whose first byte is 0 or 1 within this
-/// limit.
+/// The maximum number of pages in a token file. Below this limit, a big-endian page number starts with the byte 0 or 1.
+/// This lets the VFS tell B-tree pages, whose first byte is 2 or more, from pages that start with a page number.
 pub(crate) const MAX_DATABASE_PAGES: u32 = 0x01ff_ffff;
 
 /// SQLite's original I/O methods for a database file, and our overridden copy.

@@ -16,7 +16,8 @@ fn checkpoint_and_read_file(config: &SlotConfig, store: &Store) -> Vec<u8> {
     std::fs::read(&config.path).unwrap()
 }
 
-/// Writes `bytes` as a token file in a new directory, with the seal key of `config`.
+/// Writes `bytes` as a token file in a new temporary directory. Returns the directory, and a copy of `config` that
+/// points to the new file.
 fn write_token_file_copy(config: &SlotConfig, bytes: &[u8]) -> (tempfile::TempDir, SlotConfig) {
     let directory = tempfile::tempdir().unwrap();
     let mut copy = config.clone();

@@ -21,7 +21,7 @@ fn read_token_files(config: &SlotConfig, suffixes: &[&str]) -> Vec<u8> {
     all
 }
 
-/// Returns the names of the fragments that occur in these bytes.
+/// Searches `heap` for any 16-byte piece of each named fragment, and returns the names of the fragments that it finds.
 fn fragments_found_in<'a>(heap: &[u8], fragments: &'a [(String, Vec<u8>)]) -> Vec<&'a str> {
     use std::collections::HashMap;
     const WINDOW_LENGTH: usize = 16;
@@ -35,7 +35,8 @@ fn fragments_found_in<'a>(heap: &[u8], fragments: &'a [(String, Vec<u8>)]) -> Ve
     found
 }
 
-/// Returns the stored bytes of these records, as named fragments.
+/// Returns the bytes that the token file stores for these records (body, HMAC, wrapped keys and search terms), each
+/// with a descriptive name.
 fn stored_fragments(config: &SlotConfig, ids: &[u8]) -> Vec<(String, Vec<u8>)> {
     let connection = open_raw_connection(config);
     let mut stored_fragments = Vec::new();
@@ -151,7 +152,7 @@ fn random_id(rng: &mut SeededRng) -> Id {
     Id(std::array::from_fn(|_| rng.next_below(256) as u8))
 }
 
-/// Returns a sample of 16-byte fragments that are unique to this record.
+/// Returns labelled 16-byte samples of a record's stored bytes, to search for in the files after the record is deleted.
 fn record_samples(
     connection: &rusqlite::Connection,
     kind: RecordKind,
@@ -174,7 +175,7 @@ fn record_samples(
     record_samples
 }
 
-/// Returns the samples still found in the files, with their page numbers.
+/// Returns the label and page number of each sample of deleted data that is still present in the token's files.
 fn find_residue(config: &SlotConfig, samples: &[(&'static str, Vec<u8>)]) -> Vec<(&'static str, usize)> {
     find_residue_in(config, &["", "-wal", "-shm"], samples)
 }
@@ -284,7 +285,8 @@ fn replaced_data_key_leaves_no_residue() {
     }
     for round in 0..40 {
         let version = 2 * round + 1;
-        // In even rounds a grantee's data key is removed. In odd rounds only the owner's key is replaced.
+        // In even rounds, the object is shared and the second user's wrapped key is then removed. In odd rounds, only
+        // the owner's wrapped key is replaced.
         let shared = round % 2 == 0;
         let first = store.write(|change| {
             write(version, change)?;

@@ -1,4 +1,5 @@
-//! Tests of epoch rotation: starting a new epoch, re-encrypting records, and dropping the old epoch.
+//! Tests of cluster key rotation: starting a new epoch (generation of keys), re-encrypting records, and deleting the
+//! old epoch's secret.
 
 use super::*;
 use crate::store::encryption::{self, StoreKeys};
@@ -10,7 +11,7 @@ fn add_epoch(store: &Store, number: u32) -> Secret {
     secret
 }
 
-/// Re-encrypts all records of earlier epochs, two at a time. Returns the number of batches.
+/// Re-encrypts all records under the current cluster key, two at a time. Returns the number of batches.
 fn reencrypt_all(store: &Store) -> usize {
     let (mut mark, mut steps) = (ReencryptCursor::default(), 0);
     while let Some(next) = store.write(|change| change.reencrypt_batch(mark, 2)).unwrap() {
@@ -44,12 +45,14 @@ fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
     assert_ne!(old.root, old.epochs[&1]);
     add_epoch(&store, 2);
     assert_eq!(store.stale_records(), Ok(5));
-    // Another process uses the new epoch from its next transaction on, and can read both epochs.
+    // A second `Store` on the same file writes with the new key generation (epoch) at once, and can still read records
+    // of the old one.
     put_text_record(&other, 7, 1, "new").unwrap();
     assert_eq!(load_row(&store, 7).record.header.epoch, 2);
     assert_eq!(read_text(&other, 1).unwrap().as_deref(), Some("text"));
     assert_eq!(store.write(|change| change.drop_old_epochs()), Ok(vec![]), "not while records need it");
-    // If the process is killed after the first batch, the next process restarts the scan.
+    // Simulate a process that is killed after re-encrypting one batch. The next process restarts the scan and finishes
+    // the rest.
     store.write(|change| change.reencrypt_batch(ReencryptCursor::default(), 2)).unwrap();
     let again = Store::open(&config).unwrap();
     assert_eq!((again.stale_records(), reencrypt_all(&again), again.stale_records()), (Ok(3), 2, Ok(0)));
@@ -93,7 +96,7 @@ fn reencryption_is_deterministic_across_hosts() {
     assert_eq!((reencrypt_all(&one), reencrypt_all(&two)), (1, 1));
     assert_eq!(one.digest_summary().unwrap(), two.digest_summary().unwrap());
     assert_ne!(load_row(&one, 1).record.body, rows[0].record.body);
-    // Each file still has its own file key.
+    // The two replicas hold identical records, but each token file still has its own file key.
     assert!(one.keys.file != two.keys.file);
 }
 

@@ -75,7 +75,8 @@ fn every_seal_opens_the_token_until_removed() {
     assert!(store.verify().unwrap().faults.is_empty());
 }
 
-/// A credential has the same content as a key file, so switching between them needs no new seal.
+/// A systemd credential has the same content as a seal key file, so a token can switch from one to the other without
+/// any change to the token file.
 #[test]
 fn credential_opens_a_key_file_seal() {
     let (directory, config, _store) = create_test_store();
@@ -100,8 +101,8 @@ fn credential_opens_a_key_file_seal() {
     assert_eq!(try_open(&config, &credential(directory.path().to_owned())), Err(Error::TokenNotRecognized));
 }
 
-/// Corrupts each byte of a key slot in turn. The slot is reported as altered, and either fails to open or opens the
-/// same token. The other seal keeps working.
+/// Corrupts each byte of one key slot (a wrapped copy of the file key) in turn. The slot must be reported as altered,
+/// and the token's other key slot must keep working.
 #[test]
 fn tampered_seal_is_reported_and_others_still_open() {
     let (directory, config, store) = create_test_store();
@@ -244,7 +245,8 @@ fn passphrase_can_be_rotated() {
     assert_eq!(try_open(&config, &config.seal), Err(Error::TokenNotRecognized));
 }
 
-/// Covers rotations interrupted before and after the new key file was installed.
+/// Interrupts a seal key rotation twice: before, and after, the new key file is installed. In both cases the next
+/// rotation removes the leftover key slot.
 #[test]
 fn next_seal_rotation_cleans_up_interrupted_rotation() {
     use SealState::*;
@@ -277,7 +279,8 @@ fn next_seal_rotation_cleans_up_interrupted_rotation() {
     assert_eq!(file_names.filter(|name| name.to_string_lossy().contains("draft")).count(), 0);
 }
 
-/// A rotation or removal aborts safely if the seals were changed concurrently.
+/// Rotating or removing a seal (a key that opens the token file) fails safely if another process changes the seals at
+/// the same time.
 #[test]
 fn concurrent_seal_changes_are_safe() {
     let (directory, config, store) = create_test_store();

@@ -57,8 +57,8 @@ fn queued_writers_share_one_commit() {
     put_text_record(&store, 6, 1, "and one goes on").unwrap();
 }
 
-/// A process that writes continuously must not starve another. With SQLite's default backoff, it would commit thousands
-/// of times before the other got the lock.
+/// A process that writes continuously must not starve other writers. With SQLite's default backoff, the busy process
+/// would commit thousands of times before another got the write lock.
 #[test]
 fn continuous_writer_does_not_starve_others() {
     let (_directory, config, store) = create_test_store();

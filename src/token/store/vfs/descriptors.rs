@@ -21,14 +21,16 @@ use std::path::Path;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use strongroom_crypto::random;
 
-/// The lowest file offset used as a tag. Each tracked descriptor is positioned at a unique offset, by which it is
-/// recognised later. All tags are below 2 GiB, which every file system supports.
+/// The lowest file offset used to tag a descriptor. Each of SQLite's descriptors is positioned at a unique offset,
+/// which shows later whether the application has closed and reused it. All tags are below 2 GiB, which every file
+/// system supports.
 const MIN_TAG_OFFSET: i64 = 1 << 30;
 
 /// A regular file that SQLite has open.
 struct TrackedDescriptor {
     fd: RawFd,
-    /// The offset that identifies the open file; `None` once it is revoked.
+    /// The unique file offset by which this descriptor is recognised as SQLite's. `None` once the descriptor has been
+    /// closed or invalidated.
     offset: Option<i64>,
     /// A hash of the token file's path, shared by the database, its WAL and its WAL index.
     token: u64,
@@ -38,11 +40,13 @@ struct DescriptorTable {
     open: Vec<TrackedDescriptor>,
     /// A counter, incremented for each opened descriptor, from which its unique tag offset is derived.
     opened: u32,
-    /// The number of times that the descriptors have been revoked.
+    /// How many times all of SQLite's descriptors have been invalidated, which happens when the application closes any
+    /// of them.
     generation: u32,
 }
 
-/// Read-locked during each system call, so that [`DescriptorTable::revoke`] cannot close a descriptor in use.
+/// The file descriptors that SQLite has open. Each system call holds the read lock, so that [`DescriptorTable::revoke`]
+/// cannot close a descriptor that is in use.
 static DESCRIPTORS: RwLock<DescriptorTable> =
     RwLock::new(DescriptorTable { open: Vec::new(), opened: 0, generation: 0 });
 
@@ -61,7 +65,7 @@ impl TrackedDescriptor {
         self.offset == Some(unsafe { libc::lseek(self.fd, 0, libc::SEEK_CUR) })
     }
 
-    /// Closes the descriptor if it is still ours.
+    /// Closes the descriptor, unless the application has already closed it and may have reused its number.
     fn close(&mut self) {
         if self.still_refers_to_sqlite_file() {
             // SAFETY: SQLite opened this descriptor, and can no longer use it.
@@ -76,7 +80,7 @@ impl DescriptorTable {
         self.open.iter().find(|tracked| tracked.fd == fd)
     }
 
-    /// Revokes all descriptors if the application has closed any of them.
+    /// Closes and invalidates all of SQLite's file descriptors if the application has closed any of them.
     fn revoke_all_if_any_was_closed(&mut self) {
         if self.open.iter().any(|tracked| tracked.offset.is_some() && !tracked.still_refers_to_sqlite_file())
         {
@@ -89,10 +93,9 @@ impl DescriptorTable {
         self.generation = self.generation.wrapping_add(1);
     }
 
-    /// Temporarily occupies the free descriptor numbers that a new file must not get. These are the numbers of the
-    /// standard streams, and of revoked files that SQLite still refers to. Moving the new file to another number
-    /// afterwards is not an option, because that needs a `close`, which would release the process's POSIX locks on the
-    /// file.
+    /// Opens placeholder descriptors so that the next `open` cannot get a standard stream's number, or a closed number
+    /// that SQLite still refers to. Renumbering the file afterwards would need a `close`, which releases the process's
+    /// POSIX locks on it.
     fn reserve_descriptor_numbers(&self) -> Vec<OwnedFd> {
         let open = || rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let must_avoid = |fd| fd <= libc::STDERR_FILENO || self.find(fd).is_some();
@@ -112,12 +115,14 @@ impl DescriptorTable {
     }
 }
 
-/// Returns how many times the descriptors have been revoked. State that was cached under an earlier count is invalid.
+/// Returns how many times all of SQLite's file descriptors have been invalidated. State that was cached under an
+/// earlier count is out of date.
 pub(crate) fn generation() -> u32 {
     read_descriptor_table().generation
 }
 
-/// Checks all descriptors, and revokes them all if the application has closed any of them.
+/// Checks whether the application has closed any of SQLite's file descriptors, and if so, closes and invalidates all of
+/// them.
 pub(crate) fn check_all() {
     write_descriptor_table().revoke_all_if_any_was_closed();
 }
@@ -127,14 +132,14 @@ pub(crate) fn revoke_all() {
     write_descriptor_table().revoke();
 }
 
-/// Returns false if this descriptor has been revoked. This only looks at the table and makes no system call, so it does
-/// not detect a newly closed descriptor.
+/// Returns `false` if this SQLite descriptor is already known to be invalid. It makes no system call, and so does not
+/// detect that the application has only just closed the descriptor.
 pub(crate) fn is_not_revoked(fd: RawFd) -> bool {
     read_descriptor_table().find(fd).is_none_or(|tracked| tracked.offset.is_some())
 }
 
-/// Returns whether all descriptors of the token that `fd` belongs to are still valid, and so still hold their locks. If
-/// any is not, revokes all descriptors.
+/// Returns whether the descriptors of a token's database, WAL and WAL index are all still open, and so still hold their
+/// locks. `fd` is any one of them. If the application has closed one, all of SQLite's descriptors are invalidated.
 pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
     let table = read_descriptor_table();
     let Some(this) = table.find(fd) else { return true };
@@ -152,8 +157,8 @@ pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
     !lost
 }
 
-/// Returns whether the connection's file descriptors have been revoked. Such a connection can only be closed, and
-/// closing it does not touch any file.
+/// Returns whether a SQLite connection's file descriptors are invalid, for example because the application closed one.
+/// Such a connection can only be closed, which then touches no file.
 pub(crate) fn is_revoked(connection: &Connection) -> bool {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
     // SAFETY: the connection is open, and `to` can hold the file pointer. A file with methods was opened by the "unix"
@@ -179,8 +184,8 @@ pub(crate) fn open_and_track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd
         return fail_with_errno(error);
     }
     if table.find(fd).is_some() {
-        // The new file got a descriptor number that is still in the table, so another application thread must have just
-        // closed that descriptor.
+        // The kernel returned a descriptor number that SQLite still considers open, so another application thread must
+        // have just closed it. Invalidate all of SQLite's descriptors.
         table.revoke();
         // SAFETY: the descriptor was opened above and has not been shared.
         unsafe { libc::close(fd) };
@@ -250,8 +255,9 @@ unsafe extern "C" fn close(fd: c_int) -> c_int {
     0
 }
 
-/// Mixes the generation into the device number. SQLite shares locks, the WAL index and cached descriptors among all
-/// connections to one device and inode, and a new connection must not share them with a revoked one that is still open.
+/// Alters the device number in a `stat` result each time SQLite's descriptors are invalidated. SQLite shares locks and
+/// the WAL index between connections with the same device and inode, and new connections must not share them with
+/// invalid ones.
 fn tag_device_with_generation(file: &mut libc::stat, generation: u32) {
     file.st_dev ^= u64::from(generation).rotate_right(16);
 }

@@ -14,7 +14,8 @@ use std::sync::OnceLock;
 
 /// Length of a frame header (SQLite file format, 4.1). The WAL's file header is longer.
 const FRAME_HEADER_LENGTH: usize = 24;
-/// Flush threshold in bytes. The "unix" VFS accepts less than 128 KiB per write.
+/// The number of buffered WAL bytes at which the buffer is written out. SQLite's "unix" VFS accepts less than 128 KiB
+/// per write.
 const FLUSH_THRESHOLD_BYTES: usize = 100 << 10;
 
 /// Buffered frames that are contiguous in the WAL.
@@ -33,7 +34,8 @@ struct FrameBuffer {
 static ORIGINAL_METHODS: OnceLock<&'static ffi::sqlite3_io_methods> = OnceLock::new();
 /// The WAL I/O methods with our buffering overrides.
 static BUFFERED_METHODS: OnceLock<ffi::sqlite3_io_methods> = OnceLock::new();
-/// Offset of the buffer pointer in a file structure, directly after SQLite's part.
+/// The offset of our `FrameBuffer` pointer within a `sqlite3_file` allocation. It directly follows the structure of
+/// SQLite's "unix" VFS.
 static BUFFER_POINTER_OFFSET: OnceLock<usize> = OnceLock::new();
 
 /// Records the size of SQLite's file structure, and returns the number of extra bytes needed after it.
@@ -120,7 +122,8 @@ unsafe extern "C" fn write(
     }
     frames.bytes.extend_from_slice(bytes);
     if let (FRAME_HEADER_LENGTH, Some(size)) = (bytes.len(), bytes.get(4..8)) {
-        // This field is the database size after the commit. It is nonzero only in a commit's last frame.
+        // Bytes 4 to 7 of a WAL frame header hold the database size after the commit. They are nonzero only in a
+        // commit's last frame.
         frames.is_commit_frame = size != [0; 4];
         return ffi::SQLITE_OK;
     }

@@ -7,10 +7,11 @@
 
 use std::os::fd::RawFd;
 
-/// Start of the marker range: far beyond SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
+/// The first file offset of the byte-range locks with which processes advertise which WAL they use. It lies far beyond
+/// SQLite's own locks (at 1 GiB) and the maximum file size (below 2^37).
 const MARKER_RANGE_START: i64 = 1 << 40;
-/// The size of the byte range reserved for each pair of WAL and WAL index. A lock starts at the beginning of its pair's
-/// range, and its length encodes the path by which the token file was opened.
+/// The size of the lockable byte range that is assigned to each pair of WAL and WAL index. A lock's start offset
+/// identifies the pair, and its length identifies the path by which the token file was opened.
 const LOCK_RANGE_BYTES_PER_WAL: i64 = 1 << 24;
 const MARKER_RANGE_END: i64 = MARKER_RANGE_START + (LOCK_RANGE_BYTES_PER_WAL << 32);
 
@@ -23,8 +24,8 @@ pub(crate) struct MarkerLock {
 }
 
 impl MarkerLock {
-    /// Computes a marker lock. `pair` identifies the WAL and its index, and `location` identifies the directory and
-    /// file name by which the token file was opened.
+    /// Computes the byte-range lock that advertises which WAL a process uses. `pair` holds the device and inode numbers
+    /// of the WAL and its index. `location` identifies the token file's directory and name.
     pub(crate) fn new(pair: &[u64], location: &[u8]) -> MarkerLock {
         let pair: Vec<u8> = pair.iter().flat_map(|number| number.to_le_bytes()).collect();
         let start = MARKER_RANGE_START + i64::from(fnv_hash(&pair)) * LOCK_RANGE_BYTES_PER_WAL;
@@ -47,13 +48,13 @@ fn fnv_hash(bytes: &[u8]) -> u32 {
     (fnv_hash ^ (fnv_hash >> 32)) as u32
 }
 
-/// Takes this process's marker lock on an open token file.
+/// Takes the byte-range lock on the token file that tells other processes which WAL and WAL index this process uses.
 pub(crate) fn acquire_marker_lock(file: RawFd, mark: MarkerLock) -> std::io::Result<()> {
     fcntl_lock(file, libc::F_SETLK, libc::F_RDLCK, mark.start, mark.length).map(drop)
 }
 
-/// Returns a marker lock held by another process, and that process's PID (0 if it is in another container). Locks that
-/// refer to the same WAL and WAL index as `except` are ignored.
+/// Finds another process that has the token file open, and returns the lock that identifies its WAL, and its PID (0 if
+/// it is in another container). Processes that use the same WAL and WAL index as `except` are ignored.
 pub(crate) fn find_lock_of_other_process(
     file: RawFd,
     except: Option<MarkerLock>,
@@ -103,7 +104,8 @@ fn fcntl_lock(
 mod tests {
     use super::*;
 
-    /// Other builds of this library interpret these locks, so the values must never change.
+    /// Different builds of this library read each other's byte-range locks on a token file, so the offsets and lengths
+    /// must never change.
     #[test]
     fn lock_offsets_are_stable() {
         let mark = MarkerLock::new(&[1, 2, 3, 4], b"place");

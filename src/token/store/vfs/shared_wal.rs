@@ -40,7 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 struct OpenConnection {
     /// The address of SQLite's `sqlite3_file` structure, which identifies the connection.
     connection: usize,
-    /// The [`descriptors::generation`] in which it was opened.
+    /// The value of [`descriptors::generation`] when the connection was opened. If it has changed since, the
+    /// connection's file descriptors are invalid.
     generation: u32,
     file: FileId,
     descriptor: RawFd,
@@ -56,7 +57,8 @@ struct OpenConnection {
 
 static CONNECTIONS: Mutex<Vec<OpenConnection>> = Mutex::new(Vec::new());
 
-/// Locks the connection list, dropping connections whose descriptors were revoked.
+/// Locks and returns this process's list of SQLite connections, after removing those whose file descriptors have been
+/// invalidated.
 fn connections() -> MutexGuard<'static, Vec<OpenConnection>> {
     let mut connections = locked(&CONNECTIONS);
     let generation = descriptors::generation();
@@ -68,9 +70,10 @@ fn connections() -> MutexGuard<'static, Vec<OpenConnection>> {
 /// container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WalConflict {
-    /// The WAL or its index was deleted, and cannot be reached through that process.
+    /// The WAL or WAL index was deleted while the process with this PID was using it, and cannot be reached through
+    /// `/proc`.
     WalUnlinked(i32),
-    /// The file is open under another name, or on another host.
+    /// The process with this PID has the token file open under a different path, or from another host.
     OtherName(i32),
 }
 
@@ -127,9 +130,8 @@ fn find_wal_files_of_this_process(
     find_wal_files_open_in_process("self", |pair| Some(pair) == entry.pair).ok_or(WalConflict::WalUnlinked(0))
 }
 
-/// Like [`find_wal_files_of_other_processes`], but retries for a while if the WAL was deleted and the process using it
-/// is non-dumpable. That process's descriptors cannot be opened through `/proc`, so this waits for it to close the
-/// deleted files.
+/// Finds the WAL and WAL index that other processes use. If those files were deleted and cannot be reached through
+/// `/proc` because their user is non-dumpable, waits briefly for that process to close them.
 fn wait_for_wal_files_of_other_processes(
     file: RawFd,
     token: &Path,
@@ -165,8 +167,8 @@ fn find_wal_files_of_other_processes(
     }
     match WalConflict::of(marker_lock_for(WalFileIds::default(), paths), other) {
         WalConflict::WalUnlinked(process) if process > 0 => {
-            // The process that holds the marker lock may be non-dumpable, like the service, which makes its descriptors
-            // inaccessible. So also try the other processes that have the token open.
+            // Look for the deleted WAL among the descriptors of every process that has the token open. The first
+            // process found may be non-dumpable, like the service, which hides its descriptors.
             let open =
                 |process: u32| find_wal_files_open_in_process(&process.to_string(), is_in_use_by_others);
             let found = open(process.unsigned_abs())
@@ -177,8 +179,8 @@ fn find_wal_files_of_other_processes(
     }
 }
 
-/// Tells other processes, with a marker lock, which WAL and WAL index this connection uses. Then checks that no other
-/// process has meanwhile opened different files. Called after the WAL index is opened and before it is read.
+/// Takes a byte-range lock that tells other processes which WAL and WAL index this connection uses. Fails if another
+/// process has opened different ones. Called after the WAL index is opened and before it is read.
 pub(crate) fn advertise_wal_files(connection: usize, file: RawFd) -> Result<(), WalConflict> {
     let mut connections = connections();
     let Some(entry) = connections.iter_mut().find(|entry| entry.connection == connection) else {
@@ -206,7 +208,8 @@ pub(crate) fn unregister_connection(connection: usize) {
     connections().retain(|entry| entry.connection != connection);
 }
 
-/// Returns the path to open instead of `name`, or `None` if `name` is correct.
+/// Returns the `/proc` path to open in place of a WAL or WAL index that was deleted while in use. Returns `None` if
+/// `name` can be opened as it is.
 pub(crate) fn find_redirected_path(name: &Path) -> Option<PathBuf> {
     let connections = connections();
     let location = |entry: &OpenConnection| {
@@ -227,18 +230,20 @@ pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     let pair = entry.pair?;
     match file_id(&entry.paths[0]) {
         Ok(log) if log == pair[0] => return None,
-        // A process that has changed its uid may lack permission to check.
+        // Treat other errors as "not deleted": a process that has changed its uid may lack permission to look at the
+        // WAL.
         Err(error) if error.kind() != ErrorKind::NotFound => return None,
         _ if file_id(&entry.token).ok() != Some(file) => return None,
         _ => {}
     }
-    // Check whether the application has closed one of our descriptors. That would have released our locks, in which
-    // case another process deleted the WAL legitimately and nothing needs recovering.
+    // Check whether the application has closed one of SQLite's descriptors. If so, this process lost its file locks,
+    // another process deleted the WAL legitimately, and there is nothing to recover.
     descriptors::check_all();
     if entry.generation != descriptors::generation() {
         return None;
     }
-    // This scans all descriptors of the process, so the result is cached.
+    // Reuse the cached `/proc` path to the deleted WAL if it is still valid, because finding it means scanning all of
+    // the process's descriptors.
     let refers_to_wal = |redirected: &WalPaths| file_id(&redirected[0]).is_ok_and(|log| log == pair[0]);
     if !entry.redirect.as_ref().is_some_and(refers_to_wal) {
         entry.redirect = find_wal_files_open_in_process("self", |found| found == pair)?.1;
@@ -246,7 +251,8 @@ pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     Some((entry.paths[0].clone(), entry.redirect.as_ref()?[0].clone()))
 }
 
-/// Returns whether this process is the only user of a `wanted` file whose WAL or WAL index has been unlinked.
+/// Returns whether this process is the only user of some token file whose WAL or WAL index was deleted. Only token
+/// files that match `wanted` are considered.
 pub(crate) fn is_only_user_of_unlinked_wal(wanted: impl Fn(FileId) -> bool) -> bool {
     let has_lost = |name: &PathBuf, file: FileId| {
         file_id(name).map_or_else(|error| error.kind() == ErrorKind::NotFound, |now| now != file)
@@ -271,8 +277,8 @@ fn read_wal_file_ids(paths: &WalPaths) -> Option<WalFileIds> {
     Some([file_id(&paths[0]).ok()?, file_id(&paths[1]).ok()?])
 }
 
-/// Computes the marker lock for a WAL and its index. The lock also encodes the token file's location: the directory's
-/// inode, which is independent of the path used, and the file name.
+/// Computes the byte-range lock that tells other processes which WAL and WAL index this process uses. The lock also
+/// encodes the token file's name and its directory's inode.
 fn marker_lock_for(pair: WalFileIds, paths: &WalPaths) -> MarkerLock {
     let directory = paths[0].parent().and_then(|directory| file_id(directory).ok()).unwrap_or_default();
     let name = paths[0].file_name().unwrap_or_default();

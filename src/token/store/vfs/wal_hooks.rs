@@ -72,7 +72,8 @@ unsafe extern "C" fn open_hook(path: *const c_char, flags: c_int, mode: c_int) -
     })
 }
 
-/// `xLock` for the database file. The last connection takes this lock to checkpoint and delete the WAL.
+/// Implements `xLock` for the database file, and fails if the application has closed one of the token's descriptors.
+/// SQLite locks the file in this way before its last connection checkpoints and deletes the WAL.
 unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, level: c_int) -> c_int {
     // SAFETY: SQLite's arguments are forwarded to its original method.
     unsafe {
@@ -170,8 +171,8 @@ fn remember_conflict_and_check_ok(outcome: std::result::Result<(), WalConflict>)
     outcome.is_ok()
 }
 
-/// Takes the reason for this thread's last SQLite error, if it was that other processes use a different WAL or a
-/// different name for the file.
+/// Returns and clears this thread's last WAL conflict, as an error. A conflict means that the token file could not be
+/// opened because another process uses it with a different WAL or path.
 pub(crate) fn last_wal_conflict() -> Option<Error> {
     let last_wal_conflict = LAST_CONFLICT.take()?;
     let process = |number: i32| match number {
