@@ -429,8 +429,7 @@ mod tests {
     /// A removed host keeps its signing key and the old cluster keys, but the remaining members have rotated to a new
     /// one.
     /// Threat model, "etcd and cluster members": has a removed host with all its keys
-    /// Threat model, "etcd and cluster members": has a removed host, and a member has been offline since before the
-    /// removal
+    /// Threat model, "etcd and cluster members": has a removed host, and a member has been offline since before the removal
     #[test]
     fn removed_host_can_neither_write_nor_decrypt_new_values() {
         let directory = tempfile::tempdir().unwrap();
