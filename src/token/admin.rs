@@ -181,7 +181,8 @@ fn lock_imports(token: &Token) -> Result<File> {
     let _ = create_file(&path, mode, Some(token.path()));
     let file = OpenOptions::new().write(true).open(&path);
     file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
-        let hint = "imports need a directory that this user can write to";
+        let hint = "imports need a directory that this user can write to: give this user write access to the token's \
+         directory";
         Error::TokenWriteProtected.because(format_args!("{}: {error}; {hint}", path.display()))
     })
 }

@@ -286,8 +286,8 @@ impl Library {
         self.lock_session_state(session).map(|mut state| state.operations.status()).unwrap_or_default()
     }
 
-    /// Locks the session, revalidates the key if necessary, and runs one step of an operation through
-    /// `Operations::step`.
+    /// Locks the session, revalidates the operation's key if necessary, and runs one step of the operation through
+    /// `SessionOperations::step`.
     fn run_operation_step<T>(
         &self,
         session: u64,

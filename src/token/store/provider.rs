@@ -1,10 +1,10 @@
-//! Seal providers: the sources of a token's seal key, which are a key file, a systemd credential or a passphrase. A
-//! provider supplies key *material*, from which a KDF derives the key that wraps the file key. `key_slot.rs` manages
-//! the key slots in the token file.
+//! Seal providers: the sources of the secret that unlocks a token file. A source is a key file, a systemd credential or
+//! a passphrase. It supplies key *material*, from which a KDF derives the key that wraps the file key. `key_slot.rs`
+//! stores the wrapped copies in the token file.
 //!
 //! A credential has the same content as a key file, and the token file records both as the same provider; only the
-//! configuration distinguishes them. To add a provider, add a variant to [`SealProvider`], an arm to [`material`] and
-//! to [`SealProvider::derive_key`], and an option to `config`.
+//! configuration distinguishes them. To add a provider, add a variant to [`SealProvider`], an arm to
+//! [`load_key_material`] and to [`SealProvider::derive_key`], and an option to `config`.
 
 use super::connection::io_error;
 use super::new_file::create_directory;

@@ -40,8 +40,8 @@ impl TokenFixture {
         TokenFixture::with_policy(strongroom_model::config::ResetPolicy::Keeps, &[])
     }
 
-    /// Creates a fixture with additional officers. Like the users, each has the password `pw-` followed by the account
-    /// name.
+    /// Creates a test token with the given password reset policy and additional officers. Each of these officers has
+    /// the password `pw-` followed by the account name.
     pub(crate) fn with_policy(
         reset_policy: strongroom_model::config::ResetPolicy,
         officers: &[&str],
@@ -97,8 +97,8 @@ pub(crate) fn insert_object(token: &Token, access: Access<'_>, object: Object) -
         .map(|handles| handles[0])
 }
 
-/// Returns the headers of all objects. Client records and logout counters are excluded, although they are also stored
-/// as `RecordKind::Object`.
+/// Returns the headers of all PKCS#11 objects in the store. It excludes internal records, such as enrolled clients and
+/// logout counters, that are also stored as `RecordKind::Object`.
 fn list_object_headers(store: &Store) -> Vec<crate::store::RecordHeader> {
     let all = store.list(crate::store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()

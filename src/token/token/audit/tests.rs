@@ -30,8 +30,8 @@ impl TokenFixture {
         all
     }
 
-    /// Returns the audit events from index `from` on. Each is followed by the name of its actor or, if it has none, of
-    /// the affected user.
+    /// Returns the audit entries from index `from` on, each formatted as `event name`. The name is that of the acting
+    /// user or, if there is none, of the affected user.
     fn audit_events(&self, from: usize) -> Vec<String> {
         let name = |entry: &AuditEntry| {
             let person = entry.actor.as_ref().or(entry.user.as_ref());
@@ -115,7 +115,8 @@ fn failed_and_successful_logins_are_audited() {
     for guess in 0..6 {
         assert!(token.log_in(Role::User, None, format!("bob:guess {guess}").as_bytes()).is_err());
     }
-    // No user has the name before the colon, so the whole PIN is a password and must not be recorded.
+    // The PIN looks like `NAME:PASSWORD`, but no user is named `hunter`. The whole PIN is therefore a password, and no
+    // part of it may appear in the audit log.
     assert!(token.log_in(Role::User, None, b"hunter:2").is_err());
     let officer = fixture.log_in_as_officer(&token);
     token.reset_password(read_write_access(&officer), "bob", b"new-password").unwrap();
@@ -255,7 +256,8 @@ fn user_filter_follows_renames() {
     assert_eq!(about("carol"), Vec::<&str>::new());
 }
 
-/// The attacker has the file, but not the seal key.
+/// Tampering with the audit log is detected when the attacker can write to the token file but lacks the key that
+/// unlocks it.
 /// Threat model, "The audit log": write access to the file
 #[test]
 fn truncated_edited_reordered_or_extended_log_is_detected() {
@@ -291,8 +293,8 @@ fn truncated_edited_reordered_or_extended_log_is_detected() {
     }
 }
 
-/// An attacker rolls back the log together with the state row. The result is self-consistent, so only a log tip stored
-/// elsewhere reveals it.
+/// An attacker rolls back both the audit log and the token's record of its last entry. The file is then
+/// self-consistent, so only comparison with an earlier export reveals the rollback.
 /// Threat model, "The audit log": also an older copy
 /// Threat model, "The audit log": also the seal key
 #[test]
@@ -313,7 +315,8 @@ fn log_rollback_is_detected_by_an_earlier_export() {
     );
     assert!(fixture.find_integrity_faults().is_empty(), "as if the last two entries had never been");
     assert_eq!((holds(early), holds(exported)), (Some(true), Some(false)));
-    // An attacker with the seal key continues from there, creating a forked history that is complete and signed.
+    // An attacker who can unlock the token file appends new entries to the rolled-back log. The forged log is complete
+    // and signed, but still does not match the earlier export.
     let forger = fixture.open_token();
     let login = fixture.log_in_as_officer(&forger);
     record_wrap_events(&forger, &login, 5);
@@ -348,7 +351,8 @@ fn reinitialised_token_records_the_old_log_tip() {
     let first = &fixture.audit_entries()[0];
     assert_eq!((&*first.event, &first.details["former_token"]), ("token-initialized", &id.to_string()));
     let tip = (&first.details["former_sequence"], &first.details["former_hash"]);
-    // The password check in `initialize` writes no audit entry, so the old log still ends at `before`.
+    // The new token's first audit entry must name the old log's last entry. That is still `before`, because the
+    // password check in `initialize` writes no entry.
     assert_eq!(tip, (&before.sequence.to_string(), &hex(&before.hash)));
     assert_eq!(first.actor.as_ref().unwrap().name, "so");
 }
@@ -384,7 +388,8 @@ fn syslog_receives_each_line_after_the_commit() {
     assert!(fixture.find_integrity_faults().is_empty());
 }
 
-/// Benchmark with a long log. Run it manually: `cargo test --lib -- --ignored --nocapture long_log`.
+/// Measures the speed of writing and verifying a long audit log. Run it manually: `cargo test --lib -- --ignored
+/// --nocapture long_log`.
 #[test]
 #[ignore = "a measurement"]
 fn measure_a_long_log() {

@@ -29,7 +29,7 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
 
 pub(crate) const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
-/// The `CKA_VALUE` of every test key that the `key` helper creates.
+/// The `CKA_VALUE` of every test key that `make_aes_key` creates.
 const TEST_KEY_VALUE: [u8; 32] = [7; 32];
 
 pub(crate) fn ignore_progress() -> impl FnMut(u64, u64) {
@@ -116,7 +116,8 @@ impl BackupFixture {
     }
 }
 
-/// Returns the configuration of another host: an empty directory without a seal key.
+/// Returns a temporary directory and a slot configuration that simulate a new host, which has no token file or seal key
+/// yet.
 pub(crate) fn create_empty_host() -> (tempfile::TempDir, SlotConfig) {
     let directory = tempfile::tempdir().unwrap();
     let config = SlotConfig::for_test(directory.path());
@@ -316,7 +317,7 @@ fn backup_requires_officer_and_is_audited() {
     assert_eq!((&*entry.event, entry.actor.unwrap().name.as_str()), ("backup", "so"));
     assert_eq!(entry.details["recipients"], format!("passphrase, {}", fixture.public.fingerprint()));
     assert_eq!(entry.details["records"], made.records.to_string());
-    // Either secret decrypts the backup.
+    // The backup can be decrypted with either the recovery key or the passphrase.
     let path = &made.path;
     let read = |secrets| {
         contents::read_and_verify_backup(path, &secrets, &mut ignore_progress(), &mut |_, _| Ok(())).is_ok()

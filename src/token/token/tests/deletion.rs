@@ -52,7 +52,8 @@ fn deleted_user_is_logged_out_in_every_process() {
     assert!(here.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// The other process does not poll the file in between, so the write transaction itself must check the user.
+/// A user is deleted while logged in from another process, which has not yet noticed. The write transaction itself must
+/// reject that user's write.
 #[test]
 fn write_by_just_deleted_user_is_rejected() {
     let fixture = TokenFixture::new();
@@ -76,7 +77,8 @@ fn last_officer_cannot_be_deleted() {
     here.create_user(read_write_access(&first), "second", Role::Officer, b"pw-second").unwrap();
     let second = there.log_in(Role::Officer, Some("second"), b"pw-second").unwrap();
     assert_eq!(there.delete_user(read_write_access(&second), "so", false), Ok(0));
-    // This process has not yet seen that its officer was deleted, but its writes must fail anyway.
+    // This process is still logged in as the deleted officer and has not noticed the deletion. Its writes must fail
+    // anyway.
     assert_eq!(here.delete_user(read_write_access(&first), "second", false), Err(Error::UserNotLoggedIn));
     assert_eq!(
         here.create_user(read_write_access(&first), "x", Role::User, b"pw-x"),

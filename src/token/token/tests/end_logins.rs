@@ -1,4 +1,4 @@
-//! Tests of which logins a password change ends, and of locks by an officer.
+//! Tests of which logins are ended by a password change or reset, and by an officer locking an account.
 
 use super::reset::{QUORUM, fixture_with_objects, login};
 use super::*;
@@ -21,7 +21,8 @@ fn usable_key_count(token: &Token, login: &Arc<Login>) -> usize {
     found.iter().filter(|handle| token.key(read_write_access(login), **handle).is_ok()).count()
 }
 
-/// Returns an officer who may reset alice's password, after obtaining approval if the policy requires it.
+/// Logs in an officer who may reset alice's password. Under the `quorum` reset policy, it first obtains another
+/// officer's approval.
 fn log_in_officer_with_reset_approval(token: &Token, policy: ResetPolicy) -> Arc<Login> {
     let so = login(token, Role::Officer, "so");
     if policy == QUORUM {
@@ -36,7 +37,8 @@ fn password_change_ends_logins_on_request() {
     for policy in ALL_RESET_POLICIES {
         let fixture = fixture_with_objects(policy, &["other", "third"]);
         let (here, there) = (fixture.open_token(), fixture.open_token());
-        // Replacing the temporary password always renews the keys.
+        // Replace alice's temporary password first, because that change always regenerates her keys and ends her other
+        // logins.
         let mine =
             here.set_pin(read_write_access(&log_in_alice(&here)), b"pw-alice", b"pw-alice").unwrap().unwrap();
         let (hers, user) = (log_in_alice(&there), login(&there, Role::User, "user"));
@@ -57,7 +59,7 @@ fn password_change_ends_logins_on_request() {
             (0, 2, 1),
             "{policy:?}"
         );
-        // Officers can still reset the password, and the objects survive as the policy specifies.
+        // An officer can still reset alice's password. Her objects survive, except under the `destroys` reset policy.
         let so = log_in_officer_with_reset_approval(&here, policy);
         here.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
         let left = if policy == ResetPolicy::Destroys { 0 } else { 2 };
@@ -101,8 +103,8 @@ fn password_reset_ends_logins_on_request() {
     }
 }
 
-/// Each officer holds Shamir shares of the users' reset keys, encrypted under that officer's own keys. The shares must
-/// remain usable after the officer's keys are replaced.
+/// Each officer holds Shamir shares for resetting users' passwords, encrypted under that officer's own keys. The shares
+/// must remain usable after a password change replaces those keys.
 #[test]
 fn officer_keeps_reset_shares_after_ending_own_logins() {
     let fixture = fixture_with_objects(QUORUM, &["other"]);
@@ -128,7 +130,7 @@ fn officer_lock_takes_effect_immediately_and_loses_no_keys() {
         assert_eq!(here.lock_user(read_write_access(&hers), "user"), Err(Error::UserNotLoggedIn));
         assert_eq!(here.lock_user(read_write_access(&so), "so"), Err(Error::ActionProhibited));
         here.lock_user(read_write_access(&so), "alice").unwrap();
-        // Alice's writes are rejected even before her process has noticed the lock.
+        // Alice's writes are rejected even before her process has noticed that her account is locked.
         assert_eq!(
             insert_object(&there, read_write_access(&hers), make_aes_key("late", true)),
             Err(Error::UserNotLoggedIn)
@@ -145,8 +147,8 @@ fn officer_lock_takes_effect_immediately_and_loses_no_keys() {
     }
 }
 
-/// Simulates a replication conflict: one host locked alice while another changed her password, and the password change
-/// won.
+/// Simulates a replication conflict: one host locks alice's account while another changes her password, and the
+/// password change wins. The account must still end up locked.
 #[test]
 fn officer_lock_survives_conflicting_password_change() {
     use crate::token::cluster::reconciliation::merge_discarded_version;

@@ -1,4 +1,5 @@
-//! Tests of member removal and epoch rotation. The test simulates the network by passing records between the members.
+//! Tests of removing a host from a cluster and rotating the cluster keys, which starts a new epoch. The tests simulate
+//! the network by passing records between the members.
 
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
@@ -68,7 +69,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
     assert!(
         sent.iter().any(|row| row.record.header.kind == RecordKind::Gone && row.record.header.id == other)
     );
-    // The remaining member obtains the new epoch's secret. The removed member does not, and detects that it was
+    // The remaining member obtains the new cluster secret. The removed member does not, and detects that it was
     // removed.
     for token in [&two, &out] {
         deliver_records(token, &sent);
@@ -104,7 +105,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
     assert!(decrypt_with_old_epoch("strongroom cluster").is_none());
     deliver_records(&two, &object_rows);
     deliver_records(&two, &changed);
-    // Each member re-encrypts its records independently, and then drops the earlier epoch.
+    // Each member re-encrypts its records under the new cluster key independently, and then deletes the old key.
     assert_eq!(
         (reencrypt_and_drop_old_epochs(&one), reencrypt_and_drop_old_epochs(&two)),
         (vec![1], vec![1])
@@ -120,7 +121,7 @@ fn removed_member_cannot_decrypt_later_epochs() {
         assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
     }
     one.destroy(read_write_access(&alice), handle).unwrap();
-    // A host that joins now gets only the present epoch.
+    // A host that joins after the rotation receives only the current cluster key (epoch 2).
     let (_folder, three) = join_new_host(&one, "three");
     assert_eq!(three.store().unwrap().ring().epochs.keys().collect::<Vec<_>>(), [&2]);
     assert_eq!(write_as_cluster_member(&three, import_epoch_secrets), EpochImportResult::default());

@@ -1,4 +1,5 @@
-//! Tests of the host identity (AU): its permissions, its binding to one token file, and its creation.
+//! Tests of the host's own identity, called the appliance user (AU) as in CloudHSM: its permissions, its binding to one
+//! token file, and its creation.
 
 use super::*;
 use crate::store::RecordKind;
@@ -36,7 +37,8 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
     assert_eq!(token.unlock_user(au, "alice").err(), forbidden);
     assert_eq!(token.init_pin(au, b"new-password").err(), forbidden);
     assert_eq!(token.read_audit_log(au, 1, |_, _| true).err(), forbidden);
-    // The appliance user gets random keys at each login, so it cannot decrypt any record.
+    // The host's internal account (the appliance user) gets random keys at each login, so it cannot decrypt any private
+    // object.
     for object in
         store.list(RecordKind::Object).unwrap().into_iter().filter(|header| header.owner != Id::NONE)
     {
@@ -44,7 +46,7 @@ fn appliance_user_cannot_read_use_or_manage_anything() {
         assert!(host.keys.open_data_key(object.id, object.owner, &wrapped).is_err());
     }
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty(), "and this is what it may");
-    // Nobody can log in as the appliance user, delete it, or create a user with its name.
+    // Nobody can log in as the host's internal account (the appliance user), delete it, or create a user with its name.
     for role in [Role::User, Role::Officer, Role::Appliance] {
         for pin in [&b"pw-alice"[..], OFFICER_PIN, b""] {
             assert_eq!(token.log_in(role, Some(NAME), pin).err(), Some(Error::PinIncorrect));
@@ -97,7 +99,7 @@ fn host_identity_is_bound_to_its_token_file() {
     assert_ne!(now, here);
     assert_eq!(first[1], ("appliance-made".into(), now.fingerprint()));
     assert_eq!(identity_events().len(), 2);
-    // Both a modified and a truncated row are detected.
+    // Tampering with the stored host identity is detected, whether a byte is changed or the value is truncated.
     let mut changed = row().unwrap();
     changed[20] ^= 1;
     for wrong in [changed, kept[..40].to_vec()] {

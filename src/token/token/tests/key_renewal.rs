@@ -14,8 +14,8 @@ fn log_in_crypto_user(token: &Token, name: &str) -> Arc<Login> {
     login(token, Role::User, name)
 }
 
-/// Replaces a temporary password and returns the new login. The same password is reused, because only the key renewal
-/// matters here.
+/// Changes a temporary password to the same text, and returns the new login. The change regenerates the user's keys,
+/// which is all that these tests need.
 fn replace_temporary_password(token: &Token, login: &Arc<Login>, password: &[u8]) -> Arc<Login> {
     token.set_pin(read_write_access(login), password, password).unwrap().expect("new keys")
 }
@@ -32,7 +32,7 @@ fn object_versions(token: &Token) -> BTreeMap<Id, u64> {
         .collect()
 }
 
-/// Returns all wrapped data keys, as stored in the file.
+/// Returns every object's encryption key as stored in the token file, wrapped once for each user who has access.
 fn wrapped_data_keys(token: &Token) -> Vec<Vec<u8>> {
     let store = token.store().unwrap();
     let of = |id: Id| store.grantees(id).unwrap().into_iter().map(move |grantee| (id, grantee));
@@ -63,8 +63,8 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
         );
         let his = insert_object(&token, read_write_access(&bob), make_aes_key("his", true)).unwrap();
         token.share(read_write_access(&bob), his, &["alice"]).unwrap();
-        // The attacker who set alice's password logs in as her and copies all secrets. With `keeps`, an officer also
-        // has the reset key and can decrypt everything anyway; a separate test covers that.
+        // The attacker who set alice's temporary password logs in as her and copies all secrets. An officer helps the
+        // attacker, except under the `keeps` reset policy, where any officer can decrypt everything anyway.
         let accomplices = if policy == ResetPolicy::Keeps { vec![&alice] } else { vec![&alice, &third] };
         let mut thief = OfflineAttacker::new(&store, &accomplices);
         thief.save_secrets();
@@ -76,8 +76,8 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
         let late = insert_object(&token, read_write_access(&alice), make_aes_key("late", true)).unwrap();
         token.share(read_write_access(&alice), late, &["user"]).unwrap();
         thief.reload();
-        // The attacker can no longer decrypt any of alice's objects. The attacker still has the data key of the object
-        // that bob shared with her, until bob modifies that object.
+        // The attacker can no longer decrypt any object that alice owns. The object that bob shared with her stays
+        // readable to the attacker until bob modifies it.
         assert_eq!(thief.decryptable_objects(), (1, 4), "{policy:?}");
         token.modify(read_write_access(&bob), his, label_template("renamed")).unwrap();
         assert_eq!(thief.decryptable_objects(), (0, 4), "{policy:?}");
@@ -86,7 +86,7 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
             0,
             "{policy:?}: no old wrapping is left in the file"
         );
-        // The owners and grantees can still use all their objects.
+        // The objects' owners, and the users that they are shared with, can still use all of them.
         for (name, labels) in
             [("alice", vec!["hers", "shared", "late", "renamed"]), ("user", vec!["shared", "late"])]
         {
@@ -118,7 +118,7 @@ fn leaked_chosen_password_still_exposes_keys_after_plain_change() {
     insert_object(&token, read_write_access(&alice), make_aes_key("late", true)).unwrap();
     thief.reload();
     assert_eq!(thief.decryptable_objects(), (3, 3));
-    // A reset followed by a user-chosen password locks the attacker out.
+    // The attacker loses access once an officer resets alice's password and she then chooses a new one.
     let so = log_in_named_officer(&token, "so");
     token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
     let alice = replace_temporary_password(&token, &log_in_crypto_user(&token, "alice"), b"pw-alice");
@@ -137,8 +137,8 @@ fn key_escrow_still_works_after_key_renewal() {
         OfflineAttacker::new(&store, &[&log_in_named_officer(&token, "other")]).decryptable_objects(),
         (2, 2)
     );
-    // Key escrow also works through the normal API: a password reset preserves alice's objects, and the next password
-    // that she chooses generates new keys again.
+    // An officer's password reset preserves alice's objects, because her keys are escrowed. The next password that she
+    // chooses regenerates her keys.
     let so = log_in_named_officer(&token, "so");
     token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
     assert!(has_temporary_password(&token, "alice"));
@@ -146,8 +146,8 @@ fn key_escrow_still_works_after_key_renewal() {
     assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);
     let next = replace_temporary_password(&token, &alice, b"pw-alice");
     assert_ne!(alice.keys.public, next.keys.public);
-    // A new officer who has replaced the temporary password can still reset passwords. Later reset keys cannot be
-    // decrypted with the keys from the temporary password, which the creating officer knew.
+    // A new officer can still reset passwords after replacing their temporary password. The officer who set that
+    // temporary password must not be able to decrypt later escrow keys with it.
     token.create_user(read_write_access(&so), "late", Role::Officer, b"pw-late").unwrap();
     let former = log_in_named_officer(&token, "late");
     let late = replace_temporary_password(&token, &former, b"pw-late");
@@ -210,7 +210,7 @@ fn keys_are_renewed_once_and_other_logins_end() {
         );
         let other_login = log_in_crypto_user(&there, "alice");
         assert!(there.object(read_write_access(&other_login), hers).is_ok(), "the handle stays");
-        // Her password is no longer temporary, so another change keeps her keys.
+        // Alice's password is no longer temporary, so changing it again does not regenerate her keys.
         assert!(here.set_pin(read_write_access(&next), b"pw-alice", b"hers-alone").unwrap().is_none());
         assert_eq!(object_versions(&here), renewed, "{policy:?}");
         assert!(!other_login.has_ended() && there.object(read_write_access(&other_login), hers).is_ok());
@@ -236,7 +236,7 @@ fn failed_key_renewal_changes_nothing() {
     let token = fixture.open_token();
     let alice = log_in_crypto_user(&token, "alice");
     let store = token.store().unwrap();
-    // Corrupt one of her wrapped data keys.
+    // Corrupt the wrapped encryption key of one of alice's objects, so that the password change fails to re-encrypt it.
     let id = *object_versions(&token).keys().next_back().unwrap();
     store.write(|change| change.put_key(id, alice.user, &[7; 60])).unwrap();
     let before = (object_versions(&token), wrapped_data_keys(&token));

@@ -17,7 +17,8 @@ fn suspension_template(value: bool) -> Template {
     single_attribute_template(CKA_STRONGROOM_SUSPENDED, Value::Bool(value))
 }
 
-/// A fixture with one of alice's keys in three versions, oldest first, and the logins that use it.
+/// A test fixture with one key that alice owns and has rotated twice. `versions` holds the three versions, oldest
+/// first.
 struct VersionedKey {
     token: Token,
     alice: Arc<Login>,
@@ -41,7 +42,7 @@ impl VersionedKey {
         self.versions[2]
     }
 
-    /// Returns the indexes of the versions that a login can use.
+    /// Returns the positions in `versions` of the key versions that this login can use.
     fn versions_usable_by(&self, login: &Arc<Login>) -> Vec<usize> {
         let uses = |at: &usize| self.token.key(read_write_access(login), self.versions[*at]).is_ok();
         (0..self.versions.len()).filter(uses).collect()

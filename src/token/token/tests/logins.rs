@@ -88,7 +88,8 @@ fn kdf_failure_does_not_count_as_failed_login() {
     let token = fixture.open_token();
     let store = token.store().unwrap();
     let bob = || store.user_named("bob").unwrap().unwrap();
-    // Argon2id rejects this cost, as it does when memory is short, so the password is never checked.
+    // Give bob an invalid Argon2id memory cost. Hashing then fails as it would when memory is short, so the password is
+    // never checked.
     let id = bob().header.id;
     store
         .write(|change| {
@@ -153,8 +154,8 @@ fn login_retries_if_password_changes_during_key_derivation() {
     assert_eq!(load_user_record(&here, "alice").failures, 1, "it counts once");
 }
 
-/// Earlier builds counted each login attempt in field 14 of the user record before checking the password. A process
-/// that was killed in between left that count behind.
+/// Earlier builds counted each login attempt in field 14 of the user record, and a killed process could leave that
+/// count behind. Such a leftover count must not contribute to a lockout.
 #[test]
 fn legacy_attempt_counter_is_ignored() {
     const LEGACY_ATTEMPT_COUNTER_FIELD: u64 = 14;
@@ -177,8 +178,8 @@ fn legacy_attempt_counter_is_ignored() {
     assert_eq!(log_in(b"pw-bob"), None);
 }
 
-/// Another connection holds the write lock on the token file, like a process that was stopped in the middle of a
-/// transaction.
+/// Failed logins must still be counted when they cannot be stored at once. Here another connection holds the token
+/// file's write lock, like a process stopped in the middle of a transaction.
 #[test]
 fn failures_are_counted_later_if_the_file_is_busy() {
     let fixture = TokenFixture::new();

@@ -1,4 +1,5 @@
-//! Tests of cluster membership: joining, the outbox and quorum writes. The test simulates the other members.
+//! Tests of cluster membership: joining, the queue of unreplicated changes (outbox), and writes that wait for a
+//! majority. The tests simulate the other members.
 
 use super::*;
 use crate::store::sync_lock::{ReplicationStatus, SyncLock};
@@ -19,7 +20,7 @@ pub(crate) fn found_test_cluster(fixture: &TokenFixture) -> Token {
     token
 }
 
-/// Returns all records in the outbox, and marks them as replicated.
+/// Returns all records that are queued for replication, and marks them as replicated.
 pub(crate) fn drain_outbox(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let sent = store.list_unreplicated_records(1000, |_| true).unwrap();
@@ -66,12 +67,12 @@ fn host_joins_with_officer_approval_and_confirmation_code() {
     let welcome = token.approve_join(read_write_access(&officer), &request).unwrap();
     let secrets = token.store().unwrap().ring().encode();
     assert!(!welcome.sealed.windows(8).any(|part| secrets.windows(8).any(|secret| part == secret)));
-    // The response cannot be decrypted by another host, or after tampering.
+    // The encrypted join approval cannot be decrypted by another host, or after tampering.
     assert!(PendingJoin::new("two").unwrap().decrypt_approval(&welcome.sealed).is_err());
     let mut altered = welcome.sealed.clone();
     altered[40] ^= 1;
     assert!(pending_join.decrypt_approval(&altered).is_err());
-    // A response from an unrelated token decrypts, but has a different confirmation code.
+    // A join approval from an unrelated token does decrypt, but yields a different confirmation code.
     let his = foreign.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let his = foreign.approve_join(read_write_access(&his), &request).unwrap();
     assert_ne!(
@@ -134,7 +135,7 @@ fn outbox_tracks_unreplicated_records() {
     let as_member = (&*store, store.member_id().unwrap().unwrap());
     token.write_replicated_changes(as_member, |change| change.mark_replicated(&old[0])).unwrap();
     assert_eq!(store.count_unreplicated().unwrap(), 1);
-    // A destroyed object leaves a tombstone without keys.
+    // Destroying an object replicates a tombstone that has no wrapped keys or search terms.
     token.destroy(read_write_access(&alice), handle).unwrap();
     let gone = drain_outbox(&token).pop().unwrap();
     assert_eq!((gone.record.header.kind, gone.record.header.id), (RecordKind::Gone, made.record.header.id));
@@ -183,7 +184,8 @@ fn quorum_write_reports_its_outcome() {
     let count = || token.find(read_write_access(&alice), &Vec::new()).unwrap().len();
     let before = count();
     let make = |label: &str| insert_object(&token, read_write_access(&alice), make_aes_key(label, true));
-    // If no replication agent is running, or the agent cannot reach etcd, the write fails and changes nothing.
+    // A write that needs a majority fails and changes nothing if no replication process is running, or if that process
+    // cannot reach etcd.
     assert_eq!(make("alone").err(), Some(Error::TokenWriteProtected));
     let sync_lock = SyncLock::try_acquire(token.path()).unwrap().unwrap();
     let partitioned =
@@ -196,7 +198,8 @@ fn quorum_write_reports_its_outcome() {
     sync_lock.publish_status(&ReplicationStatus { connected: true, ..ReplicationStatus::default() }).unwrap();
     assert_eq!(make("pending").err(), Some(Error::Pending));
     assert_eq!(count(), before + 1);
-    // Simulates an agent that either sends the change or reports a lost conflict.
+    // Simulates the replication process. It marks the queued change as replicated, or, if `overrules` is set, as having
+    // lost a conflict.
     let agent = |overrules: bool| {
         let other = fixture.open_token();
         std::thread::spawn(move || {

@@ -18,7 +18,7 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
             let alice = here.log_in(Role::User, Some(name), old.as_bytes()).unwrap();
             insert_object(&here, read_write_access(&alice), make_aes_key(name, true)).unwrap();
             let named = [format!("{name}:{old}"), format!("{name}:her-own")];
-            // Test this both in a session where the user is logged in, and in a public session.
+            // Run the password change both in a session where the user is logged in, and in a session without a login.
             for session in [read_write_access(&alice), ANONYMOUS_ACCESS] {
                 let proved = here.verify_old_password(session, named[0].as_bytes(), named[1].as_bytes());
                 let Ok((login, new)) = proved else { continue };
@@ -57,7 +57,7 @@ fn user_deleted_during_login_is_rejected() {
         let password = if name == "so" { OFFICER_PIN.to_vec() } else { format!("pw-{name}").into_bytes() };
         let keys = here.verify_password(&store, &user, &password, None).unwrap();
         match name {
-            // The reset gives the user new keys, and destroys the objects that the old ones protected.
+            // Under this reset policy, resetting bob's password replaces his keys and destroys his objects.
             "bob" => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
             _ => drop(there.delete_user(read_write_access(&so), name, true).unwrap()),
         }
@@ -87,7 +87,7 @@ fn exactly_one_concurrent_password_change_succeeds() {
     let token = fixture.open_token();
     let opens = new_passwords.map(|new| token.log_in(Role::User, Some("alice"), new).is_ok());
     assert_eq!(opens.iter().filter(|opens| **opens).count(), 1, "{results:?}");
-    // The caller that got a success result has the working password.
+    // Exactly one password change reported success, and its new password is the one that works.
     let succeeded = results.iter().zip(opens).filter(|(results, _)| results.is_ok());
     assert!(succeeded.clone().count() == 1 && succeeded.clone().all(|(_, opens)| opens), "{results:?}");
 }

@@ -1,4 +1,5 @@
-//! Tests of copying keys and users between a token and its clone.
+//! Tests of copying keys and users from a token to its clone, which is a separate cluster created as a copy of that
+//! token.
 
 use super::*;
 use crate::store::RecordRow;
@@ -122,7 +123,8 @@ fn copied_key_keeps_owner_grantees_and_version() {
         );
     }
     assert_eq!(clones.copy_key("alice", "hers"), Ok(ImportOutcome::Unchanged));
-    // A later version replaces the copy. An older one does not replace a newer one.
+    // Copying a newer version of the key replaces the earlier copy. Copying an older version over a newer one is
+    // rejected.
     clones.original.modify(read_write_access(&alice), handle, label_template("newer")).unwrap();
     assert_eq!(clones.copy_key("alice", "newer"), Ok(ImportOutcome::Imported));
     let her = log_in_user(&clones.clone_token, "alice");
@@ -131,7 +133,7 @@ fn copied_key_keeps_owner_grantees_and_version() {
     clones.clone_token.modify(read_write_access(&her), there, label_template("newest of all")).unwrap();
     assert_eq!(clones.copy_key("alice", "newer"), Err(Error::ActionProhibited));
     assert!(read_key_value(&clones.clone_token, &her, "newest of all").is_some());
-    // Copying does not restore a key that was destroyed at the clone.
+    // Copying a key again does not bring it back if it was destroyed on the destination token.
     clones.clone_token.destroy(read_write_access(&her), there).unwrap();
     assert_eq!(clones.copy_key("alice", "newer"), Err(Error::ActionProhibited));
     let counts = [
@@ -157,7 +159,8 @@ fn only_owners_and_officers_can_copy_keys() {
         read_write_access(&his),
     );
     assert_eq!(refused, Err(Error::ActionProhibited), "a sharer");
-    // A grantee cannot copy the key by id either. The caller must be the owner or an officer on both tokens.
+    // A user with whom the key is merely shared cannot copy it by ID either. The caller must be the owner or an officer
+    // on both tokens.
     let hers = log_in_user(&clones.clone_token, "alice");
     let (source_officer, destination_officer) =
         (log_in_officer(&clones.original), log_in_officer(&clones.clone_token));
@@ -231,7 +234,8 @@ fn key_copy_requires_owner_and_grantees_at_the_clone() {
             Some(vec![7; 32])
         );
     }
-    // A password reset keeps the user's keys, and the new password can be copied.
+    // After a password reset, copying the user again transfers the new password, and her objects on the destination
+    // stay readable.
     clones.original.reset_password(read_write_access(&source_officer), "carol", b"pw-later").unwrap();
     assert_eq!(clones.copy_user("carol"), Ok(ImportOutcome::Imported));
     assert!(clones.clone_token.log_in(Role::User, Some("carol"), b"pw-carol").is_err());
@@ -265,8 +269,8 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
         assert_eq!(clones.copy_key("alice", "by her"), Ok(ImportOutcome::Imported), "{policy:?}");
         assert_eq!(clones.copy_key("alice", "by her"), Ok(ImportOutcome::Unchanged), "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
-        // With reset policy `keeps`, an officer can rewrap the data key for users whose keys differ between the two
-        // tokens.
+        // An officer can copy a key whose owner has different user keys on the two tokens, but only under the `keeps`
+        // (key escrow) reset policy.
         let alice = log_in_user(&clones.original, "alice");
         let handle =
             clones.original.find(read_write_access(&alice), &label_template("by an officer")).unwrap()[0];
@@ -274,7 +278,8 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
         assert_eq!((clones.copy_object_as_officer(id), opens("by an officer")), (taken, [keeps; 2]));
-        // Alice's user record, which has new keys, is copied only if all her objects at the clone remain decryptable.
+        // Copying alice's account, whose keys have changed, succeeds only if her objects on the destination token
+        // remain decryptable.
         assert_eq!(clones.copy_user("alice"), taken, "{policy:?}");
         assert_eq!((opens("before"), opens("by her")), ([true; 2], [true; 2]), "{policy:?}");
         assert_eq!(clones.clone_token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
@@ -349,7 +354,8 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
 #[test]
 fn copied_user_is_escrowed_under_the_clones_reset_key() {
     let clones = TokenAndClone::new();
-    // Deleting one of the clone's officers rotates the clone's reset key, so the two tokens have different reset keys.
+    // Delete an officer on the destination token. That rotates its escrow key for password resets, so the two tokens
+    // now have different escrow keys.
     let destination_officer = log_in_officer(&clones.clone_token);
     clones
         .clone_token
@@ -380,13 +386,13 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
     }
     assert_eq!(clones.copy_user("twice"), Err(Error::ActionProhibited));
     assert_eq!(clones.copy_user("nobody"), Err(Error::ArgumentsBad));
-    // A user who was deleted at the clone is not restored by copying.
+    // Copying a user again does not bring the user back if they were deleted on the destination token.
     clones
         .clone_token
         .delete_user(read_write_access(&log_in_officer(&clones.clone_token)), "bob", true)
         .unwrap();
     assert_eq!(clones.copy_user("bob"), Err(Error::ActionProhibited));
-    // A copied officer can reset passwords at the clone immediately.
+    // An officer who was copied to the destination token can reset passwords there immediately.
     clones
         .original
         .create_user(read_write_access(&source_officer), "second", Role::Officer, b"pw-second")

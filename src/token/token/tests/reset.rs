@@ -64,7 +64,8 @@ impl<'a> OfflineAttacker<'a> {
         pairs.filter_map(open).collect()
     }
 
-    /// Returns candidate secrets for a user's record: reset keys, shares, and combinations of shares.
+    /// Returns every secret that the attacker can try for decrypting the target user's keys: escrow keys, Shamir
+    /// shares, and combinations of shares.
     fn secrets(&self, target: &User) -> Vec<Secret> {
         let mut secrets: Vec<Secret> = self.saved_secrets.clone();
         for (user, keys) in self.users.iter().flat_map(|user| self.keys.iter().map(move |keys| (user, keys)))
@@ -89,7 +90,8 @@ impl<'a> OfflineAttacker<'a> {
             secrets.extend(shares.windows(window).filter_map(|some| shamir::combine(some).ok()));
         }
         secrets.extend(shares);
-        // Also try the secrets that the attacker has anyway, and keys meant for other purposes.
+        // Also try unrelated secrets that the attacker already has, such as the attacker's own keys and the password
+        // pepper.
         secrets.extend(self.keys.iter().flat_map(|keys| [keys.wrapping_key.clone(), keys.private.clone()]));
         secrets.extend([&b"password pepper"[..], b""].map(|purpose| self.store.derived_secret(purpose)));
         secrets
@@ -170,7 +172,8 @@ fn file_seal_key_and_unrelated_password_decrypt_nothing() {
         let fixture = fixture_with_objects(policy, &["other", "third"]);
         assert_eq!(decryptable_with_passwords_of(&fixture, &[]), (0, 2), "{policy:?}");
         assert_eq!(decryptable_with_passwords_of(&fixture, &[BOB]), (0, 2), "{policy:?}");
-        // Positive control: with the password of a grantee or the owner, the attacker does decrypt their objects.
+        // Positive control: the attacker can decrypt an object with the password of its owner, or of a user that it is
+        // shared with.
         assert_eq!(decryptable_with_passwords_of(&fixture, &[(Role::User, "user")]), (1, 2), "{policy:?}");
         assert_eq!(decryptable_with_passwords_of(&fixture, &[(Role::User, "alice")]), (2, 2), "{policy:?}");
     }
@@ -182,7 +185,8 @@ fn file_seal_key_and_unrelated_password_decrypt_nothing() {
 /// Threat model, "A compromised officer": `destroys`
 #[test]
 fn reset_policy_limits_what_officers_can_decrypt_offline() {
-    // This is the limit of a software token: with `keeps`, one officer's password is enough.
+    // Under the `keeps` (key escrow) policy, one officer's password is enough to decrypt everything offline. A software
+    // token cannot prevent that.
     let keeps = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
     assert_eq!(decryptable_with_passwords_of(&keeps, &[OTHER]), (2, 2));
     let quorum = fixture_with_objects(QUORUM, &["other", "third"]);
@@ -262,7 +266,7 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     token.approve_reset(read_write_access(&other), "alice").unwrap();
     token.cancel_reset(read_write_access(&other), "alice").unwrap();
     assert_eq!(finish(), prohibited, "the request was cancelled");
-    // An approval of an older request does not count for a newer one.
+    // An approval of one password reset request is not valid for a request with a different nonce.
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&other), "alice").unwrap();
     let id = token.store().unwrap().user_named("alice").unwrap().unwrap().header.id;
@@ -277,7 +281,7 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
     assert_eq!(finish(), prohibited);
     change(&|user| user.request.as_mut().unwrap().nonce[0] ^= 1);
-    // A request is rejected if it is more than a day old, or dated in the future.
+    // A password reset request is rejected if it is more than a day old, or dated in the future.
     change(&|user| user.request.as_mut().unwrap().created_at -= 24 * 60 * 60 + 1);
     assert_eq!(finish(), prohibited);
     assert!(token.pending_resets(read_write_access(&so)).unwrap().is_empty());
@@ -311,11 +315,12 @@ fn new_officer_gets_a_share_at_the_users_next_password_change() {
     token.request_reset(read_write_access(&so), "alice").unwrap();
     token.approve_reset(read_write_access(&late), "alice").unwrap();
     token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
-    // After another officer resets an officer's password, that officer's shares can no longer be decrypted.
+    // Resetting an officer's password makes that officer's Shamir shares undecryptable, so they no longer help to
+    // recover users' keys.
     token.reset_password(read_write_access(&so), "other", b"pw-other").unwrap();
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, BOB]), (0, 2));
     assert_eq!(decryptable_with_passwords_of(&fixture, &[OTHER, SO]), (0, 2));
-    // With too few officers, no user can be created.
+    // A token with fewer officers than the reset quorum requires cannot create users.
     let small = TokenFixture { config: fixture.config.clone(), _directory: tempfile::tempdir().unwrap() };
     let config = SlotConfig { path: small._directory.path().join("small.db"), ..small.config };
     let token = Token::new(config);

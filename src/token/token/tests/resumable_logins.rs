@@ -10,7 +10,8 @@ fn is_resume_rejected(token: &Token, secret: &[u8], max_age: Option<Duration>) -
     token.resume_login(secret, max_age).is_err_and(|error| error == Error::UserNotLoggedIn)
 }
 
-/// Saves a resumable login for this user, and returns its secret and file.
+/// Logs in as this user and saves the login so that it can be resumed after a service restart. Returns the client's
+/// secret and the path of the saved file.
 fn save_login(token: &Token, name: &str) -> (Vec<u8>, PathBuf) {
     let (secret, file) = token.save_resumable_login(&login(token, Role::User, name)).unwrap();
     (secret.to_vec(), file)
@@ -28,7 +29,7 @@ fn resumed_login_can_access_the_users_objects() {
     let again = after.resume_login(&secret, None).unwrap();
     let found = after.find(read_write_access(&again), &label_template("mine")).unwrap();
     assert_eq!(after.resolve(read_write_access(&again), found[0]).unwrap().1.id().to_string(), id);
-    // The file contains neither the client's secret nor the user's keys in plaintext.
+    // The saved login file contains neither the client's secret nor the user's keys in plaintext.
     let content = std::fs::read(&file).unwrap();
     let has = |secret: &[u8]| content.windows(secret.len()).any(|bytes| bytes == secret);
     assert!(!has(&secret) && !has(&again.keys.wrapping_key) && !has(&again.keys.private));
@@ -56,7 +57,8 @@ fn tampered_or_expired_login_cannot_be_resumed() {
     std::fs::write(&file, &content[..20]).unwrap();
     assert!(is_resume_rejected(&token, &secret, None));
 
-    // Another token rejects the secret, even for the same user name and with a copy of the login file.
+    // A different token refuses to resume the login, even if it has a user of the same name and a copy of the saved
+    // login file.
     std::fs::write(&file, &content).unwrap();
     let other = TokenFixture::new();
     let other = other.open_token();
@@ -99,8 +101,8 @@ fn lock_or_key_renewal_invalidates_resumable_login() {
     assert!(!file.exists() && is_resume_rejected(&token, &secret, None));
 }
 
-/// The service built from commit 02bb76b saved resumable logins without a logout counter. Such files must still be
-/// accepted.
+/// An older service (commit 02bb76b) wrote saved logins in a format without a logout counter. Clients must still be
+/// able to resume those logins after an upgrade.
 #[test]
 fn login_saved_by_previous_release_survives_upgrade() {
     let fixture = TokenFixture::new();

@@ -112,7 +112,7 @@ fn rotation_replaces_the_active_version() {
         before.attributes().len() + 3,
         "and version, series, and what made it"
     );
-    // The grantee has both versions, and the audit log records the rotation.
+    // Bob, with whom the key was shared, can see both its old and its new version.
     let found = there.find(read_write_access(&bob), &Vec::new()).unwrap();
     let labels: Vec<_> = found
         .iter()
@@ -167,7 +167,7 @@ fn retired_version_cannot_regain_usages() {
             token.modify(read_write_access(&alice), handle, single_attribute_template(kind, value)).is_err()
         );
     }
-    // A copy has no more usages than the retired version, and is not itself a version of the key.
+    // A copy of a retired key version gains no usage flags, and does not count as a version of the original key.
     let (copy, note) = token.copy(read_write_access(&alice), handle, label_template("copy")).unwrap();
     let copy = token.insert_all(read_write_access(&alice), vec![copy], &|| note.clone()).unwrap()[0];
     let stored = load_object(&token, &alice, copy);
@@ -426,7 +426,8 @@ fn rotation_is_atomic_with_concurrent_changes() {
             let his = token.find(read_write_access(&bob), &private(&label)).unwrap();
             match (what, rotated) {
                 ("destroy", Err(_)) => assert_eq!((hers.len(), his.len()), (0, 0), "{label}"),
-                // If the rotation ran first, the handle refers to the previous version, and only that is transferred.
+                // If the rotation ran first, the handle refers to the retired version, and only that version is
+                // transferred. Either way, exactly one key has the label.
                 ("transfer", _) => assert_eq!(hers.len() + his.len(), 1, "{label}"),
                 ("share", _) => assert!(hers.len() == 1 && his.len() <= 1, "{label}"),
                 _ => assert_eq!((hers.len(), his.len()), (1, 0), "{label}"),

@@ -1,4 +1,5 @@
-//! Tests of seal management: it requires an officer, is audited, and does not disturb other processes.
+//! Tests of managing seals, the keys and passphrases that can open the token file. Changes require an officer, are
+//! audited, and do not disturb other processes.
 
 use super::*;
 use crate::token::transaction::WriteDurability;
@@ -67,7 +68,8 @@ fn seal_changes_are_audited() {
     assert!(fixture.open_token().verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// If the new key cannot be installed, for example because its path is a mount point, nothing changes.
+/// A rotation of the key that unlocks the token file changes nothing if the new key cannot be installed, for example
+/// because its path is a mount point.
 #[test]
 fn failed_seal_rotation_is_rolled_back() {
     let fixture = TokenFixture::new();
@@ -86,7 +88,8 @@ fn failed_seal_rotation_is_rolled_back() {
         Err(Error::ActionProhibited),
         "not ours to write"
     );
-    // The rotation fails after its first step, so the new seal is removed.
+    // Simulate a rotation that fails after adding the new key's slot to the token file. The rollback must remove that
+    // slot.
     let store = token.store().unwrap();
     let opened = store.unlock_key_slot(&fixture.config.seal).unwrap().unwrap();
     let rotation = crate::store::SealRotation::begin(opened, &fixture.config.seal, None).unwrap();
@@ -96,8 +99,8 @@ fn failed_seal_rotation_is_rolled_back() {
     assert_eq!(seal_audit_events(&token, &officer).last().unwrap(), "seal-removed provider=key seal=2");
 }
 
-/// The rotation installs the new key and then fails, and the key cannot even be read back. The rollback must keep the
-/// new key's seal, because the old key is gone and nothing else can unlock the token.
+/// A seal key rotation fails after installing the new key file, which then cannot be read. The rollback must keep the
+/// new key's slot, because the old key is gone and nothing else can unlock the token.
 #[test]
 fn installed_but_unreadable_key_keeps_its_seal() {
     let fixture = TokenFixture::new();
@@ -127,8 +130,8 @@ fn installed_but_unreadable_key_keeps_its_seal() {
     assert_eq!(token.rotate_seal(read_write_access(&officer), None).unwrap().removed, [1, 2]);
 }
 
-/// A complete rotation removes the seals left by interrupted rotations, whether or not those installed their new key.
-/// Only the new seal and the explicitly added seals remain.
+/// A successful seal key rotation removes the key slots left by interrupted rotations. Only the new slot and explicitly
+/// added slots remain.
 #[test]
 fn next_rotation_cleans_up_interrupted_rotations() {
     let fixture = TokenFixture::new();

@@ -1,5 +1,6 @@
-//! Tests that a single officer cannot form a quorum (policy `quorum`), through the API or offline, and that a deleted
-//! officer's retained secrets decrypt nothing new (policy `keeps`).
+//! Tests of limits on officers' power to recover users' keys. Under the `quorum` reset policy, one officer cannot act
+//! alone, through the API or offline. Under `keeps` (key escrow), a deleted officer's copied secrets decrypt nothing
+//! new.
 
 use super::reset::{
     BOB, OTHER, OfflineAttacker, QUORUM, SO, THIRD, decryptable_with_passwords_of, fixture_with_objects,
@@ -36,7 +37,8 @@ pub(crate) fn shareholder_status(token: &Token, name: &str) -> Option<Shareholde
     token.user(name).unwrap().unwrap().part
 }
 
-/// Changes alice's password. This splits her reset key into shares for the officers who are currently in the quorum.
+/// Changes alice's password. This issues new Shamir shares for recovering her keys to the officers who are currently in
+/// the reset quorum.
 fn change_alices_password(token: &Token) {
     let alice = login(token, Role::User, "alice");
     token.set_pin(read_write_access(&alice), b"pw-alice", b"pw-alice").unwrap();
@@ -62,8 +64,8 @@ fn single_officer_cannot_form_a_quorum() {
             );
         }
     }
-    // The three officers request and approve for each other. Only the approval of `so` counts, because the other two
-    // are not yet part of the quorum.
+    // The officer `so` and the two new officers try to approve eve for the reset quorum. Only the approval of `so`
+    // counts, because the other two are not in the quorum yet.
     token.request_reset(read_write_access(&new_officers[0]), "eve").unwrap();
     token.approve_reset(read_write_access(&so), "eve").unwrap();
     assert_eq!(token.approve_reset(read_write_access(&so), "eve").err(), ACTION_PROHIBITED_ERROR);
@@ -88,7 +90,7 @@ fn single_officer_cannot_form_a_quorum() {
     token.delete_user(read_write_access(&so), "eve", true).unwrap();
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, THIRD, (Role::Officer, "mallory")]), (0, 2));
-    // The regular password reset also fails, because no other quorum officer approves it.
+    // Resetting alice's password through the API also fails, because no second quorum officer approves it.
     token.request_reset(read_write_access(&so), "alice").unwrap();
     assert_eq!(
         token.approve_reset(read_write_access(&new_officers[1]), "alice").err(),
@@ -123,8 +125,8 @@ fn key_recovery_needs_the_full_threshold() {
     assert!(pending.shareholder && pending.user == "eve" && pending.approved == ["so", "other"]);
     change_alices_password(&token);
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, OTHER, (Role::Officer, "eve")]), (0, 2));
-    // The third approval adds eve to the quorum. Her keys do not change, and she receives a Shamir share whenever a
-    // user's password is set from now on.
+    // The third approval adds eve to the reset quorum. Her own keys do not change, and from now on she receives a
+    // Shamir share whenever a user's password is set.
     token.approve_reset(read_write_access(&third), "eve").unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::Shareholder));
     assert!(eve.keys.public == log_in_named_officer(&token, "eve").keys.public);
@@ -147,7 +149,8 @@ fn deleting_or_resetting_an_officer_cancels_their_approvals() {
         token.request_reset(read_write_access(&log_in_named_officer(&token, leaving)), "eve").unwrap();
         token.request_reset(read_write_access(&so), "alice").unwrap();
         approve(leaving, "alice").unwrap();
-        // `so` either deletes the officer or resets the officer's password.
+        // The officer `so` deletes the approving officer in the first round, and resets the approving officer's
+        // password in the second.
         if leaving == "third" {
             token.delete_user(read_write_access(&so), leaving, false).unwrap();
         } else {
@@ -223,7 +226,7 @@ fn deleting_an_officer_rotates_the_reset_key() {
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-/// The officer attacks offline, with every secret that they could copy before being deleted.
+/// A deleted officer attacks the token file offline, using every secret that they could copy before being deleted.
 #[test]
 fn deleted_officer_cannot_decrypt_later_objects() {
     let fixture = fixture_with_objects(ResetPolicy::Keeps, &["other", "third"]);
@@ -239,8 +242,8 @@ fn deleted_officer_cannot_decrypt_later_objects() {
     insert_object(&token, read_write_access(&late), make_aes_key("late's", true)).unwrap();
     attacker.reload();
     assert_eq!(attacker.decryptable_objects(), (2, 3), "what he could open before");
-    // The users whose keys the former officer copied get new keys. A later password reset must not expose the new keys
-    // to that officer either.
+    // The users whose keys the deleted officer copied change their passwords, which gives them new keys. A later
+    // password reset must not expose the new keys to that officer.
     for name in ["alice", "user"] {
         let password = format!("pw-{name}");
         token

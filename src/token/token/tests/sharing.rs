@@ -31,7 +31,7 @@ fn grantee_can_only_find_and_use_a_shared_key() {
     insert_object(&here, read_write_access(&alice), make_aes_key("unshared", true)).unwrap();
     assert!(there.find(read_write_access(&bob), &label_template("hers")).unwrap().is_empty());
     here.share(read_write_access(&alice), hers, &["bob"]).unwrap();
-    // The grantee can find the key by its label, by its class, and with an empty template.
+    // Bob, with whom the key is shared, can find it by its label, by its class, and with an empty template.
     let found = there.find(read_write_access(&bob), &label_template("hers")).unwrap();
     assert_eq!(found.len(), 1);
     let class = vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY))];
@@ -48,7 +48,8 @@ fn grantee_can_only_find_and_use_a_shared_key() {
     assert_eq!(there.transfer(read_write_access(&bob), found[0], "bob").err(), refused);
     let export = there.authorize(read_write_access(&bob), policy::Operation::Export, found[0]);
     assert_eq!(export.err(), Some(Error::KeyNotWrappable));
-    // Only the owner may read an extractable key's value, and a grantee cannot confirm a guess by searching for it.
+    // Only the owner may read an extractable key's value. A user with shared access cannot even confirm a guessed value
+    // by searching for it.
     let secret = Some(Error::AttributeSensitive);
     assert_eq!(read_text_attribute(&there, read_write_access(&bob), found[0], CKA_VALUE).err(), secret);
     let guess = vec![(CKA_VALUE, Value::Secret([7; 32][..].into()))];
@@ -69,7 +70,7 @@ fn grantee_can_only_find_and_use_a_shared_key() {
     let from_alice = vec![(CKA_STRONGROOM_OWNER, Value::Bytes(b"alice".to_vec()))];
     assert!(there.find(read_write_access(&bob), &from_alice).unwrap().contains(&found[0]));
     assert!(!there.find(read_write_access(&bob), &from_alice).unwrap().is_empty());
-    // The grantee sees the owner's changes, and still finds the key.
+    // After the owner renames the shared key, bob finds it under the new label only.
     here.modify(read_write_access(&alice), hers, label_template("renamed")).unwrap();
     assert_eq!(there.find(read_write_access(&bob), &label_template("renamed")).unwrap(), found);
     assert!(there.find(read_write_access(&bob), &label_template("hers")).unwrap().is_empty());
@@ -163,7 +164,7 @@ fn transfer_gives_control_to_the_new_owner() {
         token.modify(read_write_access(&alice), handle, label_template("hers")).err(),
         Some(Error::ActionProhibited)
     );
-    // Transfer it again, to one of its grantees.
+    // Transfer the key again, this time to a user with whom it is already shared.
     token.transfer(read_write_access(&bob), handle, "user").unwrap();
     assert!(token.find(read_write_access(&bob), &label_template("his")).unwrap().is_empty());
     assert_eq!(
@@ -221,7 +222,7 @@ fn invalid_sharing_requests_are_rejected() {
     );
     token.transfer(read_write_access(&alice), open, "bob").unwrap();
     token.destroy(read_write_access(&bob), open).unwrap();
-    // A new key's template can share it, too.
+    // A key can also be shared at creation, through an attribute in its template.
     let mut object = make_aes_key("made shared", true);
     object.set(CKA_STRONGROOM_SHARED_WITH, Value::Bytes(b"bob".to_vec()));
     let made = insert_object(&token, read_write_access(&alice), object).unwrap();

@@ -45,7 +45,8 @@ impl Attacker {
         Attacker { keys, user: id }
     }
 
-    /// Returns whether the attacker can decrypt any of the user's earlier keys or data keys.
+    /// Returns whether the attacker can decrypt any of the victim's previous user keys, or the encryption key of any of
+    /// the victim's objects.
     fn can_decrypt_anything(&self, token: &Token) -> bool {
         let store = token.store().unwrap();
         let user = store.user(self.user).unwrap().unwrap();
@@ -111,7 +112,8 @@ fn forged_public_key_exposes_only_newly_shared_objects() {
     let [early, late] = ["early", "late"]
         .map(|label| insert_object(&token, read_write_access(&bob), make_aes_key(label, true)).unwrap());
     let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::PublicKey);
-    // Alice shares a key and changes her password. Her login repairs the record before bob shares with her.
+    // Alice's login repairs her forged public key. The attacker therefore gains nothing when she then shares a key,
+    // receives one from bob, or changes her password.
     let there = fixture.open_token();
     let alice = login(&there, Role::User, "alice");
     let hers = there.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
@@ -142,15 +144,15 @@ fn compromised_member_cannot_obtain_user_keys() {
     let alice = replace_temporary_password(&token, "alice");
     insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     let attacker = Attacker::tamper_with_user(&token, "alice", UserRecordTampering::Everything);
-    // After the tampering, alice's real password is treated as a former password. No keys may leak when she tries it,
-    // or when an officer logs in.
+    // The attacker has replaced alice's password, so her real one now counts as a former password. No keys may leak
+    // when she tries it, or when an officer logs in.
     let there = fixture.open_token();
     assert_eq!(there.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
     assert_eq!(there.user("alice").unwrap().unwrap().failures, 0);
     let officer = there.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     assert!(!attacker.can_decrypt_anything(&token));
-    // To recover, alice chooses a new password, which generates keys that only she has. Her former password then
-    // unlocks her earlier keys.
+    // To recover, an officer resets alice's password and she chooses a new one, which generates keys that only she has.
+    // Entering her original password then unlocks her earlier keys.
     there.reset_password(read_write_access(&officer), "alice", b"pw-reset").unwrap();
     let alice = there.log_in(Role::User, Some("alice"), b"pw-reset").unwrap();
     assert_eq!(
@@ -180,8 +182,8 @@ fn pin_with_unknown_user_name_locks_no_account() {
         let user = token.user(name).unwrap().unwrap();
         assert_eq!((user.failures, user.locked), (0, false));
     }
-    // A password may itself look like `name:password`. Such a password is accepted on its own until too many PINs of
-    // that form have failed. It is always accepted when prefixed with the user's name.
+    // A password may contain a colon, and so look like `name:password`. Without a user name prefix, it is accepted only
+    // until too many PINs of that form have failed. With the prefix, it is always accepted.
     let user = login(&token, Role::User, "user");
     token.set_pin(read_write_access(&user), b"pw-user", b"user:horse:correct").unwrap();
     let guess =

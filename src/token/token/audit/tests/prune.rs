@@ -57,7 +57,8 @@ fn exported_entries_can_be_pruned() {
     }
     assert!(fixture.find_integrity_faults().is_empty());
     assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
-    // All entries before the checkpoint are removed. The checkpoint stays, and the log records the removal.
+    // Pruning removes all audit entries before the exported checkpoint entry. The checkpoint itself stays, and a new
+    // entry records the removal.
     let pruned = prune(&officer, late, &first).unwrap();
     assert_eq!(pruned, AuditPruneResult { removed: tip - 1, first: tip });
     let entries = fixture.audit_entries();
@@ -66,7 +67,8 @@ fn exported_entries_can_be_pruned() {
     let found = fixture.open_token().verify_audit_log(None).unwrap().chain_report;
     assert_eq!((found.first, found.faults.len()), (tip, 0));
     assert!(fixture.find_integrity_faults().is_empty());
-    // The log still verifies against the export, including one that ends just before the first remaining entry.
+    // The pruned audit log can still be matched against the export, even if the export ends just before the first
+    // remaining entry.
     let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
         let end = crate::audit::chain::check_export(export, key).unwrap().tip;
@@ -112,7 +114,7 @@ fn prune_fails_if_log_was_replaced_concurrently() {
     };
     let elsewhere = AuditTip { hash: [7; 32], ..exported };
     assert_eq!(remove(checkpoint, elsewhere), Err(Error::FunctionFailed), "the export is of another log");
-    // Fork the history before the export, with the same number of entries.
+    // Roll back the audit log and write the same number of new entries, so that only the hashes differ from the export.
     fixture.execute_sql(
         "UPDATE meta SET value = (SELECT value FROM kept) WHERE name = 'state';
          DELETE FROM audit WHERE sequence > (SELECT max(sequence) - 4 FROM audit); DROP TABLE kept",

@@ -77,7 +77,7 @@ fn recipient_limit_is_enforced_on_create_and_open() {
     let made = make(32).unwrap();
     fixture.read(&made.path).unwrap();
     assert_eq!(make(33).err(), Some(Error::ArgumentsBad));
-    // A header with too many recipients is rejected before any key slot is tried.
+    // A backup whose header lists too many recipients is rejected before any decryption is attempted.
     let mut header = made.header;
     header.recipients.push(header.recipients[0].clone());
     let forged = [&header.encode().unwrap()[..], &[0; 1000]].concat();

@@ -41,8 +41,8 @@ fn bit_flips_and_truncation_are_detected() {
     assert!(fixture.read(&file).is_ok());
 }
 
-/// Each crafted file has a valid checksum, since anyone can recompute SHA-256. Only the authenticated encryption can
-/// detect these changes.
+/// Reorders, drops and splices the encrypted chunks of a backup. Each crafted file gets a valid SHA-256 checksum, so
+/// only the authenticated encryption can detect the change.
 #[test]
 fn reordered_or_spliced_chunks_are_rejected() {
     use strongroom_crypto::Hash;
@@ -142,7 +142,7 @@ fn restoring_corrupt_backup_changes_nothing() {
     assert_intact(&token);
 }
 
-/// If the officer can still log in, a restore replaces the damaged records.
+/// Restoring a backup repairs a token's damaged records, provided that an officer can still log in.
 #[test]
 fn restore_repairs_corrupt_token() {
     let fixture = BackupFixture::new();
@@ -161,7 +161,8 @@ fn restore_repairs_corrupt_token() {
         let fresh = fixture.token_fixture.open_token();
         assert_ne!(fresh.verify(&mut |_, _| {}).map(|report| report.faults), Ok(Vec::new()), "{damage}");
         if fresh.log_in(Role::Officer, None, OFFICER_PIN).is_err() {
-            // Without a login, the only option is to move the token's files away and restore from scratch.
+            // The damage prevents the officer from logging in, so the backup can only be restored into an empty
+            // directory.
             let (_directory, config) = create_empty_host();
             fixture.restore(&Token::new(config), &file, RestoreScope::Whole, false).unwrap();
             continue;

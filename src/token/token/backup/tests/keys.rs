@@ -1,4 +1,5 @@
-//! Tests of single-key restores: all versions, owners whose user keys have changed since, and the reported details.
+//! Tests of restoring a single key from a backup: keys with several versions, keys whose owner has since changed
+//! password, and the details that the restore reports.
 
 use super::*;
 use crate::store::ReadRecords;
@@ -6,7 +7,8 @@ use crate::token::records::client::{increment_logout_counter, logout_count};
 use cryptoki_sys::*;
 use strongroom_model::config::ResetPolicy;
 
-/// Replaces the user's temporary password with `password`, which gives the user new keys.
+/// Replaces the user's temporary password with `password`, and returns the new login. This also regenerates the user
+/// keys that protect the user's objects.
 fn change_password(token: &Token, name: &str, password: &[u8]) -> Arc<Login> {
     let former = format!("pw-{name}").into_bytes();
     token.set_pin(read_write_access(&log_in_user(token, name)), &former, password).unwrap().expect("new keys")
@@ -43,8 +45,8 @@ fn key_from_before_first_password_change_is_restored_without_loss() {
     assert_eq!((restored.objects, restored.details.needs_former_password), (1, false));
     let details = &restored.details.objects[0];
     assert_eq!((&*details.owner, &details.shared_with.len(), details.trusted), ("alice", &2, false));
-    // An existing login can decrypt the restored key immediately. The next login re-encrypts the key with a new data
-    // key, wrapped for the user's current keys.
+    // A user who is already logged in can use the restored key immediately. At the next login, the key is re-encrypted
+    // for the user keys that the password change generated.
     assert!(can_decrypt(&token, &alice, "hers"));
     let store = token.store().unwrap();
     let before = store.load_key(id, alice.user).unwrap().unwrap();
@@ -111,8 +113,8 @@ fn restoring_any_version_restores_all_missing_versions() {
     assert_eq!(restore(&file, RestoreScope::Version(ids[1])), Ok(1));
     assert_eq!(versions_exist(), [false, true, true]);
     assert_eq!(restore(&before, RestoreScope::Key(ids[0])), Ok(1), "of before the rotation");
-    // Even if the first version is missing from the backup, the audit log shows that the other versions belong to the
-    // same key.
+    // Even if a key's first version is missing from the backup, the restore uses the audit log to find which other
+    // versions belong to that key.
     destroy("orders.v1");
     let later = fixture.back_up(&token);
     destroy("orders.v2");
@@ -124,8 +126,8 @@ fn restoring_any_version_restores_all_missing_versions() {
     assert_intact(&token);
 }
 
-/// The restored record still has its label from the time of the backup, but a search must find it under its retired
-/// label, `orders.v1`.
+/// A key was labelled `orders` when it was backed up, and has since been rotated. After it is restored, a search must
+/// find it under its retired label, `orders.v1`.
 #[test]
 fn restored_retired_version_is_found_by_current_label() {
     let fixture = BackupFixture::new();
@@ -139,7 +141,7 @@ fn restored_retired_version_is_found_by_current_label() {
     fixture.restore_with_details(&token, &file, RestoreScope::Key(id), false).unwrap();
     let found = |login, label| token.find(read_write_access(login), &label_template(label)).unwrap().len();
     assert_eq!((found(&alice, "orders.v1"), found(&alice, "orders")), (1, 1));
-    // New user keys cause all objects to be re-encrypted.
+    // Change alice's password, which re-encrypts all her objects. Both key versions must keep their labels.
     let alice = change_password(&token, "alice", b"pw-alice");
     assert_eq!((found(&alice, "orders.v1"), found(&alice, "orders")), (1, 1));
 }
@@ -205,7 +207,8 @@ fn restore_never_lowers_logout_counters() {
     token.store().unwrap().write(|change| increment_logout_counter(change, user)).unwrap();
     let late = fixture.back_up(token);
     for scope in [RestoreScope::Whole, RestoreScope::User("alice"), RestoreScope::Key(id)] {
-        // Set up a second host from the earlier backup, in which alice's logout counter is still 0.
+        // Set up a second host from the earlier backup, in which alice has never been logged out everywhere, so her
+        // logout counter is 0.
         let (_directory, config) = create_empty_host();
         let behind = Token::new(config);
         fixture.restore(&behind, &early, RestoreScope::Whole, false).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of backups with clusters: what a merge restores or skips.
+//! Tests of merging a backup into a running cluster: which records are restored and which are skipped.
 
 mod clones;
 
@@ -23,7 +23,7 @@ fn add_member(token: &Token, directory: &tempfile::TempDir) -> Token {
     second
 }
 
-/// Replicates the records in one token's outbox to the other, using the cluster's conflict resolution.
+/// Copies one token's unreplicated changes to another token, applying the cluster's conflict resolution.
 fn replicate_outbox(from: &Token, to: &Token) {
     let (source, target) = (from.store().unwrap(), to.store().unwrap());
     let rows = source.list_unreplicated_records(10_000, |_| true).unwrap();
@@ -103,7 +103,8 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     };
     let state = rows(&token);
 
-    // The cluster mode must be specified, and the caller must be an officer.
+    // Restoring into a cluster fails unless the options choose between merging and starting a new cluster, and the
+    // caller is an officer.
     for scope in [RestoreScope::Whole, RestoreScope::User("bob"), RestoreScope::Key(doomed)] {
         let unspecified = fixture.restore_with_options(
             &token,
@@ -146,8 +147,8 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
     let alice = token.log_in(Role::User, Some("alice"), b"changed-later").unwrap();
     assert_eq!(["early", "doomed", "kept"].map(|label| count_by_label(&token, &alice, label)), [0, 0, 1]);
 
-    // A merge normally skips destroyed records, and records that no cluster member wrote. Both are restored if the
-    // officer explicitly asks for them.
+    // By default, merging a backup skips destroyed objects and records that no cluster member wrote. The officer can
+    // ask for both explicitly.
     let all = RestoreOptions { include_unknown: true, ..restore_options_for(ClusterRestoreMode::Merge) };
     assert_eq!(fixture.restore_with_options(&token, &before, RestoreScope::Whole, all).unwrap().objects, 1);
     assert_eq!(read_key_value(&token, &alice, "early"), TEST_KEY_VALUE);
@@ -163,7 +164,7 @@ fn merging_stale_backup_restores_no_destroyed_key_or_old_password() {
         .unwrap();
     assert_eq!(read_key_value(&token, &alice, "doomed"), TEST_KEY_VALUE);
     assert_eq!(resolve_conflict(Some(&gone), &load_record_row(&token, doomed)), MergeOutcome::TakeRemote);
-    // With force, the object overwrites the existing one.
+    // Restoring a key that already exists fails, unless `force` is set to overwrite it.
     let present = fixture.restore_with_options(
         &token,
         &file,
@@ -250,8 +251,8 @@ fn merge_recovers_unreplicated_records_of_lost_host() {
             true
         })
         .unwrap();
-    // The first merge logs three records: two objects and the user carol. The other users had only logged in, which did
-    // not change their records.
+    // The first merge's audit entry lists three restored records: two objects and the user carol. The second merge
+    // restores nothing.
     assert_eq!(details, [("merge".to_owned(), 3), ("merge".to_owned(), 0)]);
 }
 
@@ -321,7 +322,8 @@ fn restored_user_replicates_to_every_host() {
         assert_eq!(read_key_value(host, &bob, "hers"), TEST_KEY_VALUE, "what alice shares with him");
         assert_intact(host);
     }
-    // The officer can reset the user's password, and that later change wins against the restored record.
+    // An officer can reset the restored user's password, and that later change replicates instead of losing to the
+    // restored record.
     member.reset_password(read_write_access(&log_in_officer(&member)), "bob", b"pw-later").unwrap();
     let bob = member.log_in(Role::User, Some("bob"), b"pw-later").unwrap();
     assert_eq!(read_key_value(&member, &bob, "his"), TEST_KEY_VALUE);
@@ -330,7 +332,8 @@ fn restored_user_replicates_to_every_host() {
     assert!(token.log_in(Role::User, Some("bob"), b"pw-bob").is_err());
 }
 
-/// Starts a new epoch, re-encrypts everything under it, and drops the earlier secrets.
+/// Rotates the cluster keys: starts a new key generation (epoch), re-encrypts all records under it, and deletes the old
+/// secrets.
 fn rotate_epoch(token: &Token) {
     let (store, secret) = (token.store().unwrap(), Secret::random(32).unwrap());
     let next = store.ring().current_epoch() + 1;
@@ -399,7 +402,8 @@ fn records_restored_from_earlier_epoch_survive_next_epoch() {
         assert_intact(token);
     };
     all(&token);
-    // A clone has independent epochs. Objects created later in the original can still be replicated to it.
+    // A clone (a separate cluster copied from this token) rotates its cluster keys independently. Objects created later
+    // in the original can still be copied to it.
     let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();

@@ -1,5 +1,5 @@
-//! Compatibility tests with older builds, which have no restrictions records and read and write only a key's
-//! attributes.
+//! Compatibility tests with older builds. Those builds store a key's restrictions, such as suspension and validity
+//! dates, only in its attributes, and ignore the separate restriction records.
 
 use super::*;
 use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
@@ -9,7 +9,7 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGRO
 use strongroom_model::object::{AttributeType, Object, Value, search};
 use strongroom_model::token::Handle;
 
-/// Returns each restriction attribute, with a strict value and a permissive value for it.
+/// Returns each attribute that can restrict a key's use, as (attribute type, restrictive value, permissive value).
 fn restriction_test_values() -> [(AttributeType, Value, Value); 4] {
     [
         (CKA_STRONGROOM_SUSPENDED, Value::Bool(true), Value::Bool(false)),

@@ -59,8 +59,8 @@ fn pending_reset_request_is_not_restored() {
     }
 }
 
-/// An officer who is in the backup is later deleted, which rotates the reset key. The officer who restores the user
-/// still has the old reset key, so password resets keep working.
+/// Deleting an officer rotates the escrow key with which officers reset passwords. A user restored from an older backup
+/// can still be reset, because the restoring officer has the old escrow key.
 #[test]
 fn restore_by_officer_with_old_reset_key_allows_resets() {
     let fixture = BackupFixture::new();
@@ -107,7 +107,8 @@ fn user_with_unknown_reset_key_cannot_be_reset_until_password_change() {
     token.create_user(read_write_access(&log_in_officer(&token)), "dave", Role::Officer, b"pw-dave").unwrap();
     let dave = token.log_in(Role::Officer, Some("dave"), b"pw-dave").unwrap();
     token.delete_user(read_write_access(&dave), "so", true).unwrap();
-    // Carol is created after the reset key was rotated, and ends up as the only officer.
+    // Carol becomes the only officer. She is created after the escrow key for password resets was rotated, so she never
+    // had the old key.
     token.create_user(read_write_access(&dave), "carol", Role::Officer, b"pw-carol").unwrap();
     let carol = log_in_second_officer(&token);
     token.delete_user(read_write_access(&carol), "dave", true).unwrap();

@@ -25,7 +25,7 @@ fn older_backup_over_newer_token_needs_force_and_is_audited() {
     let gone =
         insert_object(&token, read_write_access(&alice), make_aes_key("destroyed later", true)).unwrap();
     let file = fixture.back_up(&token);
-    // Logins alone do not make the token newer than the backup.
+    // Logins since the backup do not count as changes, so restoring it needs no `force`.
     let elsewhere = log_in_user(&other, "alice");
     let accepts = |token: &Token| {
         let verified = token.verify_backup(&file, &fixture.secrets, &mut ignore_progress()).unwrap();
@@ -128,8 +128,8 @@ fn newer_backup_over_rolled_back_file_restores_its_audit_log() {
     insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
     let file = fixture.back_up(&token);
     let tip = fixture.read(&file).unwrap().tip;
-    // The copy's audit log has only one entry that the backup lacks: the officer's login. A restore may discard login
-    // entries, so it needs no force.
+    // The only audit entry that this host has and the backup lacks is the officer's login. A restore may discard login
+    // entries, so it does not need `force`.
     let other_host = Token::new(copy.clone());
     fixture.restore(&other_host, &file, RestoreScope::Whole, false).unwrap();
     let alice = log_in_user(&other_host, "alice");
@@ -155,7 +155,8 @@ fn diverged_token_needs_force_and_keeps_its_audit_log() {
     let (_directory, config) = create_empty_host();
     let other_host = Token::new(config);
     fixture.restore(&other_host, &first, RestoreScope::Whole, false).unwrap();
-    // The older backup was restored by mistake. Restoring the newer one also restores its log.
+    // The older backup was restored by mistake. Restoring the newer backup needs `force`, and also brings back the
+    // newer audit log.
     assert_eq!(
         fixture.restore(&other_host, &second, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
@@ -282,7 +283,7 @@ fn single_user_restore_uses_new_reset_key_and_rejects_officers() {
         .unwrap();
     let file = fixture.back_up(&token);
     token.delete_user(read_write_access(&admin), "alice", true).unwrap();
-    // Deleting an officer rotates the reset key.
+    // Deleting an officer rotates the escrow key with which officers reset passwords.
     token.delete_user(read_write_access(&admin), "carol", true).unwrap();
     let refused = fixture.restore(&token, &file, RestoreScope::User("carol"), false).err();
     assert_eq!(refused, Some(Error::ActionProhibited));
@@ -325,7 +326,7 @@ fn pruned_audit_log_is_backed_up_and_compared() {
         fixture.restore(&token, &file, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
     );
-    // The earlier backup has no entry in common with the pruned log.
+    // Restoring the earlier backup needs `force`, because its audit log has no entry in common with the pruned log.
     assert_eq!(
         fixture.restore(&token, &before, RestoreScope::Whole, false).err(),
         Some(Error::ActionProhibited)
@@ -353,7 +354,7 @@ fn force_replaces_existing_user() {
     let alice = log_in_user(&token, "alice");
     assert_eq!((count_by_label(&token, &alice, "then"), count_by_label(&token, &alice, "since")), (1, 0));
     assert!(token.log_in(Role::User, Some("alice"), b"changed-later").is_err());
-    // A different user with the same name is not overwritten.
+    // Even with `force`, a restore does not overwrite a different user who now has the same name.
     token.delete_user(read_write_access(&admin), "alice", true).unwrap();
     token.create_user(read_write_access(&admin), "alice", Role::User, b"another-alice").unwrap();
     assert_eq!(
@@ -484,7 +485,7 @@ fn restore_does_not_undo_ownership_transfer() {
         let refused = fixture.restore(&token, &file, RestoreScope::Key(id), true).err();
         assert_eq!(refused, Some(Error::ActionProhibited));
     }
-    // Restoring the former owner does not undo the transfer either.
+    // Restoring alice, the keys' former owner, does not undo their transfer to bob either.
     let restored = fixture.restore(&token, &file, RestoreScope::User("alice"), true).unwrap();
     assert_eq!(restored, RestoreOutcome { users: 1, skipped: 2, ..RestoreOutcome::default() });
     assert_eq!(

@@ -86,7 +86,8 @@ fn prune_removes_old_backups_but_keeps_newest_intact() {
             .path
     };
     let (old, older, newest_good) = (make(50), make(100), make(40));
-    // Neither a newer but damaged backup nor another token's backup counts as the newest good one.
+    // Add a damaged backup and another token's backup. Both are newer, but pruning must not treat either as the newest
+    // intact backup.
     let damaged = make(35);
     let mut bytes = std::fs::read(&damaged).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
@@ -158,7 +159,7 @@ fn forward_clock_jump_prunes_only_one_backup_per_run() {
     token
         .set_backup_schedule(read_write_access(&log_in_officer(&token)), Some(&daily_schedule(&fixture)))
         .unwrap();
-    // Header timestamps have a resolution of one second.
+    // Use a fixed time in whole seconds, because backup headers store no fractions of a second.
     let now = humantime::parse_rfc3339("2026-12-23T02:00:00Z").unwrap();
     let scheduled_at = |now: SystemTime| {
         let made = token.back_up_as_scheduled(ANONYMOUS_ACCESS, now, &mut ignore_progress()).unwrap().path;
@@ -177,7 +178,7 @@ fn forward_clock_jump_prunes_only_one_backup_per_run() {
     assert_eq!(newest.file.map(|file| file.path), Some(last));
     assert!(newest.future_dated.is_some());
     assert_eq!(scheduled_at(now + ONE_DAY).1, [] as [PathBuf; 0]);
-    // A host that was off for a year keeps its backups too.
+    // A one-year gap since the last backup, as after a long shutdown, does not cause any backups to be pruned either.
     assert_eq!(scheduled_at(now + ONE_DAY * 365).1, [] as [PathBuf; 0]);
 }
 
@@ -197,7 +198,8 @@ impl BackupFixture {
             .path
     }
 
-    /// Creates a backup that names no host, as older versions did, by temporarily hiding the host's identity.
+    /// Creates a backup whose header has no host ID, as older versions did, by temporarily hiding the host's identity
+    /// in the token file.
     fn back_up_without_host(&self, token: &Token, days: u32) -> PathBuf {
         let officer = log_in_officer(token);
         let store = token.store().unwrap();
@@ -232,7 +234,8 @@ impl BackupFixture {
             .map(|file| file.path)
     }
 
-    /// Returns the origin of each backup in the directory, relative to `token`, newest first.
+    /// Returns, for each backup in the directory, whether it came from `token` itself, an ancestor, a clone or another
+    /// token. The newest is first.
     fn list_backup_origins(&self, token: &Token) -> Vec<BackupOrigin> {
         let listed = token.list_backups(self.directory.path(), &mut ignore_progress()).unwrap();
         listed.into_iter().filter_map(|one| one.origin).collect()

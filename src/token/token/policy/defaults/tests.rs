@@ -24,7 +24,8 @@ fn new_object_builder(class: u64, key_type: Option<u64>, template: Template) -> 
     ObjectBuilder::new(Origin::Unwrapped, Some(class), key_type, template, CallerRole::User)
 }
 
-/// Returns the emulated token's defaults for this kind of object that differ from Strongroom's.
+/// Returns the boolean attribute defaults of the emulated product (CloudHSM or SoftHSM2) that differ from Strongroom's
+/// own, for this kind of object.
 fn differing_defaults(
     token: Defaults,
     (class, key_type): (u64, Option<u64>),
@@ -35,8 +36,8 @@ fn differing_defaults(
     defaults::defaults_for_object(token, class, key_type, generated).filter(differs).collect()
 }
 
-/// Builds the table's rows as (object kinds, attributes, the emulated token's value). Attributes and object kinds with
-/// the same value share a row.
+/// Builds the rows of the documentation table that compares attribute defaults. Each row is (object kinds, attribute
+/// names, the default in the emulated product). Object kinds and attributes with the same default share a row.
 fn build_table_rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
     let mut build_table_rows: Vec<(Vec<String>, String, bool)> = Vec::new();
     for (name, class, key_type) in OBJECT_KINDS {
@@ -91,7 +92,8 @@ fn documented_default_tables_match_code() {
     }
 }
 
-/// Tries all templates of up to two flags, each true or false.
+/// Applying another product's attribute defaults must not change whether a template is accepted. This tries all
+/// templates of up to two boolean attributes.
 #[test]
 fn defaults_do_not_change_whether_template_is_accepted() {
     let flags: Vec<(AttributeType, Value)> = [CKA_SENSITIVE, CKA_EXTRACTABLE, CKA_PRIVATE, CKA_TOKEN]
@@ -129,7 +131,8 @@ fn defaults_do_not_change_whether_template_is_accepted() {
     assert!(accepted > 5000, "only {accepted} templates were taken");
 }
 
-/// If one default is rejected, the others still apply.
+/// If one emulated attribute default would make a template invalid, only that default is skipped, and the others still
+/// apply.
 #[test]
 fn only_rejected_defaults_are_skipped() {
     let at = (Defaults::SoftHsm2, AllowedSwitches::default());
@@ -149,8 +152,8 @@ fn only_rejected_defaults_are_skipped() {
     assert!(!has_attribute(&completed, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 
-/// The `defaults` option is part of the policy summary. This lets `cluster status` report hosts that would create keys
-/// with different attributes from the same template.
+/// A slot's `defaults` option must appear in its summary of security settings. `cluster status` compares these
+/// summaries to find hosts that would create different keys from the same template.
 #[test]
 fn defaults_option_appears_in_policy_summary() {
     let own = SlotConfig::for_test(std::path::Path::new("/nowhere"));

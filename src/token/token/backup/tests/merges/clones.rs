@@ -1,4 +1,5 @@
-//! Tests of new clusters and clones that are created from a member's backup.
+//! Tests of restoring a cluster member's backup as a new, separate cluster (a clone), and of backups exchanged between
+//! such clusters.
 
 use super::*;
 
@@ -10,7 +11,8 @@ fn clone_backup_restores_over_token_with_same_epoch_number() {
     let (_directory, config) = create_empty_host();
     let clone = Token::new(config);
     clone.create_as_clone_of(&token, "far").unwrap();
-    // The token and its clone each start an epoch 2, with different secrets.
+    // The token and its copy each rotate their cluster keys, so both have a key generation (epoch) numbered 2, with
+    // different secrets.
     rotate_epoch(&token);
     rotate_epoch(&clone);
     let there = log_in_user(&clone, "alice");
@@ -76,7 +78,8 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
     assert_ne!(there.host_identity().unwrap().unwrap().id, token.host_identity().unwrap().unwrap().id);
     create_cluster(&there);
     assert_eq!(there.members().unwrap().len(), 1);
-    // Restoring over a member removes the host from its cluster, and gives it a new identity.
+    // Restoring a backup over a cluster member in `New` mode removes the host from its cluster, and gives it a new
+    // identity.
     let was = token.host_identity().unwrap().unwrap().id;
     let partly = fixture.restore_with_options(
         &token,
@@ -98,7 +101,7 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
     let store = token.store().unwrap();
     assert_eq!(token.write_replicated_changes((&*store, was), |_| Ok(())), Err(Error::TokenNotRecognized));
     assert_ne!(token.host_identity().unwrap().unwrap().id, was);
-    // A token that is in no cluster cannot merge.
+    // Merging a backup is rejected for a token that is not in a cluster.
     let merge = fixture.restore_with_options(
         &token,
         &file,
@@ -106,7 +109,7 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
         restore_options_for(ClusterRestoreMode::Merge),
     );
     assert_eq!(merge.err(), Some(Error::ActionProhibited));
-    // A token that is in no cluster also rejects a cluster member's backup, unless the cluster mode is specified.
+    // A standalone token also rejects a cluster member's backup, unless the options say to start a new cluster.
     let unspecified = fixture.restore_with_options(
         &token,
         &file,
@@ -146,7 +149,7 @@ fn clone_has_all_records_and_separate_membership() {
         assert_intact(clone);
         let again = clone.create_as_clone_of(&token, "far");
         assert_eq!(again, Err(Error::ActionProhibited));
-        // All records are in the clone's outbox, ready to replicate to its future members.
+        // All of the cloned token's records are queued for replication to the future members of its cluster.
         let store = clone.store().unwrap();
         assert_eq!(store.count_unreplicated().unwrap(), store.digest_summary().unwrap().1);
     }
@@ -160,7 +163,7 @@ fn clone_has_all_records_and_separate_membership() {
         )
         .unwrap();
     assert_eq!((merge.objects, merge.merged.destroyed), (0, 1));
-    // Later writes in the original cluster are not merged into the clone.
+    // Merging a later backup of the original cluster into its clone does not import the original's newer changes.
     token.modify(read_write_access(&alice), hers, label_template("renamed")).unwrap();
     let file = fixture.back_up(&token);
     let merge = fixture
