@@ -3,13 +3,15 @@
 /// How a key is to be rotated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotationMode {
-    /// Creates a new version, and lets the token decide whether it is pending or active.
+    /// Creates a new key version. The token decides whether it becomes active at once, or stays pending until it is
+    /// activated explicitly.
     Routine {
-        /// Whether anyone outside the token relies on the public key. This matters only for a signing key that has no
-        /// certificate in the token. For such a key, `None` yields [`RotationOutcome::NeedsPublicKeyUse`].
+        /// Whether anyone outside the token relies on the key's public key. This is needed only for a signing key that
+        /// has no certificate in the token; if it is `None` for such a key, the result is
+        /// [`RotationOutcome::NeedsPublicKeyUse`].
         is_public_key_in_use: Option<bool>,
     },
-    /// Activates the pending version.
+    /// Activates the pending key version that an earlier rotation created.
     Finish,
     /// Creates an active version, and retires the old one as possibly compromised.
     RetireNow,
@@ -19,21 +21,26 @@ pub enum RotationMode {
 #[derive(Debug, PartialEq, Eq)]
 pub enum RotationOutcome {
     Rotated(RotationReport),
-    /// The request must be repeated with a value for `is_public_key_in_use`.
+    /// The token must know whether anyone outside it relies on the public key. Repeat the request with
+    /// `is_public_key_in_use` set.
     NeedsPublicKeyUse,
-    /// AWS KMS uses the key to sign its requests to this key store.
+    /// The key was not rotated, because it is the credential with which AWS KMS signs its requests to the external key
+    /// store named `store`.
     KeyIsKmsCredential {
         store: String,
     },
-    /// The key is a retired version. It can be rotated only if it is the newest version and none is active.
+    /// The key was not rotated, because it is a retired version. A retired version can be rotated only if it is the
+    /// newest version and no version is active.
     KeyIsRetired,
-    /// The key is the pending version of the key with this display name.
+    /// The key was not rotated, because it is itself a pending (not yet activated) version. `active` is the display
+    /// name of the active version.
     KeyIsPending {
         active: String,
     },
     /// There is no pending version to activate.
     NoPendingVersion,
-    /// The key is a secret key that already has a pending version, with this display name.
+    /// The secret key was not rotated, because it already has a pending (not yet activated) version. `pending` is that
+    /// version's display name.
     HasPendingVersion {
         pending: String,
     },
@@ -48,7 +55,7 @@ pub struct RotationReport {
     pub version: u64,
     pub state: NewVersionState,
     pub is_key_pair: bool,
-    /// Whether the new version inherited a suspension.
+    /// Whether the new key version is suspended because the old version was.
     pub is_suspended: bool,
     /// Whether the old version is past its end date, and the new one has none.
     pub replaces_expired_version: bool,
@@ -59,7 +66,7 @@ pub struct RotationReport {
 /// The names by which users and programs find one version of a key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeyVersionNames {
-    /// The label, or a substitute if the key has none.
+    /// The key's CKA_LABEL, or a substitute name if it has no label.
     pub display_name: String,
     /// `CKA_ID`.
     pub key_id: Vec<u8>,
@@ -69,14 +76,15 @@ pub struct KeyVersionNames {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum NewVersionState {
-    /// The old version stays active.
+    /// The new key version is not in use yet, and the old version stays active.
     Pending {
         /// Whether the token already has a certificate for the new version.
         has_certificate: bool,
     },
-    /// The old version is retired.
+    /// The new key version is active, and the old version is retired.
     Active {
-        /// The last day (YYYYMMDD, UTC) on which the old version still signs, encrypts or wraps, if it does.
+        /// The last day (YYYYMMDD, UTC) on which the old key version can still sign, encrypt or wrap. `None` if it
+        /// stopped immediately.
         grace_period_end: Option<[u8; 8]>,
         /// Whether the old version was active before this rotation, rather than already retired.
         replaces_active_version: bool,

@@ -29,7 +29,7 @@ impl Role {
     }
 }
 
-/// What C_GetTokenInfo reports about the token itself.
+/// The token information that C_GetTokenInfo reports: label, serial number, flags and PIN lengths.
 #[derive(Clone, Debug, Default)]
 pub struct TokenDetails {
     pub label: String,
@@ -49,14 +49,14 @@ pub type AttributeResults = Vec<Result<Value>>;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ObjectPage {
     pub rows: Vec<AttributeResults>,
-    /// The number of objects scanned. `last` is the ID of the last one.
+    /// The number of objects that were scanned for this page. The field `last` holds the ID of the last one.
     pub scanned: usize,
     pub last: Id,
     /// An upper bound on the number of remaining objects.
     pub remaining: usize,
 }
 
-/// A new version of a key.
+/// The object handles and version number of the key version that a rotation created.
 pub struct RotatedKey {
     /// The private or secret key.
     pub key: Handle,
@@ -68,7 +68,7 @@ pub struct RotatedKey {
 /// The application (CKA_APPLICATION) of the objects in which `strongroom kms` keeps the settings of its key stores.
 pub const KMS_STORE_APPLICATION: &str = "AWS KMS key store";
 
-/// The name of the appliance user, which no other user may have.
+/// The reserved user name of the appliance user, the built-in account that represents the host itself.
 pub const APPLIANCE_NAME: &str = "appliance";
 
 /// A user's name and role, as the CLI can see them before a login.
@@ -87,7 +87,7 @@ pub struct SlotSettings {
     pub token_ivs: bool,
 }
 
-/// The hosts that serve a token, as seen by one of them.
+/// What one server host reports about itself and about the other hosts that serve the same token.
 pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.
     pub name: String,

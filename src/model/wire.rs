@@ -110,7 +110,7 @@ variants! {
     }
 }
 
-/// Encoded as one field, whose name gives the type of the value.
+/// An attribute value is encoded as one named field. The field's name gives the type of the value.
 impl Field for Value {
     fn write(&self, to: &mut Writer) {
         let (name, value): (_, &dyn Field) = match self {

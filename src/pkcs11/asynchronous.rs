@@ -17,7 +17,8 @@ unsafe fn check_arguments(
     session: CK_SESSION_HANDLE,
     function: *const CK_UTF8CHAR,
 ) -> Result<()> {
-    // Read the name before any check, so that it is recorded for a remote call.
+    // Read the function name before any check can fail. For a remote slot, reading an argument is what records it for
+    // forwarding to the service.
     // SAFETY: the pointer is NULL or points to a C string.
     let name = unsafe { read_c_string(function, MAX_FUNCTION_NAME_LENGTH) };
     library.session_info(session)?;

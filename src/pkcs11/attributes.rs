@@ -115,7 +115,7 @@ unsafe fn read_value(raw_attribute: &CK_ATTRIBUTE, purpose: TemplatePurpose, dep
 /// Reads the attribute types that C_GetAttributeValue requests.
 ///
 /// # Safety
-/// As for [`template`].
+/// `list` is NULL or points to `count` attributes. Each `pValue` is NULL or points to `ulValueLen` bytes.
 pub(crate) unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Result<Vec<u64>> {
     if list.is_null() || count > MAX_ATTRIBUTES {
         return Err(Error::ArgumentsBad);
@@ -133,8 +133,8 @@ pub(crate) unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_U
     (0..count as usize).map(read_type).collect()
 }
 
-/// Declares, for a remote call, that an attribute's length and value buffer are outputs. For a nested template, the
-/// types and lengths of the inner attributes are outputs too, as are the buffers that they point to.
+/// Marks an attribute's length and value buffer as outputs of a call that is forwarded to a remote service. For a
+/// nested template, also marks the type, length and buffer of each inner attribute.
 unsafe fn declare_value_outputs(
     entry: *const CK_ATTRIBUTE,
     raw_attribute: &CK_ATTRIBUTE,
@@ -143,9 +143,9 @@ unsafe fn declare_value_outputs(
     let length = entry.wrapping_byte_add(std::mem::offset_of!(CK_ATTRIBUTE, ulValueLen)).cast::<CK_ULONG>();
     declare_in_out(length, size_of::<CK_ULONG>());
     let is_template = attribute::shape(raw_attribute.type_) == Some(AttributeShape::Template);
-    // A nested template may have fewer attributes than the caller's buffer holds, and the remaining entries stay
-    // unchanged. So the client can require a response to fill the reported length only for top-level attributes that
-    // are not templates. An item size of 0 turns that check off.
+    // The client checks that a response fills an output buffer up to the reported length. An item size of 0 disables
+    // that check. It must be disabled for nested templates, which may have fewer attributes than the caller's array
+    // holds.
     let size = usize::from(depth == 0 && !is_template);
     declare_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
     if raw_attribute.pValue.is_null()

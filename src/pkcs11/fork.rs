@@ -31,7 +31,8 @@ extern "C" fn on_fork_child() {
     run_fork_handler("after fork in the child", super::remote::after_fork);
 }
 
-/// Closes a descriptor that the child inherited from the parent's background thread. The parent's copy stays open.
+/// Closes, in a forked child, a file descriptor that belongs to the parent's background replication thread. The
+/// parent's copy stays open.
 fn close_inherited_descriptor(inherited: &Descriptor) {
     let mut file_status = std::mem::MaybeUninit::<libc::stat>::uninit();
     // SAFETY: fstat takes any descriptor number and a valid buffer, which is read only if the call succeeds.

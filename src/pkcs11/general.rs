@@ -7,8 +7,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_token::session::Library;
 
 pub const MANUFACTURER: &str = "Strongroom";
-/// The hardware and firmware version of slots and tokens. It is the same in every release, so that a token looks the
-/// same through every host.
+/// The hardware and firmware version reported for slots and tokens. It never changes, so that hosts running different
+/// releases report the same information for a token.
 pub(crate) const HARDWARE_VERSION: CK_VERSION = CK_VERSION { major: 0, minor: 1 };
 /// The maximum length of C_Initialize's configuration string, in bytes.
 const MAX_CONFIG_LENGTH: usize = 4096;

@@ -69,8 +69,8 @@ const FUNCTIONS_ALLOWED_WHEN_MEMORY_LOW: [&str; 10] = [
     "C_SignFinal",
 ];
 
-/// Runs the body of a function that needs the initialised library. `session` is the call's session handle, if any. If
-/// that is invalid, the resulting error takes precedence over all others (PKCS#11 3.2 §5.1).
+/// Runs the body of a C function that needs the initialised library. `session` is the call's session handle, if any. If
+/// the call fails and that handle is invalid, CKR_SESSION_HANDLE_INVALID replaces any other error (PKCS#11 3.2 §5.1).
 fn call_with_library(
     name: &str,
     session: Option<CK_SESSION_HANDLE>,
@@ -82,8 +82,8 @@ fn call_with_library(
             return Err(Error::HostMemory);
         }
         match (f(library), session) {
-            // A call to a remote slot is first run locally, only to record its arguments. That run has no local
-            // session, so argument errors must not be replaced by `SessionHandleInvalid`.
+            // Report an invalid session in preference to other errors, except while a call to a remote slot is run
+            // locally to record its arguments. That recording run never has a local session.
             (Err(_), Some(session)) if !library.has_session(session) && !remote::is_recording() => {
                 Err(Error::SessionHandleInvalid)
             }
@@ -134,8 +134,8 @@ use early_c_functions;
 
 static CALLS_ARE_INTERCEPTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether calls may need special handling: they are traced, forwarded to a service, or received from a client. It is a
-/// single flag, so that an ordinary call needs only one check.
+/// Returns whether PKCS#11 calls may need special handling, because they are traced, forwarded to a service, or
+/// received from a client. One flag covers all three, so an ordinary call needs only one check.
 #[inline(always)]
 fn calls_are_intercepted() -> bool {
     CALLS_ARE_INTERCEPTED.load(Ordering::Relaxed)
@@ -146,8 +146,8 @@ pub fn intercept_calls() {
     CALLS_ARE_INTERCEPTED.store(true, Ordering::Relaxed);
 }
 
-/// Defines one C function. If tracing is on, the call goes to the tracer first, which then re-enters the function. A
-/// call for a remote slot goes to `remote` in the same way.
+/// Defines one `extern "C"` PKCS#11 function. If tracing is on, the function hands the call to the tracer, which logs
+/// it and calls the function again to do the work. A call for a remote slot is handed to `remote` in the same way.
 macro_rules! c_function {
     ($(#[$attribute:meta])? $name:ident($($argument:ident: $type:ty),*) after $first:block $work:expr) => {
         // Some function bodies only pass integers along and need no `unsafe`, but all are defined by this one macro.
@@ -186,7 +186,8 @@ fn intercept_traced_calls() {
     }
 }
 
-/// Decides, once, whether the environment variables are trusted, and starts the trace if they request one.
+/// On the first call only: disables the use of environment variables in a privileged (set-user-ID) process, and starts
+/// call tracing if the environment requests it.
 fn init_from_environment() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -38,7 +38,7 @@ pub struct Object {
     set: u32,
     /// All other attributes, sorted by type.
     others: Vec<(AttributeType, Value)>,
-    /// The unique ID of an object that exists only in memory. See `unique_id.rs`.
+    /// The raw CKA_UNIQUE_ID of a session object, which is formatted as text only when read. `None` for a token object.
     id_in_memory: Option<[u8; 16]>,
 }
 
@@ -56,7 +56,8 @@ impl Object {
         object
     }
 
-    /// Clones the object, reusing the allocation of `others` and reserving capacity for more attributes.
+    /// Clones the object. The vector `others` is cleared and reused to hold the clone's non-boolean attributes, with
+    /// spare capacity for three more.
     fn clone_into_buffer(&self, mut others: Template) -> Self {
         others.clear();
         others.reserve(self.others.len() + 3);
@@ -107,8 +108,8 @@ impl Object {
         if rule.bit != 0 { self.present_flags & rule.bit != 0 } else { self.index_of(rule.kind).is_ok() }
     }
 
-    /// Adds the CK_BBOOL attributes in the mask `all` that the object does not have yet. `set` is the mask of those
-    /// that are true.
+    /// Adds boolean attributes that the object does not have yet. `all` is the bit mask of the attributes to add, and
+    /// `set` is the mask of those whose value is true.
     fn add_flags(&mut self, (all, set): (u32, u32)) {
         self.set |= set & !self.present_flags;
         self.present_flags |= all;

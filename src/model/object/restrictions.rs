@@ -1,12 +1,13 @@
-//! The restrictions that owners set on a key, as a CRDT that cluster hosts can merge.
+//! The restrictions that owners set on a key (such as suspension or an end date), stored as a CRDT that cluster hosts
+//! can merge.
 //!
-//! A statement applies to all versions of a key (its *family*), or to one version. Each new statement replaces those
-//! that its author had seen. Partitioned hosts may make conflicting statements. Both are then kept and the stricter one
-//! applies, until a host that has seen both makes a new one. So no one can lift a restriction that they had not seen,
-//! in whatever order statements arrive.
+//! Each change is a *statement*, which applies to one version of a key or to all its versions (its *family*). A new
+//! statement replaces the statements that its host had already received. Partitioned hosts may write conflicting
+//! statements. Both are then kept and the stricter one applies, until a host that has both writes a new one. So, in any
+//! delivery order, a host cannot remove a restriction that it has not received.
 //!
-//! This is an observed-remove set: a statement missing on one side was replaced there if that side's version vector
-//! covers it, and is new to that side otherwise.
+//! This is an observed-remove set. If a replica lacks a statement that its version vector covers, the statement was
+//! replaced there. If the version vector does not cover it, the statement is new to that replica.
 //!
 //! To add a restriction, add a row to [`RESTRICTION_RULES`].
 
@@ -27,10 +28,10 @@ use cryptoki_sys::*;
 use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use std::collections::BTreeMap;
 
-/// The id of a user, a version or a host.
+/// The 16-byte ID of a user, a key version or a cluster host.
 pub(crate) type RawId = [u8; 16];
 
-/// The wildcard ID: all users or all versions.
+/// The all-zero ID, which in a restriction statement stands for all users or all key versions.
 const WILDCARD_ID: RawId = [0; 16];
 
 /// Which value of an attribute is more restrictive. Dates compare as digit strings, and an empty date means no limit.
@@ -46,7 +47,7 @@ enum StricterValue {
 struct RestrictionRule {
     kind: AttributeType,
     stricter: StricterValue,
-    /// Whether the restriction is irreversible, so that not even the owner can lift it.
+    /// Whether the restriction is irreversible, so that not even the key's owner can remove it.
     is_permanent: bool,
 }
 
@@ -54,7 +55,8 @@ const fn rule(kind: AttributeType, stricter: StricterValue, is_permanent: bool) 
     RestrictionRule { kind, stricter, is_permanent }
 }
 
-/// The restrictions that owners put on keys.
+/// The attributes with which an owner can restrict a key. Each row says which value is stricter, and whether the
+/// restriction is irreversible.
 const RESTRICTION_RULES: &[RestrictionRule] = &[
     rule(CKA_STRONGROOM_SUSPENDED, StricterValue::Greater, false),
     rule(CKA_START_DATE, StricterValue::Greater, false),
@@ -67,7 +69,8 @@ const RESTRICTION_RULES: &[RestrictionRule] = &[
     rule(CKA_DESTROYABLE, StricterValue::Less, true),
 ];
 
-/// Whether an attribute is a restriction, and therefore applies to all versions of a key.
+/// Returns whether an attribute is a key restriction, such as suspension or an end date. Restrictions apply to all
+/// versions of a rotated key.
 pub fn is_restriction(kind: AttributeType) -> bool {
     RESTRICTION_RULES.iter().any(|rule| rule.kind == kind)
 }
@@ -94,7 +97,8 @@ fn set_attribute_bytes(object: &mut Object, kind: AttributeType, value: &[u8]) {
     }
 }
 
-/// Copies each restriction from one version of a key to another, where it is stricter.
+/// Copies each restriction attribute from the key version `from` to the key version `to`, if its value in `from` is
+/// stricter.
 pub fn copy_stricter_restrictions(from: &Object, to: &mut Object) {
     for rule in RESTRICTION_RULES {
         let (one, other) = (bytes(from, rule.kind), bytes(to, rule.kind));
@@ -120,11 +124,12 @@ impl StatementSubject {
     }
 }
 
-/// The active version as recorded by a rotation. In a conflict the higher number wins, then the greater ID.
+/// The record of which key version a rotation made active. If two records conflict, the higher version number wins,
+/// then the greater ID.
 struct ActiveVersionRecord {
     number: u64,
     version: RawId,
-    /// Versions below this number can no longer sign.
+    /// Key versions with a lower number than this have no grace period: they can no longer sign, encrypt or wrap.
     ended_below: u64,
 }
 
@@ -136,29 +141,32 @@ struct RestrictionStatement {
     author: RawId,
     number: u64,
     value: Vec<u8>,
-    /// Versions exempt from this all-versions statement, because the owner set a different value for them.
+    /// The IDs of key versions to which this statement does not apply, because the owner set a different value for
+    /// them. Used only in statements that cover all versions.
     except: Vec<RawId>,
 }
 
-/// Returns the initial exception list of a new statement.
+/// Returns the exception list for a new restriction statement: only `WRITTEN_TO_VERSIONS_MARKER` if `kind` is a
+/// restriction attribute, otherwise empty.
 fn initial_exceptions(kind: AttributeType) -> Vec<RawId> {
     is_restriction(kind).then_some(WRITTEN_TO_VERSIONS_MARKER).into_iter().collect()
 }
 
-/// The host that writes a statement, and that host's current time in milliseconds. Statement numbers are based on the
-/// time, so a host does not reuse a number after its token file is rolled back.
+/// The host that writes a restriction statement (a CRDT entry), and that host's current time in milliseconds. Sequence
+/// numbers are based on the time, so a host does not reuse one after its token file is rolled back.
 #[derive(Clone, Copy, Debug)]
 pub struct StatementAuthor {
     pub host: RawId,
     pub now: u64,
 }
 
-/// All restriction statements for one key.
+/// The replicated record (a CRDT) of the restrictions on one key and its versions, such as suspension, validity dates
+/// and revoked shares.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
-    /// The statements, kept in sorted order.
+    /// The CRDT entries, one for each restriction value that a host has written, in sorted order.
     statements: Vec<RestrictionStatement>,
-    /// The version vector: the highest statement number seen from each author.
+    /// The version vector: the highest statement sequence number received from each host.
     version_vector: BTreeMap<RawId, u64>,
 }
 
@@ -177,7 +185,8 @@ impl Restrictions {
         self.statements.sort_unstable();
     }
 
-    /// Returns the statements that apply to the version in `subject`, or the all-versions statements if it has none.
+    /// Returns the restriction statements that apply to the key version in `subject`, including those that cover all
+    /// versions and do not exempt it.
     fn statements_for(&self, subject: StatementSubject) -> impl Iterator<Item = &RestrictionStatement> {
         let all = StatementSubject { version: WILDCARD_ID, ..subject };
         self.statements.iter().filter(move |one| {
@@ -185,7 +194,8 @@ impl Restrictions {
         })
     }
 
-    /// Returns the strictest value that applies to a version, if any is set.
+    /// Returns the strictest value among the statements that apply to `subject` (an attribute of a key version), or
+    /// `None` if there are none.
     fn strictest_value(&self, stricter: StricterValue, subject: StatementSubject) -> Option<&[u8]> {
         self.statements_for(subject)
             .map(|one| &one.value[..])
@@ -196,7 +206,8 @@ impl Restrictions {
         self.statements.iter().any(|one| (one.subject.kind, one.subject.user) == (kind, user))
     }
 
-    /// Sets a value for all versions, including those created concurrently on other hosts or restored from a backup.
+    /// Sets a restriction's value for all versions of the key, including versions that other hosts create concurrently
+    /// or that are restored from a backup.
     fn set_for_all_versions(
         &mut self,
         writer: StatementAuthor,
@@ -212,7 +223,8 @@ impl Restrictions {
         );
     }
 
-    /// Reissues the all-versions statements that match `filter`, with an exception for this version.
+    /// Exempts the key version `version` from each statement that covers all versions and matches `filter`. Each such
+    /// statement is replaced by a new one that lists the exemption.
     fn except(
         &mut self,
         writer: StatementAuthor,
@@ -228,7 +240,7 @@ impl Restrictions {
         }
     }
 
-    /// Sets a value for one version. All-versions statements still apply to the others.
+    /// Sets a restriction's value for one key version. The other versions keep their value.
     fn set_for_version(
         &mut self,
         writer: StatementAuthor,
@@ -242,7 +254,7 @@ impl Restrictions {
         self.add_statement(writer, subject, value, initial_exceptions(kind));
     }
 
-    /// Makes a new version inherit the exemptions of its predecessor.
+    /// Exempts the key version `new` from every restriction statement from which its predecessor `old` is exempt.
     pub fn inherit_exceptions(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
         self.except(writer, new, |one| one.except.contains(&old));
     }
@@ -261,15 +273,15 @@ impl Restrictions {
     }
 
     /// Records an owner's changes to a key's restrictions. `version` is the ID of the affected key version, or `None`
-    /// for all versions. The caller must also write the changes to the attributes of those versions.
+    /// for all versions. The caller must also write the changes to the key objects of those versions.
     pub fn record_changes(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
             self.set_value(writer, (*kind, WILDCARD_ID), version, &value.to_c());
         }
     }
 
-    /// Records that the owner shared or unshared the key with a user. Sharing needs no statement unless it was revoked
-    /// before.
+    /// Records that the owner shared the key with `user`, or revoked that share. A revocation is always recorded. A
+    /// share is recorded only if it overrides an earlier revocation.
     pub fn record_sharing(
         &mut self,
         writer: StatementAuthor,
@@ -283,13 +295,14 @@ impl Restrictions {
         }
     }
 
-    /// Whether the owner revoked a user's access to this version.
+    /// Returns whether the key's owner revoked `user`'s access to the key version `version`.
     pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
         let subject = StatementSubject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
         self.strictest_value(StricterValue::Less, subject) == Some(&[0])
     }
 
-    /// Records that a pending key version became active. The previous version enters its grace period.
+    /// Records that a pending key version became active. The previous version enters its grace period, during which it
+    /// can still sign and encrypt.
     pub fn finish_rotation(&mut self, writer: StatementAuthor, active: ActiveVersion) {
         self.set_active_record(
             writer,
@@ -304,7 +317,7 @@ impl Restrictions {
         self.set_for_all_versions(writer, (CKA_STRONGROOM_VERSION, WILDCARD_ID), &value);
     }
 
-    /// Returns the recorded active version, if there was a rotation.
+    /// Returns the record of the key's active version, or `None` if the key was never rotated.
     fn active_record(&self) -> Option<ActiveVersionRecord> {
         let recorded = self.strictest_value(
             StricterValue::Greater,
@@ -321,13 +334,14 @@ impl Restrictions {
         self.active_record().map(|active_record| active_record.version)
     }
 
-    /// Removes the statement that names the active version. Afterwards, only each version's own attributes say whether
-    /// it is retired.
+    /// Removes the record of which key version is active. Afterwards, only each version's own attributes say whether
+    /// that version is retired.
     pub fn clear_active_version(&mut self) {
         self.statements.retain(|one| one.subject.kind != CKA_STRONGROOM_VERSION);
     }
 
-    /// Records a new version's attributes as per-version values where they differ from the restrictions in force.
+    /// Keeps a new key version's own restriction attributes in effect. Each one that differs from the recorded value is
+    /// recorded as a value for that version only.
     pub fn adopt_version_attributes(&mut self, writer: StatementAuthor, object: &Object, version: RawId) {
         for rule in RESTRICTION_RULES {
             let own = bytes(object, rule.kind);
@@ -337,8 +351,8 @@ impl Restrictions {
         }
     }
 
-    /// Whether another version has superseded this one. If two hosts rotated a key concurrently, one new version
-    /// supersedes the other.
+    /// Returns whether the key version `object` has been superseded by the active version and must be retired. This
+    /// includes the losing version when two hosts rotated the key concurrently.
     fn is_replaced(&self, object: &Object, id: RawId) -> bool {
         self.active_record().is_some_and(|active_record| {
             let own = version::number(object);
@@ -350,7 +364,7 @@ impl Restrictions {
         })
     }
 
-    /// Returns the value of a restriction for a version, if one is set.
+    /// Returns the recorded value of the restriction `rule` for a key version, or `None` if none is recorded.
     fn value(&self, rule: &RestrictionRule, version: RawId) -> Option<&[u8]> {
         self.strictest_value(rule.stricter, StatementSubject { kind: rule.kind, user: WILDCARD_ID, version })
     }
@@ -361,7 +375,7 @@ impl Restrictions {
         rule.and_then(|rule| self.value(rule, version)) == Some(&[1])
     }
 
-    /// Applies the end date that the owner set for this version, if there is one.
+    /// Sets CKA_END_DATE of `object` to the end date that is recorded for the key version `id`, if there is one.
     pub fn apply_end_date(&self, object: &mut Object, id: RawId) {
         let subject = StatementSubject { kind: CKA_END_DATE, user: WILDCARD_ID, version: id };
         if let Some(last) = self.strictest_value(StricterValue::Less, subject).filter(|last| !last.is_empty())
@@ -370,11 +384,13 @@ impl Restrictions {
         }
     }
 
-    /// Applies the restrictions in force to a version of the key. `id` is its CKA_UNIQUE_ID.
+    /// Writes the recorded restrictions into the attributes of a key version, and retires that version if it has been
+    /// superseded. `id` is the version's CKA_UNIQUE_ID.
     pub fn apply(&self, object: &mut Object, id: RawId) {
         for rule in RESTRICTION_RULES {
             let Some(recorded) = self.value(rule, id) else { continue };
-            // The grace period of a retired version is never extended.
+            // The end date of a retired key version can only move earlier, so that its grace period (in which it can
+            // still sign) is never extended.
             let is_permanent = rule.is_permanent || rule.kind == CKA_END_DATE && version::is_retired(object);
             let own = bytes(object, rule.kind);
             set_attribute_bytes(
@@ -433,7 +449,7 @@ impl Restrictions {
         out
     }
 
-    /// Decodes a record, or returns `None` if it is malformed.
+    /// Decodes the output of `Restrictions::encode`, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Restrictions> {
         fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
             let (taken, after) = rest.split_first_chunk()?;

@@ -8,10 +8,12 @@ use std::borrow::Cow;
 use strongroom_crypto::der::{self, OCTET_STRING, Reader};
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
-/// The value of an indexed attribute. The store keeps a keyed hash of it, and finds objects by that hash.
+/// An indexed attribute's type and value. The token's database stores a keyed hash of each term, and looks objects up
+/// by that hash.
 pub(crate) type SearchTerm = (AttributeType, Vec<u8>);
 
-/// The indexed attributes, the most selective first. CKA_UNIQUE_ID is the record's id, and needs no index.
+/// The attributes that are indexed for C_FindObjects, the most selective first. CKA_UNIQUE_ID needs no index, because
+/// it is the database record's ID.
 const INDEXED_ATTRIBUTES: &[AttributeType] = &[
     CKA_ID,
     CKA_LABEL,
@@ -80,7 +82,8 @@ pub fn search_terms_for_template(template: &Template) -> Vec<SearchTerm> {
         .collect()
 }
 
-/// Whether two different encodings represent the same number or point.
+/// Returns whether `value` and `wanted` encode the same big integer or EC point, ignoring leading zeros and DER
+/// wrapping.
 fn is_equivalent(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
     // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
     if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {

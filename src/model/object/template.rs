@@ -83,8 +83,8 @@ fn check_settable(rule: &AttributeRule, value: &Value, origin: Origin, caller: C
     if rule.has(rules::OFFICER_ONLY) && *value == Value::Bool(true) && caller != CallerRole::Officer {
         return Err(Error::AttributeReadOnly);
     }
-    // The enumerated attributes of certificates (§4.6) have the values 0 to 3. Classes and key types are checked
-    // through their rows.
+    // CKA_CERTIFICATE_CATEGORY and CKA_JAVA_MIDP_SECURITY_DOMAIN allow only the values 0 to 3 (PKCS#11 3.2 §4.6).
+    // CKA_CLASS and CKA_KEY_TYPE were already checked when the rule table was selected.
     let enumerated = matches!(rule.kind, CKA_CERTIFICATE_CATEGORY | CKA_JAVA_MIDP_SECURITY_DOMAIN);
     if enumerated && matches!(value, Value::Ulong(4..)) {
         return Err(Error::AttributeValueInvalid);
@@ -125,9 +125,11 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
     Ok(())
 }
 
-/// Defaults CKA_PRIVATE to false for a session key when nobody is logged in, because a private object cannot be created
-/// without a login. PKCS#11 leaves this default to the token, and OpenSSL's provider relies on it to import base keys
-/// for derivation. Generating a key still needs a login, because the program may simply have forgotten to log in.
+/// Defaults CKA_PRIVATE to false for a session key that is created while nobody is logged in, because private objects
+/// need a login. PKCS#11 leaves this default to the token, and OpenSSL's provider relies on it to import base keys for
+/// derivation.
+///
+/// Generated keys stay private by default, so a program that forgot to log in gets an error.
 fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
     let is_specified = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
     if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !is_specified {
@@ -135,8 +137,9 @@ fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
     }
 }
 
-/// Makes a secret session key that is imported for derivation readable, unless the template protects it. The program
-/// knows the value anyway, and could not read keys derived from an unreadable key.
+/// Makes an imported secret session key with CKA_DERIVE readable (non-sensitive and extractable), unless its template
+/// asks for protection. The program already knows the key's value, and keys derived from an unreadable key would be
+/// unreadable too.
 fn default_to_readable(object: &mut Object) {
     let protects = [(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_WRAP_WITH_TRUSTED, true)]
         .iter()
@@ -296,14 +299,15 @@ impl ObjectBuilder {
     }
 }
 
-/// Whether the caller cannot modify an object: CKA_MODIFIABLE is false, or it is a trusted certificate and the caller
-/// is not an officer (§4.6.2).
+/// Returns whether the object is read-only for this caller. That is so if CKA_MODIFIABLE is false, or if the object is
+/// a trusted certificate and the caller is not an officer (PKCS#11 3.2 §4.6.2).
 fn is_read_only(object: &Object, caller: CallerRole) -> bool {
     let trusted = object.class() == CKO_CERTIFICATE && object.flag(CKA_TRUSTED);
     !object.flag(CKA_MODIFIABLE) || trusted && caller != CallerRole::Officer
 }
 
-/// Checks whether one attribute may change to a new value. `how`: [`rules::MODIFIABLE`] or [`rules::MODIFIABLE_ON_COPY`].
+/// Checks whether one attribute may be changed to the value `to`. `how` is [`rules::MODIFIABLE`] for
+/// C_SetAttributeValue, or [`rules::MODIFIABLE_ON_COPY`] for C_CopyObject.
 fn check_change(
     object: &Object,
     rule: &AttributeRule,
@@ -325,12 +329,12 @@ fn check_change(
         || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
     let reverts_one_way_flag = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
     let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
-    // An officer marks a key as trusted for the usages that it has then, so only an officer may add a usage to a
-    // trusted key. Nobody may add a usage to a retired key.
+    // An officer's CKA_TRUSTED covers only the usages that the key had at that time, so only an officer may add a usage
+    // to a trusted key. Nobody may add a usage to a key that rotation has retired.
     let new_use = rule.has(rules::IS_KEY_USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
-    // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in where it is stored,
-    // or by being more strictly protected.
+    // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in CKA_TOKEN, or by
+    // being more strictly protected.
     let bypasses_modifiable =
         is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
     let needs_officer = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
@@ -358,8 +362,8 @@ fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRol
             return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
         }
         check_change(object, rule, how, value, caller).map_err(attribute_error_mapper(*kind))?;
-        // A modifiable attribute is never key material. CKA_VALUE of a data object arrives as a secret, and is stored
-        // as plain bytes.
+        // Store secret values as plain bytes. This is safe because key material is never modifiable: the only such
+        // value here is CKA_VALUE of a data object.
         result.set(
             *kind,
             match value {
@@ -388,9 +392,10 @@ pub fn modify(object: &Object, changes: Template, caller: CallerRole) -> Result<
     apply_changes(object, changes, rules::MODIFIABLE, caller)
 }
 
-/// Returns the object that C_CopyObject creates. Returns `ActionProhibited` if CKA_COPYABLE is false, and for a
-/// suspended key, because another user could resume the copy. A copy is not a version of the key. A copy of a retired
-/// key can do no more than the original.
+/// Returns the object that C_CopyObject creates. Returns `ActionProhibited` if CKA_COPYABLE is false, or if the key is
+/// suspended (another user could otherwise resume the copy).
+///
+/// The copy is an independent key, not part of the original's rotation series. A copy of a retired key gains no usages.
 pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
     if !object.flag(CKA_COPYABLE) || object.flag(CKA_STRONGROOM_SUSPENDED) {
         return Err(Error::ActionProhibited);
@@ -401,8 +406,8 @@ pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Ob
     Ok(copy)
 }
 
-/// Joins the caller's template with one that a wrapping or unwrapping key imposes. `TemplateInconsistent` if they
-/// contradict each other.
+/// Merges the caller's template with `imposed`, the template that a wrapping or unwrapping key enforces (such as
+/// CKA_UNWRAP_TEMPLATE). Returns `TemplateInconsistent` if they contradict each other.
 pub fn merge_templates(mut caller_template: Template, imposed: &Template) -> Result<Template> {
     for (kind, value) in imposed {
         match caller_template.iter().find(|(found, _)| found == kind) {

@@ -7,10 +7,10 @@ use super::{Object, Value};
 use cryptoki_sys::CKA_UNIQUE_ID;
 use std::borrow::Cow;
 
-/// Lower-case hex in the form of a UUID.
+/// Formats a 16-byte ID as lower-case hexadecimal in the form of a UUID.
 pub fn text(id: &[u8; 16]) -> [u8; 36] {
     const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
-    /// Where the digits of each byte begin.
+    /// The offset in the UUID text of the two hex digits for each ID byte.
     const DIGIT_OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut text = [b'-'; 36];
     for (byte, index) in id.iter().zip(DIGIT_OFFSETS) {
@@ -21,18 +21,19 @@ pub fn text(id: &[u8; 16]) -> [u8; 36] {
 }
 
 impl Object {
-    /// Gives a new object its id.
+    /// Sets the CKA_UNIQUE_ID of a new object.
     pub fn set_unique_id(&mut self, id: [u8; 16]) {
         if self.is_token() {
             self.set(CKA_UNIQUE_ID, Value::Bytes(text(&id).to_vec()));
         } else {
-            // A copy of a token object still carries the original's ID text.
+            // Remove any CKA_UNIQUE_ID text, which a session object inherits if it was copied from a token object.
             self.take(CKA_UNIQUE_ID);
             self.id_in_memory = Some(id);
         }
     }
 
-    /// The id of a session object, as [`Object::set_unique_id`] takes it.
+    /// Returns the raw 16-byte unique ID that [`Object::set_unique_id`] gave a session object, or `None` for a token
+    /// object.
     pub fn id_in_memory(&self) -> Option<[u8; 16]> {
         self.id_in_memory
     }

@@ -31,8 +31,9 @@ pub enum ValidityError {
 }
 
 impl Validity {
-    /// Returns `None` for an object without dates, and for anything but a key. An invalid date, which only another
-    /// software version can have stored, counts as not yet reached (start) or as expired (end).
+    /// Returns a key's validity period, or `None` if the object is not a key or has no dates. An invalid date (which
+    /// only another software version can have stored) makes the key not yet valid if it is the start date, and expired
+    /// if it is the end date.
     pub fn of(object: &Object) -> Option<Validity> {
         let date = |kind| match object.get(kind) {
             Some(Value::Date(date)) if object.key_type().is_some() => *date,
@@ -47,7 +48,8 @@ impl Validity {
         }
     }
 
-    /// Checks whether `usage` (a CKA_ flag, or 0 for any other use) is possible today.
+    /// Checks that the validity period permits `usage` on the day `today`. `usage` is an attribute such as CKA_SIGN, or
+    /// 0 for any other use.
     pub fn check_usage_on(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
             Err(ValidityError::NotYetValid)

@@ -16,17 +16,17 @@ use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 
-/// The usages that a retired version loses: those that protect new data. CKA_DERIVE is not among them, because
-/// decrypting old data may need it, for ECDH or to derive a data key from a master key. Derivation cannot be limited to
-/// those cases, and a removed usage can never be restored.
+/// The usages that protect new data, which a key version loses when rotation retires it. CKA_DERIVE is kept, because
+/// decrypting old data may need it (for ECDH, or to derive a data key from a master key), and a removed usage can never
+/// be restored.
 const ORIGINATOR_USAGES: [AttributeType; 5] =
     [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
 /// Attributes that the next version does not inherit.
 const PER_VERSION_ATTRIBUTES: [AttributeType; 3] = [CKA_ID, CKA_PUBLIC_KEY_INFO, CKA_NSS_DB];
 
-/// Whether an object is a versioned key: a private or secret token object. The versions of a public key follow those of
-/// its private key.
+/// Returns whether an object is a key that rotation can give new versions: a private or secret key stored on the token.
+/// A public key is rotated together with its private key.
 pub fn is_versioned(object: &Object) -> bool {
     matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) && object.is_token()
 }
@@ -75,8 +75,9 @@ pub fn series(object: &Object) -> Vec<u8> {
     if series.is_empty() { object.unique_id().into_owned() } else { series.to_vec() }
 }
 
-/// Returns the retired form of a key. It still verifies, decrypts, unwraps and derives, and its label and ID end with
-/// its version number. Any grace period ([`retire_with_grace_period`]) ends.
+/// Returns a copy of the key as a retired version. It can still verify, decrypt, unwrap and derive, but no longer sign,
+/// encrypt or wrap, even if it was in a grace period ([`retire_with_grace_period`]). Its label and CKA_ID get the
+/// version number as a suffix.
 pub fn retire(object: &Object) -> Object {
     let mut old = object.clone();
     for usage in ORIGINATOR_USAGES {
@@ -97,9 +98,9 @@ pub fn retire(object: &Object) -> Object {
     old
 }
 
-/// Like [`retire`], for a rotation without a pending period. A secret key keeps its CKA_ID, because programs store the
-/// ID beside their ciphertext. If the ID moved to the new version, an unauthenticated cipher mode would silently
-/// decrypt old data to the wrong plaintext.
+/// Like [`retire`], for a rotation that activates the new version at once. A secret key keeps its CKA_ID, because
+/// programs store the ID beside their ciphertext. If the ID moved to the new version, an unauthenticated cipher mode
+/// would silently decrypt old data to the wrong plaintext.
 pub fn retire_immediately(object: &Object) -> Object {
     let mut old = retire(object);
     if object.class() == CKO_SECRET_KEY {
@@ -114,7 +115,8 @@ pub fn has_same_public_key(one: &Object, other: &Object) -> bool {
     !info.is_empty() && info == other.bytes(CKA_PUBLIC_KEY_INFO)
 }
 
-/// Removes from a copy of a retired key the usages that the original has lost.
+/// If `original` is a retired key version, disables in `copy` each usage (such as CKA_SIGN or CKA_ENCRYPT) that
+/// `original` no longer has.
 pub fn remove_retired_usages(original: &Object, copy: &mut Object) {
     for usage in ORIGINATOR_USAGES {
         if is_retired(original) && copy.flag(usage) && !original.flag(usage) {
@@ -123,7 +125,8 @@ pub fn remove_retired_usages(original: &Object, copy: &mut Object) {
     }
 }
 
-/// Whether a retired version is in its grace period, and can still protect new data for programs that have it open.
+/// Returns whether a key version is retired but still in its grace period, during which running programs can keep
+/// signing, encrypting or wrapping with it.
 pub fn is_in_grace_period(object: &Object) -> bool {
     is_retired(object) && ORIGINATOR_USAGES.iter().any(|usage| object.flag(*usage))
 }
@@ -157,8 +160,8 @@ pub fn inherit_id(object: &mut Object, replaced: &Object) {
     }
 }
 
-/// Returns a copy of the key with CKA_STRONGROOM_SERIES set, which links the key to its pending next version. Nothing
-/// else changes.
+/// Returns a copy of the key with CKA_STRONGROOM_SERIES set. This attribute is the ID that all versions of a key share,
+/// so it links the key to its pending next version.
 pub fn with_series(object: &Object) -> Object {
     let mut old = object.clone();
     old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));
@@ -184,8 +187,9 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
     old
 }
 
-/// Returns the template of the next version: all attributes that the caller chose for this one, except
-/// [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, or the new version would start out expired.
+/// Returns the template for generating the next version of a key. It has all caller-settable attributes of `object`
+/// except [`PER_VERSION_ATTRIBUTES`]. An end date before `today` is dropped, so that the new version does not start out
+/// expired.
 pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template> {
     let rules = AttributeRules::of(object)?;
     let has_expired = is_expired(object, today);
@@ -239,7 +243,7 @@ pub fn public_key_template(private: &Object) -> Template {
     template
 }
 
-/// Marks a new key as the successor of `old`, with the given CKA_ID.
+/// Makes the key `new` the next version of `old`: sets its version number and series ID, and sets its CKA_ID to `id`.
 pub fn make_successor(old: &Object, new: &mut Object, id: &[u8]) {
     new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number(old) + 1));
     new.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(old)));

@@ -1,14 +1,14 @@
 //! The part of a key's rotation history that survives a restore from backup.
 //!
-//! A restore may make an earlier version active again, so the statement about the active version can go backwards. The
-//! facts recorded here only grow: which version numbers were used, and which versions were retired as compromised.
-//! Older releases preserve these statements but ignore them.
+//! A restore may make an earlier key version active again. The facts recorded here are never rolled back: which version
+//! numbers were used, and which versions were retired as compromised. Older releases preserve these CRDT entries but
+//! ignore them.
 
 use super::{RawId, Restrictions, StatementAuthor, StatementSubject, StricterValue, WILDCARD_ID};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 
-/// The (attribute, user) pair that identifies history statements. A statement for all versions holds a [`RotationHistory`]. A
-/// statement for one version holds 1 if that version is retired regardless of its version number.
+/// The (attribute, user) pair under which rotation history is stored in the restrictions CRDT. The entry for all key
+/// versions holds a [`RotationHistory`]. An entry for one key version holds 1 if that version is explicitly retired.
 const HISTORY_SUBJECT: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
 
 /// A key's active version.
@@ -21,12 +21,13 @@ pub struct ActiveVersion {
 /// A key's rotation history. It is stored as three 8-byte big-endian numbers, in field order.
 #[derive(Clone, Copy, Default)]
 struct RotationHistory {
-    /// Versions with a lower number were retired as compromised.
+    /// Key versions with a lower number than this were retired as compromised.
     compromised_below: u64,
-    /// The version number of the last immediate rotation that is reflected in `compromised_below`. Any later immediate
-    /// rotation was made by an older release that does not record a reason, so it is treated as a compromise.
+    /// The version number of the last immediate rotation (one without a grace period) that `compromised_below` accounts
+    /// for. A later immediate rotation must come from an older release, which records no reason, so it is treated as a
+    /// key compromise.
     last_accounted_rotation: u64,
-    /// The highest number that an active version ever had.
+    /// The highest version number that was ever active for this key.
     highest: u64,
 }
 
@@ -49,7 +50,8 @@ impl Restrictions {
         all
     }
 
-    /// Records the active version together with the history. Versions numbered below `ended` have no grace period.
+    /// Records the active key version and the rotation history. Versions numbered below `ended` stop signing and
+    /// encrypting at once, without a grace period.
     fn record_active_version(
         &mut self,
         writer: StatementAuthor,
@@ -74,8 +76,8 @@ impl Restrictions {
         self.record_active_version(writer, active, active.number, history);
     }
 
-    /// Records that a restore made this version active. `known` holds the key's restrictions from before the restore
-    /// and from the backup.
+    /// Records that a restore from backup made the key version `active` the active one. `known` holds two restriction
+    /// records whose rotation history must be kept: the token's from before the restore, and the backup's.
     pub fn restore_active(
         &mut self,
         writer: StatementAuthor,
@@ -97,7 +99,7 @@ impl Restrictions {
         );
     }
 
-    /// The active version, if a rotation or a restore recorded one.
+    /// Returns the key's active version, or `None` if no rotation or restore has recorded one.
     pub fn active(&self) -> Option<ActiveVersion> {
         self.active_record().map(|record| ActiveVersion { number: record.number, id: record.version })
     }
@@ -107,7 +109,7 @@ impl Restrictions {
         self.history().compromised_below
     }
 
-    /// The highest number that an active version ever had; 0 if none is recorded.
+    /// Returns the highest version number that was ever active for this key, or 0 if none is recorded.
     pub fn highest_version_number(&self) -> u64 {
         self.history().highest
     }
@@ -128,8 +130,8 @@ impl Restrictions {
         }
     }
 
-    /// Suspends one key version by recording a restriction statement, without changing the key's attributes. This is
-    /// for callers that cannot decrypt the key object.
+    /// Suspends one key version by changing only the restrictions record, not the key's attributes. This is for callers
+    /// that cannot decrypt the key object.
     pub fn suspend(&mut self, writer: StatementAuthor, version: RawId) {
         self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, WILDCARD_ID), version, &[1]);
     }

@@ -12,22 +12,24 @@ use super::{
 use crate::object::{Object, Template, version};
 use cryptoki_sys::CKA_END_DATE;
 
-/// A marker in a statement's exception list, which matches no real key version. It means that the statement's author
-/// also wrote the value to the attributes of every affected version. Older releases preserve the marker but never set
-/// it, because they changed the attributes of only one version.
+/// A placeholder ID in a restriction statement's list of exempt key versions; it matches no real version. It signals
+/// that the writing host also stored the value in the attributes of every affected key version. Older releases, which
+/// updated only one version, preserve the marker but never set it.
 pub(super) const WRITTEN_TO_VERSIONS_MARKER: RawId = [0xff; 16];
 
-/// The restrictions that an owner can lift.
+/// Returns the rules for the reversible restrictions, which a key's owner can remove again (such as suspension).
 fn liftable_rules() -> impl Iterator<Item = &'static RestrictionRule> {
     RESTRICTION_RULES.iter().filter(|rule| !rule.is_permanent)
 }
 
-/// Whether a key's own attributes restrict it in a way that an owner can lift.
+/// Returns whether a key's attributes contain a reversible restriction: suspension, a start or end date, or auditing of
+/// use.
 pub fn has_liftable_restriction(object: &Object) -> bool {
     liftable_rules().any(|rule| !matches!(bytes(object, rule.kind)[..], [] | [0]))
 }
 
-/// Applies an owner's changes of restrictions to another version of the key.
+/// Applies the restriction attributes in `changes` to `object`, another version of the changed key. An irreversible
+/// restriction is only ever tightened.
 pub fn apply_restriction_changes(changes: &Template, object: &mut Object) {
     for rule in RESTRICTION_RULES {
         let Some((_, value)) = changes.iter().find(|(kind, _)| *kind == rule.kind) else { continue };
@@ -41,7 +43,8 @@ pub fn apply_restriction_changes(changes: &Template, object: &mut Object) {
 }
 
 impl Restrictions {
-    /// The restrictions for which a version's own attribute is stricter than the record.
+    /// Returns the reversible restrictions for which the key version `object` has a stricter attribute value than the
+    /// restrictions record.
     fn rules_with_stricter_attribute(
         &self,
         object: &Object,
@@ -60,10 +63,11 @@ impl Restrictions {
         self.rules_with_stricter_attribute(object, id).next().is_some()
     }
 
-    /// Like [`Restrictions::apply`], for a key version that an older release wrote last. An attribute that is stricter
-    /// than the record is kept if it is certain to be newer than the record. That is the case for the active version,
-    /// to which every release writes each change. For other versions it is the case only if all statements carry
-    /// `WRITTEN_TO_VERSIONS_MARKER`.
+    /// Like [`Restrictions::apply`], for a key version that was last written by an older release. If one of its
+    /// attributes is stricter than the restrictions record and is known to be newer, that attribute is kept.
+    ///
+    /// An attribute is known to be newer in two cases: the version is the active one, to which every release writes
+    /// each change, or all statements about it carry `WRITTEN_TO_VERSIONS_MARKER`.
     pub fn apply_keeping_stricter(&self, object: &mut Object, id: RawId) {
         let is_active = self.active_version_id().map_or(version::number(object) == 1, |active| active == id);
         let was_written = |rule: &&RestrictionRule| {
@@ -78,7 +82,8 @@ impl Restrictions {
         stricter.iter().for_each(|(kind, value)| set_attribute_bytes(object, *kind, value));
     }
 
-    /// Whether any liftable restriction has changed compared with the `earlier` state of this record.
+    /// Returns whether any reversible restriction (such as suspension) has changed since the `earlier` copy of this
+    /// record.
     pub fn changed_since(&self, earlier: &Restrictions) -> bool {
         let is_liftable = |kind| liftable_rules().any(|rule| rule.kind == kind);
         self.statements.iter().any(|one| is_liftable(one.subject.kind) && !earlier.statements.contains(one))

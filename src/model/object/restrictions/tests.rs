@@ -50,7 +50,7 @@ fn unseen_restriction_cannot_be_lifted() {
     assert!(is_suspended(&both, 1) && is_suspended(&both, 2));
     both.record_changes(author(2), &suspension_template(false), None);
     assert!(!is_suspended(&merge_and_assert_commutative(&both, &host_a), 1), "who knew of it lifts it");
-    // A redundant suspension on one host survives a concurrent resume on another.
+    // Suspending an already suspended key on one host wins over a concurrent resume on another host.
     let (mut resumed, mut again) = (host_a.clone(), host_a.clone());
     resumed.record_changes(author(1), &suspension_template(false), None);
     again.record_changes(author(3), &suspension_template(true), None);

@@ -20,18 +20,18 @@ pub use rows::HMAC_KEY_TYPES;
 /// The value of an attribute that the template leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Default {
-    /// Not stored; reads as empty, or as CK_UNAVAILABLE_INFORMATION.
+    /// The attribute is not stored. It reads as an empty value, or as CK_UNAVAILABLE_INFORMATION if it is a number.
     Absent,
     Flag(bool),
     Number(u64),
-    /// The same value as another flag of the object. That flag's attribute type must be numerically smaller, so that
-    /// its default is set first.
+    /// The attribute defaults to the value of the given boolean attribute. That attribute's type must be numerically
+    /// smaller, so that its own default is set first.
     Follows(AttributeType),
     /// The attribute defaults to true, unless the template enables one of the listed usages.
     Unless(&'static [AttributeType]),
 }
 
-/// One attribute of a class or key type.
+/// The rule for one attribute of an object class or key type: its default, and when it may be set, changed or read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AttributeRule {
     pub kind: AttributeType,
@@ -45,27 +45,31 @@ pub(crate) struct AttributeRule {
 pub(crate) const REQUIRED_ON_CREATE: u32 = 1;
 /// The attribute is required in the template of C_GenerateKey or C_GenerateKeyPair (footnote 3).
 pub(crate) const REQUIRED_ON_GENERATE: u32 = 2;
-/// Not allowed in a template for generate, unwrap or derive, because the mechanism produces it (footnotes 4 and 6).
+/// The mechanism produces the attribute, so a template for generating, unwrapping or deriving a key must not contain it
+/// (footnotes 4 and 6 of the PKCS#11 attribute tables).
 pub(crate) const SET_BY_MECHANISM: u32 = 4;
-/// The token computes the attribute, so no template may contain it (footnotes 2, 4 and 6 together).
+/// The token computes the attribute, so no template may contain it (footnotes 2, 4 and 6 of the PKCS#11 attribute
+/// tables).
 pub(crate) const COMPUTED: u32 = 8;
-/// C_SetAttributeValue may change the attribute (footnote 8).
+/// C_SetAttributeValue may change the attribute (footnote 8 of the PKCS#11 attribute tables).
 pub(crate) const MODIFIABLE: u32 = 16;
 /// C_CopyObject may change the attribute.
 pub(crate) const MODIFIABLE_ON_COPY: u32 = 32;
-/// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7).
+/// The attribute cannot be read if the key is sensitive or non-extractable (footnote 7 of the PKCS#11 attribute
+/// tables).
 pub(crate) const SECRET_MATERIAL: u32 = 64;
 /// The attribute cannot be changed back once it is true (footnote 11 of the PKCS#11 attribute tables).
 pub(crate) const STAYS_TRUE: u32 = 128;
 /// The attribute cannot be changed back once it is false (footnote 12 of the PKCS#11 attribute tables).
 pub(crate) const STAYS_FALSE: u32 = 256;
-/// Only an officer may set or clear the attribute (footnote 10). PKCS#11 lets anyone clear CKA_TRUSTED. Strongroom does
-/// not, because a user could then enable decryption on the wrapping key and decrypt the keys that it wrapped.
+/// Only an officer may set or clear the attribute (footnote 10 of the PKCS#11 attribute tables). PKCS#11 lets anyone
+/// clear CKA_TRUSTED, but Strongroom does not: a user could then enable decryption on a trusted wrapping key and
+/// decrypt the keys that it wrapped.
 pub(crate) const OFFICER_ONLY: u32 = 512;
 /// C_SetAttributeValue and C_CopyObject may set the attribute to an empty value, but to no other (CKA_CHECK_VALUE,
 /// §4.10.2).
 pub(crate) const ERASABLE: u32 = 1024;
-/// A permission to use the key. While the key is trusted, only an officer may add one.
+/// The attribute is a key usage, such as CKA_SIGN. If the key has CKA_TRUSTED, only an officer may enable it.
 pub(crate) const IS_KEY_USAGE: u32 = 2048;
 
 impl AttributeRule {
@@ -73,7 +77,7 @@ impl AttributeRule {
         self.flags & flag != 0
     }
 
-    /// The value that an object without this attribute returns.
+    /// Returns the value that C_GetAttributeValue reports if the object does not store this attribute.
     fn default_value(&self) -> Value {
         match (self.default, attribute::shape(self.kind)) {
             (Default::Flag(flag), _) => Value::Bool(flag),
@@ -159,7 +163,8 @@ impl AttributeRules {
         self.0.evaluated_rows.iter()
     }
 
-    /// Like [`read`], for an object that these rules apply to, and without copying the value.
+    /// Reads an attribute like [`read`], but borrows the value where possible. `self` must be the rules for the
+    /// object's class and key type.
     pub(crate) fn read_borrowed<'a>(
         &self,
         object: &'a Object,
@@ -185,15 +190,15 @@ pub(crate) fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterat
     AttributeRules::new(class, key_type).into_iter().flat_map(|rules| rules.iter()).map(|rule| rule.kind)
 }
 
-/// Reads one attribute as C_GetAttributeValue must. `AttributeSensitive` for key material that may not be revealed,
-/// `AttributeTypeInvalid` for an attribute that the object's class does not have. An attribute that the class has
-/// but nobody set reads as its default, or as empty.
+/// Reads one attribute with the semantics of C_GetAttributeValue. An attribute that was never set reads as its default,
+/// or as empty. Fails with `AttributeSensitive` for protected key material, and with `AttributeTypeInvalid` if the
+/// object's class has no such attribute.
 pub fn read(object: &Object, kind: AttributeType) -> Result<Value> {
     AttributeRules::of(object)?.read_borrowed(object, kind).map(Cow::into_owned)
 }
 
-/// Whether an attribute of this object is key material (footnote 7), even if the object is neither sensitive nor
-/// unextractable.
+/// Returns whether an attribute of this object is secret key material, whether or not the key is currently sensitive or
+/// non-extractable.
 pub fn is_key_material(object: &Object, kind: AttributeType) -> bool {
     AttributeRules::of(object)
         .is_ok_and(|rules| rules.find(kind).is_some_and(|rule| rule.has(SECRET_MATERIAL)))

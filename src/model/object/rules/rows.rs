@@ -20,11 +20,12 @@ use cryptoki_sys::*;
 /// The rule flags of a usage attribute such as CKA_SIGN.
 const USAGE_FLAGS: u32 = MODIFIABLE | MODIFIABLE_ON_COPY | super::IS_KEY_USAGE;
 
-/// Key wrapping usages. If a template requests one of them, usages such as sign and decrypt default to false instead of
-/// true, and must be requested explicitly.
+/// The key wrapping usages. If a template enables one of them, usages such as CKA_SIGN and CKA_DECRYPT default to false
+/// instead of true.
 const WRAP_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP];
 
-/// Like [`WRAP_USAGES`], for secret keys, where CKA_DERIVE has the same effect.
+/// The wrapping and derivation usages of a secret key. If a template enables one of them, usages such as CKA_ENCRYPT
+/// and CKA_SIGN default to false instead of true.
 const KEY_MANAGEMENT_USAGES: &[AttributeType] = &[CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
 
 /// The attribute rules that all objects share (PKCS#11 3.2 §4.3, §4.4).
@@ -37,20 +38,21 @@ const STORAGE_RULES: &[AttributeRule] = &[
     flag(CKA_COPYABLE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
     flag(CKA_DESTROYABLE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_FALSE),
     bytes(CKA_UNIQUE_ID, COMPUTED),
-    // Ownership is managed by `token`, which removes this attribute and CKA_STRONGROOM_SHARED_WITH from templates and
-    // supplies their values.
+    // The `token` crate manages ownership. It removes CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH from callers'
+    // templates, and supplies their values itself.
     bytes(CKA_STRONGROOM_OWNER, COMPUTED),
     bytes(CKA_STRONGROOM_GIVEN_BY, COMPUTED),
 ];
 
-/// Data objects (§4.5).
+/// The attribute rules for data objects (PKCS#11 3.2 §4.5).
 const DATA_RULES: &[AttributeRule] = &[
     bytes(CKA_APPLICATION, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_OBJECT_ID, MODIFIABLE | MODIFIABLE_ON_COPY),
     bytes(CKA_VALUE, MODIFIABLE | MODIFIABLE_ON_COPY),
 ];
 
-/// Certificates (§4.6). Subject, issuer and serial number are read from the certificate if they are not given.
+/// The attribute rules for certificates (PKCS#11 3.2 §4.6). If the template omits the subject, issuer or serial number,
+/// it is parsed from the certificate.
 const CERTIFICATE_RULES: &[AttributeRule] = &[
     bytes(CKA_CERTIFICATE_TYPE, REQUIRED_ON_CREATE),
     flag(CKA_TRUSTED, false, MODIFIABLE | MODIFIABLE_ON_COPY | OFFICER_ONLY),
@@ -76,7 +78,7 @@ const CERTIFICATE_RULES: &[AttributeRule] = &[
 /// The default trust level of a certificate.
 const TRUST_UNKNOWN: u64 = CKT_TRUST_UNKNOWN as u64;
 
-/// Trust objects (§4.7). `object/trust.rs` has their other rules.
+/// The attribute rules for trust objects (PKCS#11 3.2 §4.7). Further checks are in `object/trust.rs`.
 const TRUST_RULES: &[AttributeRule] = &[
     bytes(CKA_ISSUER, REQUIRED_ON_CREATE),
     bytes(CKA_SERIAL_NUMBER, REQUIRED_ON_CREATE),
@@ -94,7 +96,8 @@ const TRUST_RULES: &[AttributeRule] = &[
 /// The attribute rules for profile objects (PKCS#11 3.2 §4.14).
 const PROFILE_RULES: &[AttributeRule] = &[bytes(CKA_PROFILE_ID, 0)];
 
-/// Validation objects. Only the `fips` build has one (`token/objects/profile.rs`).
+/// The attribute rules for CKO_VALIDATION objects. Only the `fips` build has such an object
+/// (`token/objects/profile.rs`).
 const VALIDATION_RULES: &[AttributeRule] = &[
     bytes(CKA_VALIDATION_TYPE, 0),
     bytes(CKA_VALIDATION_VERSION, 0),
@@ -121,7 +124,8 @@ const COMMON_KEY_RULES: &[AttributeRule] = &[
     // This flag is stored only if the template sets it. Without it, the key's use is not audited.
     bytes(CKA_STRONGROOM_AUDIT_USE, MODIFIABLE | MODIFIABLE_ON_COPY),
     number(CKA_OBJECT_VALIDATION_FLAGS, 0, COMPUTED),
-    // Can be changed even if the key is not CKA_MODIFIABLE, so `token` handles it separately from other changes.
+    // A key can be suspended even if CKA_MODIFIABLE is false, so the `token` crate handles this attribute separately
+    // from other changes.
     bytes(CKA_STRONGROOM_SUSPENDED, MODIFIABLE),
     number(CKA_STRONGROOM_VERSION, 1, COMPUTED),
     bytes(CKA_STRONGROOM_SERIES, COMPUTED),
@@ -129,7 +133,8 @@ const COMMON_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_STRONGROOM_MADE_AT, COMPUTED),
 ];
 
-/// Public keys (§4.8). They verify and encrypt by default. Wrapping must be asked for.
+/// The attribute rules for public keys (PKCS#11 3.2 §4.8). CKA_VERIFY and CKA_ENCRYPT default to true, and CKA_WRAP to
+/// false.
 const PUBLIC_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_SUBJECT, MODIFIABLE | MODIFIABLE_ON_COPY),
     flag(CKA_ENCRYPT, true, USAGE_FLAGS),
@@ -172,8 +177,9 @@ const PRIVATE_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
 ];
 
-/// Secret keys (§4.10). Like private keys, but encrypt, decrypt, sign and verify are all on by default; wrapping must
-/// be requested. A session key imported for derivation is readable by default (`template.rs`).
+/// The attribute rules for secret keys (PKCS#11 3.2 §4.10). By default they are private, sensitive and non-extractable,
+/// and can encrypt, decrypt, sign and verify, but not wrap. `template.rs` makes one exception: a session key imported
+/// for derivation is readable by default.
 const SECRET_KEY_RULES: &[AttributeRule] = &[
     flag(CKA_PRIVATE, true, MODIFIABLE_ON_COPY | STAYS_TRUE),
     flag(CKA_SENSITIVE, true, MODIFIABLE | MODIFIABLE_ON_COPY | STAYS_TRUE),
@@ -194,7 +200,8 @@ const SECRET_KEY_RULES: &[AttributeRule] = &[
     bytes(CKA_UNWRAP_TEMPLATE, 0),
     bytes(CKA_DERIVE_TEMPLATE, 0),
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
-    // The length of an imported key follows from its value. If it is given, it must agree.
+    // CKA_VALUE_LEN of an imported key is computed from CKA_VALUE. If the template also specifies it, the two must
+    // agree.
     bytes(CKA_VALUE_LEN, 0),
     bytes(CKA_STRONGROOM_SHARED_WITH, MODIFIABLE_ON_COPY),
 ];
@@ -237,12 +244,12 @@ const MONTGOMERY_PUBLIC_RULES: &[AttributeRule] = &[flag(CKA_VERIFY, false, USAG
 
 const MONTGOMERY_PRIVATE_RULES: &[AttributeRule] = &[flag(CKA_SIGN, false, USAGE_FLAGS)];
 
-/// Private keys of elliptic curves (§6.3.4). SunPKCS11 and NSS generate ECDH keys without CKA_DERIVE, so it is true
-/// by default, unless the key unwraps others.
+/// The attribute rules for elliptic curve private keys (PKCS#11 3.2 §6.3.4). CKA_DERIVE defaults to true, because
+/// SunPKCS11 and NSS generate ECDH keys without setting it. It defaults to false if the template enables unwrapping.
 const EC_PRIVATE_RULES: &[AttributeRule] = &[
     bytes(CKA_EC_PARAMS, REQUIRED_ON_CREATE | SET_BY_MECHANISM),
     bytes(CKA_VALUE, REQUIRED_ON_CREATE | SET_BY_MECHANISM | SECRET_MATERIAL),
-    // Not in the standard, but some clients send and read it on private keys, too.
+    // PKCS#11 defines CKA_EC_POINT only for public keys, but some clients also set and read it on private keys.
     bytes(CKA_EC_POINT, SET_BY_MECHANISM),
     flag(CKA_DECRYPT, false, USAGE_FLAGS),
     rule_true_unless(CKA_DERIVE, WRAP_USAGES, USAGE_FLAGS),
@@ -301,18 +308,19 @@ const HSS_PUBLIC_RULES: &[AttributeRule] = &[
     flag(CKA_ENCRYPT, false, USAGE_FLAGS),
 ];
 
-/// ML-KEM keys are for encapsulation only, so that is their default.
+/// Additional attribute rules for ML-KEM public keys: by default they can encapsulate, but not verify.
 const ML_KEM_PUBLIC_RULES: &[AttributeRule] =
     &[flag(CKA_ENCAPSULATE, true, USAGE_FLAGS), flag(CKA_VERIFY, false, USAGE_FLAGS)];
 
 const ML_KEM_PRIVATE_RULES: &[AttributeRule] =
     &[flag(CKA_DECAPSULATE, true, USAGE_FLAGS), flag(CKA_SIGN, false, USAGE_FLAGS)];
 
-/// Generic secrets are for MACs and derivation.
+/// Additional attribute rules for generic secrets. They are for MACs and derivation, so CKA_ENCRYPT and CKA_DECRYPT
+/// default to false.
 const GENERIC_SECRET_RULES: &[AttributeRule] =
     &[flag(CKA_ENCRYPT, false, USAGE_FLAGS), flag(CKA_DECRYPT, false, USAGE_FLAGS)];
 
-/// The key types for HMAC with one hash. They have the same rules as a generic secret.
+/// The hash-specific HMAC key types. They have the same attribute rules as a generic secret.
 pub const HMAC_KEY_TYPES: &[u64] = &[
     CKK_SHA_1_HMAC,
     CKK_SHA224_HMAC,
@@ -372,7 +380,7 @@ pub(super) fn table_for_class(class: u64) -> Option<&'static RuleTable> {
     }
 }
 
-/// Returns the table of a key, or `None` for an unsupported key type.
+/// Returns the attribute rule table for a key class and key type, or `None` if the combination is not supported.
 pub(super) fn table_for_key_type(class: u64, key_type: u64) -> Option<&'static RuleTable> {
     match (class, key_type) {
         (CKO_PUBLIC_KEY, CKK_RSA) => Some(&RSA_PUBLIC_KEY),

@@ -1,4 +1,5 @@
-//! Builds the rule table of a class and key type at compile time, from the parts in `rows.rs`.
+//! Builds the attribute rule table of each object class and key type at compile time, by merging the rule lists in
+//! `rows.rs`.
 
 use super::{AttributeRule, COMPUTED, Default, REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, bytes};
 use crate::object::AttributeType;
@@ -16,7 +17,7 @@ pub(crate) struct RuleTable {
     pub(crate) evaluated_rows: &'static [AttributeRule],
 }
 
-/// Counts the distinct attributes in all parts.
+/// Counts the distinct attribute types in the rule lists `parts`.
 pub(crate) const fn count(parts: &[&[AttributeRule]]) -> usize {
     let (mut part, mut count) = (0, 0);
     while part < parts.len() {
@@ -47,9 +48,9 @@ const fn occurs_in_earlier_part(parts: &[&[AttributeRule]], end: usize, kind: At
     false
 }
 
-/// Joins the parts into one table, sorted by attribute. The most specific part comes first, and its rows replace
-/// those of later parts. The compiler does this: there is no work at start-up, and no lock that a fork could leave
-/// held.
+/// Merges the rule lists `parts` into one table, sorted by attribute type. If an attribute occurs in several lists, the
+/// first (most specific) rule wins. This runs at compile time, so there is no start-up cost and no lock that a fork
+/// could leave held.
 pub(crate) const fn merge<const COUNT: usize>(parts: &[&[AttributeRule]]) -> [AttributeRule; COUNT] {
     let mut table = [bytes(0, 0); COUNT];
     let (mut part, mut count) = (0, 0);
@@ -73,8 +74,9 @@ pub(crate) const fn merge<const COUNT: usize>(parts: &[&[AttributeRule]]) -> [At
     table
 }
 
-/// Whether a rule must be evaluated for each new object. The others are covered by [`Table::flags`], or leave the
-/// attribute unset. A number that the token computes is stored only once it differs from its default.
+/// Returns whether a rule must be evaluated for each new object: its attribute is required, or has a numeric default or
+/// one that depends on other attributes. Fixed boolean defaults are applied through the masks in `RuleTable::flags`
+/// instead. A number that the token computes is not stored until it differs from its default.
 const fn needs_evaluation(rule: &AttributeRule) -> bool {
     let plain = match rule.default {
         Default::Flag(_) | Default::Absent => true,

@@ -6,7 +6,8 @@ use crate::object::{Object, Template, Value};
 use cryptoki_sys::CKO_SECRET_KEY;
 use std::sync::Mutex;
 
-/// The origin, the mechanism's class and key type, and the caller's role.
+/// How an object is being created: its origin (imported, generated and so on), the class and key type that the
+/// mechanism produces, and the caller's role.
 pub(crate) type CreationContext = (Origin, Option<u64>, Option<u64>, CallerRole);
 
 /// Everything that the validation of a template depends on.
@@ -23,13 +24,15 @@ struct TemplateCache {
     next_eviction_index: usize,
 }
 
-/// Only ever accessed with `try_lock`, because a forked child may inherit it locked forever.
+/// The process-wide cache of validated templates. It is accessed only with `try_lock`, because a forked child may
+/// inherit the mutex in a locked state.
 static TEMPLATE_CACHE: Mutex<TemplateCache> = Mutex::new(TemplateCache {
     validated_templates: [const { None }; TEMPLATE_CACHE_SIZE],
     next_eviction_index: 0,
 });
 
-/// Returns the cached builder for this key, reusing the template's allocation. On a miss, returns the key.
+/// Returns `Ok` with a builder if this template's validation result is cached. On a cache miss, returns `Err` with the
+/// unchanged `cache_key`.
 pub(crate) fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
     let Ok(recent) = TEMPLATE_CACHE.try_lock() else { return Err(cache_key) };
     match recent.validated_templates.iter().flatten().find(|(before, _)| *before == cache_key) {
@@ -41,7 +44,8 @@ pub(crate) fn lookup(cache_key: CacheKey) -> Result<ObjectBuilder, CacheKey> {
     }
 }
 
-/// Whether a template has only flags and numbers, and so no secret.
+/// Returns whether a template may be cached. It must contain only booleans and numbers, so that no secret enters the
+/// cache.
 pub(crate) fn is_cacheable(template: &Template) -> bool {
     template.iter().all(|(_, value)| matches!(value, Value::Bool(_) | Value::Ulong(_)))
 }
