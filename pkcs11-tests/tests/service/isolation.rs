@@ -49,7 +49,8 @@ fn role_owner() {
     });
 }
 
-/// Opens a session, logs in unless already logged in, and finds the key.
+/// Opens a session, and logs in unless already logged in. Returns the session and the handle of the key labelled
+/// `KEY_LABEL`.
 fn login_and_find_key(module: &Module) -> Result<(CK_SESSION_HANDLE, CK_OBJECT_HANDLE), CK_RV> {
     let session = module.session(RW)?;
     match module.login(session, CKU_USER, PIN) {
@@ -188,13 +189,13 @@ fn key_value_never_enters_the_clients_memory() {
     client.finish();
 }
 
-/// Clients wait 30 seconds for their service, so this test takes that long.
+/// A client waits 30 seconds for its service to come back, so this test takes that long.
 #[test]
 fn calls_fail_after_a_timeout_when_the_service_stays_down() {
     let (_directory, config, service) = start_service();
     let (client_config, mut client) = (service.client.clone(), logged_in_client(&service));
-    // After this call the client answers the next `C_SignInit` from its cache. So `C_Sign` is the call that fails
-    // during the outage, and that failure must end the operation.
+    // After one successful MAC, the client library answers the next `C_SignInit` without contacting the service. During
+    // the outage below it is therefore `C_Sign` that fails, and that failure must end the operation.
     assert_eq!(client.request("mac it"), "0");
     drop(service);
     let mut late = Role::start(&client_config, "role_client");

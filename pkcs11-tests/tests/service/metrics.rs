@@ -23,7 +23,7 @@ fn send_http_request(address: &str, request: &str) -> (String, String) {
     (head.to_owned(), text.to_owned())
 }
 
-/// Scrapes the service's metrics. The keys are the metric names with their labels.
+/// Fetches the service's metrics, and returns a map from each metric's name and labels to its value.
 fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
     let (head, text) = send_http_request(address, "GET /metrics");
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");

@@ -1,9 +1,9 @@
-//! Tests protocol compatibility between client libraries and services of different versions. `conversations/` holds the
-//! recorded requests and responses of each version. The current service must respond to an older library as that
-//! library's own service did, and the current library must work without the newer requests.
+//! Tests protocol compatibility between client libraries and services of different versions. `conversations/` holds
+//! recorded requests and responses for each version. The current service must give an older library the responses that
+//! were recorded. The current library must work with a service that lacks the newer requests.
 //!
-//! `SNAPSHOTS=overwrite cargo test --workspace --test service protocol_versions` records the conversation of the current
-//! version.
+//! `SNAPSHOTS=overwrite cargo test --workspace --test service protocol_versions` records the conversation of the
+//! current version.
 
 mod conversation;
 mod program;
@@ -22,7 +22,8 @@ use std::time::Duration;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Child process: exercises many functions of a remote token, with the same memory addresses in each run.
+/// The main function of a client subprocess that calls many PKCS#11 functions on a remote token. Its buffers have the
+/// same addresses in each run, so that its requests can be recorded and compared.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
@@ -37,7 +38,7 @@ fn conversations_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("conversations")
 }
 
-/// Loads the recorded conversations of all versions.
+/// Loads the recorded requests and responses of every version from `conversations/`, each with its file's path.
 fn load_recorded_conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
     let files = std::fs::read_dir(conversations_directory())
         .expect("conversations")
@@ -66,7 +67,7 @@ fn start_mock_and_write_config(
     config
 }
 
-/// Records the conversation of the current version, if `SNAPSHOTS=overwrite` is set.
+/// Records the current version's requests and responses in `conversations/`, if `SNAPSHOTS=overwrite` is set.
 fn record_conversation() {
     if std::env::var_os("SNAPSHOTS").is_none_or(|word| word != "overwrite") {
         return;
@@ -166,8 +167,8 @@ fn service_negotiates_the_older_protocol_version() {
         let (code, _) = native::decode_response(&receive(&stream).expect("a response"));
         assert_eq!(code, CKR_FUNCTION_NOT_SUPPORTED);
     }
-    // If the client requests an unknown protocol, the service replies with the version byte of p11-kit's protocol and
-    // closes the connection.
+    // If the first byte names an unknown protocol, the service treats the client as p11-kit: it replies with p11-kit's
+    // version byte (2), and closes the connection.
     let mut response = Vec::new();
     let end = connect(0x80).read_to_end(&mut response);
     assert!(response == [2] && end.is_ok_and(|length| length == 1));

@@ -21,8 +21,8 @@ const HEAVY_CLIENT_UID: u32 = 65534;
 const LIGHT_CLIENT_UID: u32 = 65533;
 const MIB: usize = 1 << 20;
 
-/// Creates a token with one user key, and a service configuration with these options that admits root and both test
-/// accounts.
+/// Creates a token with one key. Appends `options` to the `[service]` table of its configuration, and allows root and
+/// the two test accounts to connect.
 fn prepare_token(options: &str) -> (TempDir, PathBuf) {
     let (directory, config) = cheap_config();
     std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o711)).expect("mode");
@@ -116,7 +116,8 @@ fn role_client() {
             ];
             format_return_code(module.create(module.user(), &key).map(drop))
         }
-        // Switches account. This must precede the first connection, which is when the service identifies the client.
+        // Switches this process to another OS account. This must happen before the first connection, because the
+        // service identifies the account when the client connects.
         "become" => {
             let account = rest.parse().expect("a number");
             // SAFETY: `setgid` and `setuid` have no preconditions. They drop this process's root privileges.
@@ -127,7 +128,8 @@ fn role_client() {
             Err(code) => code.to_string(),
         },
         "empty" => format_return_code(check(call!(module, C_CloseAllSessions, 0))),
-        // Sends the first part of large requests, and never the rest.
+        // Opens several connections, and sends an incomplete large request on each, so that the service holds their
+        // buffers.
         "begin" => {
             let (socket, count) = rest.split_once('*').expect("a socket and a number");
             for _ in 0..count.parse().expect("a number") {
@@ -185,7 +187,7 @@ fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
         assert!(length == 4 * MIB || greedy.request_number("mac it") == CKR_HOST_MEMORY);
         assert_eq!((greedy.request("empty it"), greedy.request("mac it")), ("0".into(), "0".into()));
     }
-    // Incomplete requests use no more memory than complete ones.
+    // Requests that are never completed also count towards the account's memory quota.
     assert_eq!(greedy.request(&format!("begin {}*40", socket(&config).display())), "0");
     assert!(service.resident_bytes() < 400 * MIB, "{}", service.resident_bytes());
     assert_eq!(modest.request("mac it"), "0");
@@ -266,7 +268,8 @@ fn expensive_computation_is_limited_or_cancelled_on_disconnect() {
         (client.request("derive 1000"), client.request_number("derive 4000000000")),
         ("0".into(), CKR_MECHANISM_PARAM_INVALID)
     );
-    // Twenty RSA-8192 key generations would take minutes.
+    // Start twenty RSA-8192 key generations, which would take minutes unless the service cancels them when their
+    // clients disconnect.
     let many: Vec<_> = (0..20).map(|_| Role::start(&service.client, "role_client")).collect();
     let begun = many.into_iter().map(|mut one| {
         one.send("rsa it");

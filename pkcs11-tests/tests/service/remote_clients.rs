@@ -46,7 +46,8 @@ impl Deployment {
         create_enrolment_string(&self.config, name, &[&self.hosts[0].address], &[])
     }
 
-    /// Returns the configuration path for a machine that has not been configured yet.
+    /// Returns the path of the configuration file for a simulated client machine with this name. The file does not
+    /// exist until the machine is enrolled.
     fn machine_config(&self, name: &str) -> PathBuf {
         self.temp_dir.path().join(name).join("config.toml")
     }
@@ -162,12 +163,12 @@ fn client_is_limited_to_its_users_and_slot() {
     assert_eq!(call!(module, C_CloseAllSessions, 0), CKR_OK);
     assert!(module.init_token(SO_PIN).is_err());
     run_for_json(&site.config, &["key", "list"]);
-    // The CLI's request to open slot 1, sent after a TLS handshake for slot 0.
+    // Send a raw CLI request to open slot 1, on a TLS connection that was authenticated for slot 0. It must be refused.
     let open = [&[0x82, 17, 0, 0, 0, 0xa2][..], b"\x64call\x64open\x64slot\x01"].concat();
     let refused = send_with_openssl(&host, &identity_path(&client), &open, 12);
     assert!(refused.windows(5).any(|word| word == b"error"), "{refused:?}");
-    // Deleting the user must not clear the client's list of allowed users. A new user with the same name must not be
-    // allowed either.
+    // Delete the only user that this client may log in as. The client must not become unrestricted, and must not gain
+    // access to a new user with the same name.
     run_for_json(&site.config, &["user", "delete", "web"]);
     create_crypto_user(&site.config, "web", b"of-the-web");
     let session = module.session(RW).expect("a session");
@@ -273,7 +274,7 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     run_for_json(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);
     assert_eq!(run_for_json(&elsewhere, &["serve", "clients"])["clients"], serde_json::json!([]));
     [&site.config, &elsewhere].iter().for_each(|config| drop(run_for_json(config, &["verify"])));
-    // A new invitation re-enrols the machine, and its application has to log in again.
+    // A revoked machine can enrol again with a new invitation. Its running application must then log in again.
     let before = std::fs::read(&revoked).expect("the client's configuration");
     run_for_json(&revoked, &["enroll", &site.invite("web1")]);
     assert_eq!(std::fs::read(&revoked).expect("the client's configuration"), before);
@@ -317,8 +318,8 @@ fn network_attacker_cannot_eavesdrop_or_impersonate_a_host() {
     assert_eq!(load_client_module(&client).session(RW), Err(CKR_TOKEN_NOT_PRESENT));
 }
 
-/// If the service allocated a thread and a 64 KiB buffer for each unauthenticated connection in this test, it would
-/// need twice its memory limit.
+/// Opens hundreds of unauthenticated connections to a service with a memory limit. The limit is half of what a thread
+/// and a 64 KiB buffer for each connection would need.
 #[test]
 fn unauthenticated_connections_stay_within_a_memory_limit() {
     let mut site = Deployment::new(0);
@@ -385,8 +386,8 @@ fn host_key_renewal_invalidates_token_copies_and_tickets() {
         .iter()
         .for_each(|key| assert_contains(&log, key["fingerprint"].as_str().expect("text")));
 
-    // An attacker with a stolen copy of the token takes over the host's address. The client must reject the attacker
-    // once it trusts the new host key.
+    // Simulate an attacker who serves a stolen copy of the token at the host's address. Once the client has been given
+    // the host's renewed key, it must reject the attacker.
     thief.restart(&[]);
     run_for_json(&client, &["key", "list"]);
     assert_contains(&run_expecting_failure(&client, &["enroll", "--trust", line]), "--force");
@@ -433,7 +434,8 @@ fn client_reconnects_when_its_only_host_restarts() {
     assert_eq!(sign(&late, late.user(), key), CKR_OK);
 }
 
-/// nginx starts as root, and libp11 calls C_Initialize again in each worker.
+/// Checks that a forked worker can authenticate without reading the client's key file. nginx needs this: it starts as
+/// root, and libp11 calls C_Initialize again in each unprivileged worker.
 #[test]
 fn forked_worker_inherits_the_client_key() {
     let site = Deployment::new(1);
@@ -481,7 +483,8 @@ fn client_fails_over_when_a_host_dies_or_hangs() {
     });
 }
 
-/// Runs `work` in several threads, each with its own session, until every host has a login.
+/// Runs `work` repeatedly in several threads, each with its own session, until the client has spread its calls over all
+/// hosts and is logged in to each.
 fn run_on_all_hosts(site: &Deployment, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
     wait_until("all hosts work", || {
         std::thread::scope(|scope| {
@@ -522,8 +525,8 @@ fn threads_are_load_balanced_and_share_session_objects() {
     wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
 }
 
-/// An attribute change may be sent to any host. The next use of the key goes to the host that holds the session key,
-/// and that host must already see the change.
+/// Checks that a change to a token key made on one host is visible to the client's next call on another host. The
+/// change may go to any host, but wrapping a session key must go to the host that holds that session key.
 #[test]
 fn client_reads_its_own_writes_across_hosts() {
     let site = Deployment::new(2);
@@ -575,8 +578,8 @@ fn session_info_reflects_a_forced_logout() {
         site.hosts[0].run_serve_command(&["logout", "user"]);
         assert_eq!(query_session_state(&module, session), CKS_RW_PUBLIC_SESSION);
 
-        // A host that hangs or is down must not end the login. The client must also not mistake a late response for the
-        // response to its next call.
+        // `C_GetSessionInfo` must still report the login while the host hangs or is down. The client must also not
+        // mistake the late response to an abandoned request for the response to its next call.
         assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
         site.hosts[0].service().freeze();
         wait_until("a check is abandoned", || {
@@ -603,7 +606,7 @@ fn an_unreadable_key_is_not_reported_as_a_missing_service() {
     let client = site.enroll("web1", &[]);
     let (log, text) = (client.with_file_name("log"), std::fs::read_to_string(&client).expect("text"));
     std::fs::write(&client, format!("log = {log:?}\n{text}")).expect("the client's configuration");
-    // Use a directory, because root could read a file of any mode.
+    // Make the key file unreadable by replacing it with a directory, because root could read a file of any mode.
     std::fs::remove_file(identity_path(&client))
         .and_then(|()| std::fs::create_dir(identity_path(&client)))
         .expect("a directory");

@@ -11,7 +11,8 @@ use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::{Command, Output, Stdio};
 
-/// The commands that run, in order, on both tokens. Arguments are separated by spaces. Some commands are meant to fail.
+/// The `strongroom` commands that run, in order, on both the local and the remote token. Arguments are separated by
+/// spaces. Some commands are meant to fail.
 const COMMANDS: &str = "
     key create pair
     key create twin
@@ -120,7 +121,8 @@ const COMMANDS: &str = "
 /// Commands that need direct access to the token file. On a remote slot they fail with an error that says so.
 const LOCAL_ONLY_COMMANDS: [&str; 1] = ["key replicate"];
 
-/// Creates a token, with copies of the files to import.
+/// Creates a CLI fixture with a new token, and copies into its directory the key and certificate files that the
+/// commands import.
 fn token_with_import_files(files: &CliFixture) -> CliFixture {
     let token_with_import_files = CliFixture::new();
     for name in ["own.pem", "other.pem", "own.crt", "own.p12", "bytes", "message"] {
@@ -262,7 +264,8 @@ fn service_errors_are_explained() {
     );
     drop(service);
     assert!(output(&["key", "list"]).contains("There is no service at"));
-    // An older service responds with the newest version of p11-kit's protocol.
+    // Simulate a service that predates remote commands: it answers the greeting with the version byte of p11-kit's
+    // protocol.
     let socket_path = socket(&vault.path("strongroom.toml"));
     std::fs::remove_file(&socket_path).expect("the old socket");
     let older = UnixListener::bind(&socket_path).expect("a socket");
@@ -339,12 +342,13 @@ fn malformed_frame_closes_only_its_own_connection() {
     drop(service);
 }
 
-/// Proxies one connection to a service and makes it look like an older version, which does not know the calls `rotate_key`,
-/// `rotate_routinely` and `is_own`.
+/// Proxies one connection to a service, and makes the service look like an older version. That version does not know
+/// the requests `rotate_key`, `rotate_routinely` and `is_own`.
 fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
     let (client, _) = listener.accept().expect("the command");
     let service = UnixStream::connect(service).expect("the service");
-    // The names are changed in requests, and restored in the responses that report them as unknown.
+    // Upper-case these request names on the way to the service, so that it reports them as unknown. Change them back in
+    // its responses.
     let calls = ["rotate_key", "rotate_routinely", "is_own"];
     std::thread::scope(|scope| {
         scope.spawn(|| relay(&service, &client, calls.map(|call| (call.to_uppercase(), call.to_owned()))));
@@ -352,7 +356,8 @@ fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
     });
 }
 
-/// Copies messages until the sender disconnects, and replaces names in them with others of the same length.
+/// Copies data from one socket to another until the sender disconnects. Each pair in `replacements` is a string to find
+/// and its replacement, of the same length.
 fn relay(mut from: &UnixStream, mut to: &UnixStream, replacements: [(String, String); 3]) {
     let mut part = [0; 4096];
     while let Ok(length @ 1..) = from.read(&mut part) {

@@ -1,6 +1,6 @@
-//! Session objects survive a restart, a failover and a fork, because the client keeps sealed (encrypted and
-//! authenticated) copies of them. `equivalence` compares their behaviour with a local token's. These tests check
-//! what a client can and cannot do with such a copy.
+//! Tests the sealed (encrypted and authenticated) copies of session objects that a client keeps, so that the objects
+//! survive a service restart, a failover and a fork. These tests check what a client can and cannot do with such a
+//! copy. The `equivalence` tests compare the objects' behaviour with that of a local token.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::run_for_json;
@@ -70,8 +70,8 @@ fn load_module_behind_proxy(
     load_client_module(&client)
 }
 
-/// Extracts the sealed (encrypted) session object from the response to a call that created one. The object is at the
-/// end of the response's trailer.
+/// Extracts the sealed (encrypted) copy of a session object from the response to the call that created it. The copy is
+/// the last field of the extra data that follows the call's outputs.
 fn extract_sealed_object(response: &[u8]) -> Vec<u8> {
     let (code, output) = decode_response(response);
     response[native::encode_response(code, &output).len() + 4 + (4 + 4) + (8 + 4)..].to_vec()
@@ -93,8 +93,8 @@ fn connect_raw_client(config: &Path, pin: Option<&[u8]>) -> RawClient<impl FnMut
 }
 
 impl<F: FnMut(&[u8]) -> Vec<u8>> RawClient<F> {
-    /// Sends a raw request. `memory` is presented to the service as the caller's memory at address 8, so pointer
-    /// arguments have the value 8.
+    /// Sends a raw protocol request, and returns its return code and outputs. `words` are the call's arguments.
+    /// `memory` is presented as the caller's buffer at address 8, so a pointer to it has the value 8.
     fn send(&mut self, name: &str, words: &[u64], memory: &[u8]) -> (u64, Vec<(u64, Vec<u8>)>) {
         let count = |count: usize| (count as u32).to_le_bytes().to_vec();
         let head = [count(name.len()), name.into(), count(words.len())].concat();
@@ -204,7 +204,8 @@ fn session_keys_survive_a_pin_change_but_not_client_revocation() {
     let (private, public) =
         (import_known_key(&module, session, &[]), import_known_key(&module, session, &[no(CKA_PRIVATE)]));
     let expected = mac(&module, session, private).expect("a MAC");
-    // Replacing the temporary password gives the user new keys.
+    // Replace the user's temporary password, which also replaces the user's login keys. The session keys must survive
+    // that.
     assert_eq!(module.set_pin(session, PIN, b"one of my own"), Ok(()));
     for next in [0, 1] {
         hosts[next].restart(&[]);
@@ -219,8 +220,9 @@ fn session_keys_survive_a_pin_change_but_not_client_revocation() {
     assert_eq!([private, public].map(|key| mac(&module, session, key)), [Err(CKR_KEY_HANDLE_INVALID); 2]);
 }
 
-/// An older service sends no trailer, and so no sealed objects, with its responses. The client must then infer the
-/// state of its operations, and recreate the key by repeating `C_CreateObject`.
+/// Simulates an older service, whose responses carry no sealed (encrypted) copies of session objects and no operation
+/// state. After a fork, the client must then infer its operation's state, and recreate the key by repeating
+/// `C_CreateObject`.
 #[test]
 fn key_and_operation_survive_a_fork_at_a_service_without_sealing() {
     let (_directory, config) = create_token_with_user();

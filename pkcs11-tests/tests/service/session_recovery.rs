@@ -211,12 +211,14 @@ fn active_operations_survive_a_restart() {
         assert_eq!(signature, mac);
     }
 
-    // pkcs11-provider abandons a restored signing operation, and starts another in the same session.
+    // Imitate OpenSSL's pkcs11-provider, which abandons a restored signing operation and starts another in the same
+    // session.
     let restored = call!(program.module, C_SetOperationState, other, state.as_mut_ptr(), size, 0, key);
     program.restart();
     assert_eq!((restored, program.mac(other)), (CKR_OK, Ok(mac)));
 
-    // More data than the client buffers for replay: the operation fails, but the session survives.
+    // Pass more data than the client keeps for replaying an operation. After a restart the operation must fail, but the
+    // session must survive.
     let mut long = vec![7; 100_000];
     assert_eq!(call!(program.module, C_SignInit, session, &mut mechanism(CKM_AES_CMAC), key), CKR_OK);
     assert_eq!(call!(program.module, C_SignUpdate, session, long.as_mut_ptr(), 100_000), CKR_OK);
@@ -331,8 +333,8 @@ fn lost_response_does_not_execute_a_request_twice() {
     assert_eq!(module.login(session, CKU_USER, b"another one"), Ok(()));
 }
 
-/// A proxy sends the second `C_GenerateKey` with the first one's idempotency key, which a real client library would
-/// never do.
+/// Uses a proxy that gives every `C_GenerateKey` request the idempotency key of the first one, which a real client
+/// library would never do. Once the first key is destroyed, a replay must create a key with a new ID.
 #[test]
 fn replayed_request_does_not_reuse_the_id_of_a_destroyed_key() {
     let program = ClientFixture::new(|service, directory| {
@@ -389,7 +391,7 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
         program.mac(program.session) == mac
     });
     assert_eq!(call!(program.module, C_Finalize, null_mut()), CKR_OK);
-    // A service cleans up during a graceful shutdown, and must keep the child's login.
+    // Stop the service gracefully. Its clean-up at shutdown must not discard the forked child's login.
     let service = program.service.take().expect("a service");
     service.signal(libc::SIGTERM);
     service.wait();
@@ -398,7 +400,8 @@ fn a_forked_child_has_its_parents_sessions_and_login() {
     assert_succeeds(child);
 }
 
-/// Signs as OpenSSL's PKCS#11 engine does: it queries the session before each signature.
+/// Checks that a signature costs one round trip to the service, even if the application queries a session before each
+/// signature, as OpenSSL's PKCS#11 engine does.
 #[test]
 fn signature_takes_one_round_trip() {
     let (_directory, config) = cheap_config();
@@ -437,8 +440,8 @@ fn signature_takes_one_round_trip() {
     }
 }
 
-/// During an upgrade the service shuts down gracefully, so it still responds to the requests that it has already
-/// received.
+/// Checks that logins succeed while the service is restarted with SIGTERM, as in an upgrade. A graceful shutdown must
+/// answer the requests that it has already received.
 #[test]
 fn logins_succeed_during_a_graceful_restart() {
     let mut program = ClientFixture::new(direct_client_config);

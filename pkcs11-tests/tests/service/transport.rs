@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// All hosts listen on this port, because the addresses of one DNS name share a port.
 const HOST_PORT: u16 = 19_466;
 
-/// The interval for checking a condition that takes seconds to come true.
+/// The polling interval for conditions that take several seconds to become true.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns a loopback address that no other test uses.
@@ -186,7 +186,8 @@ fn role_program() {
     let module = &Module::load();
     let initialize = || assert_eq!(call!(module, C_Initialize, null_mut()), CKR_OK);
     let call_service = || call_get_token_info(module);
-    // Repeats the call `count` times, and returns the highest return code.
+    // Calls the service `count` times, and returns the highest return code, which is `CKR_OK` only if all calls
+    // succeeded.
     let repeat = |count: &str| {
         (0..count.parse().expect("a number")).map(|_: u32| call_service()).max().expect("a call")
     };
@@ -203,8 +204,8 @@ fn role_program() {
                 assert_eq!(call!(module, C_GetSlotInfo, 0, &mut info), CKR_OK);
                 flags | info.flags & CKF_TOKEN_PRESENT
             }),
-            // Forks a worker that calls `C_Initialize` again, as libp11 does. Replies 0 if its call returns the given
-            // code.
+            // Forks a worker that calls `C_Initialize` again, as libp11 does, and then calls the service. Replies 0 if
+            // that call returns the code given in the request.
             "worker" => {
                 let work = || {
                     initialize();
@@ -246,7 +247,8 @@ fn forked_and_reinitialized_clients_wait_for_a_service_restart() {
     }
 }
 
-/// The resolver may be unavailable in a chroot, or while DNS is down.
+/// Checks that a client needs no DNS after `C_Initialize`, because the resolver may be unavailable later: in a chroot,
+/// or during a DNS outage.
 #[test]
 fn failover_and_workers_need_no_resolver_after_c_initialize() {
     let mut site = Deployment::new(2, "");
@@ -337,7 +339,8 @@ fn address_at_its_connection_limit_is_skipped() {
     });
 }
 
-/// If the client tried the unresponsive addresses one after another, the command would take 12 seconds.
+/// Checks that the client does not wait for each unresponsive address in turn. That would take 12 seconds for the eight
+/// addresses here.
 #[test]
 fn unresponsive_addresses_delay_a_command_only_briefly() {
     let (site, silent) = (Deployment::new(1, ""), [(); 8].map(|()| UnresponsiveAddress::new()));
@@ -363,8 +366,8 @@ fn an_interval_timer_does_not_prevent_a_failover() {
     assert_eq!(program.read_response(), "0");
 }
 
-/// The DNS name's second address has free connections, but the service there has none of the application's state. The
-/// client must keep sharing its connections to the first address.
+/// Checks that threads share the client's existing connections when the service refuses more. They must not connect to
+/// the DNS name's second address, because the service there does not have this client's sessions.
 #[test]
 fn threads_share_connections_when_the_service_is_at_its_limit() {
     let site = Deployment::new(2, "connections = 2\n");
@@ -417,7 +420,7 @@ fn calls_fail_fast_after_a_30_second_outage_and_then_recover() {
     let recovers =
         |program: &mut Role| wait_until("it recovers", || program.request_number("call 1") == CKR_OK);
     std::thread::scope(|scope| {
-        // Without the timeouts under test, the programs would wait for ever.
+        // Each client's call must time out after about 30 seconds, although the frozen services never answer.
         let waits = programs.each_mut().map(|program| {
             scope.spawn(|| {
                 let (code, seconds) = run_timed_command(program, "call 1");

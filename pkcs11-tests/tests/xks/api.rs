@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::process::Command;
 
-/// Encrypts, checks the response against the specification, checks that it decrypts, and returns it.
+/// Encrypts through the XKS proxy, checks the response against the API specification, and checks that the ciphertext
+/// decrypts. Returns the encrypt response.
 fn assert_round_trip(
     kms: &mut Connection,
     store: &ExternalKeyStore,

@@ -70,7 +70,7 @@ impl Pkcs11Client {
     }
 }
 
-/// Builds the encrypt response that another proxy would have returned for this ciphertext.
+/// Builds an XKS encrypt response from a ciphertext with its tag appended, as another XKS proxy would have returned it.
 fn encrypt_response(encrypted: &[u8], metadata: &[u8]) -> Value {
     let (ciphertext, tag) = encrypted.split_at(encrypted.len() - 16);
     let mut response = json!({"ciphertext": base64(ciphertext), "authenticationTag": base64(tag),
@@ -112,7 +112,8 @@ fn ciphertexts_interoperate_with_pkcs11_and_the_sample_proxy() {
             let decrypted = kms.request(&store.decrypt("orders", encrypted, additional)).expect_ok();
             assert_eq!(bytes(&decrypted["plaintext"]), plaintext, "{what:?}");
         }
-        // Metadata that the sample proxy may be configured to add. The four-byte values look like version numbers.
+        // Try ciphertext metadata that AWS's sample XKS proxy may be configured to add. The four-byte values could be
+        // mistaken for Strongroom's key version numbers.
         let marked = [&b"v0.0.1"[..], b"\0\0\0\x01", b"\0\0\0\x09", &[7; 20]].map(|metadata| {
             encrypt_response(&program.encrypt(b"two", IV, &gcm_aad(additional, metadata, true)), metadata)
         });

@@ -88,8 +88,8 @@ fn unsuitable_keys_are_rejected() {
     proxy.connect().request(&fixture.pay.encrypt("new", b"a data key", None)).expect_ok();
 }
 
-/// `key rotate` must reject the key that holds a key store's credentials, or a script that rotates all keys would lock
-/// KMS out.
+/// `key rotate` must reject the key that holds an external key store's SigV4 credentials. Otherwise a script that
+/// rotates all keys would lock AWS KMS out.
 #[test]
 fn key_rotate_rejects_kms_credentials() {
     let fixture = KeyStore::new();
@@ -113,7 +113,7 @@ fn recreated_store_has_new_credentials() {
     let mut kms = proxy.connect();
     kms.request(&again.health()).expect_ok();
     assert_eq!(kms.request(&fixture.pay.health()).error(), (401, "AuthenticationFailedException".into()));
-    // The deleted store's key list was deleted with it.
+    // The recreated key store must not contain the keys of the deleted one.
     assert_eq!(kms.request(&again.metadata("orders")).error(), (404, "KeyNotFoundException".into()));
 }
 
@@ -126,7 +126,7 @@ fn objects_forged_by_another_user_are_ignored() {
     let fixture = KeyStore::new();
     let stores = || fixture.vault.json(&["kms", "list"]);
     let (before, encrypted) = (stores(), fixture.pay.encrypt("orders", b"a data key", None));
-    // These two keys belong to no key store, but bob's forged objects claim that they do.
+    // Create two keys that belong to no key store. The user bob will forge objects which claim that they do.
     let rotated = ["letters", "AWS KMS a ABCDEFGHIJKLMNOPQRST"];
     for label in rotated {
         fixture.vault.checked_output(&["key", "create", label, "--type", "AES-256"]);

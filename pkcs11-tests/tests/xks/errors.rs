@@ -24,7 +24,8 @@ fn encrypt_request(store: &ExternalKeyStore) -> Request {
     store.encrypt("orders", b"a data key", Some(b"context"))
 }
 
-/// Puts a value into the body, at a field or at `requestMetadata/FIELD`. `None` removes the field.
+/// Sets a field of the request's JSON body. `field_path` is a top-level field name, or `requestMetadata/FIELD`. A
+/// `value` of `None` removes the field.
 fn set_field(request: Request, field_path: &str, value: Option<Value>) -> Request {
     request.edit_body(|body| {
         let (parent, name) = field_path.rsplit_once('/').unwrap_or(("", field_path));
@@ -229,7 +230,8 @@ fn invalid_ciphertexts_are_rejected() {
     assert_rejected(&mut kms, "metadata of somebody else", &metadata(b"key_version=1"), INVALID_CIPHERTEXT);
     assert_rejected(&mut kms, "a version that is not there", &metadata(&[0, 0, 0, 9]), INVALID_CIPHERTEXT);
     assert_rejected(&mut kms, "21 bytes of metadata", &metadata(&[1; 21]), VALIDATION_ERROR);
-    // The specification does not say which of the two errors a wrong length causes.
+    // The XKS specification does not say whether a wrong IV or tag length is a `ValidationException` or an
+    // `InvalidCiphertextException`, so accept both.
     for (field, length) in
         [("initializationVector", 11), ("initializationVector", 0), ("authenticationTag", 15)]
     {
@@ -257,7 +259,7 @@ fn oversized_requests_are_unsupported() {
         &store.encrypt("orders", b"", Some(&[7; 32_769])),
         UNSUPPORTED,
     );
-    // The service does not read this body to its end, so it closes the connection.
+    // The proxy rejects an oversized body without reading all of it, and must then close the connection.
     assert_rejected(&mut kms, "body", &store.encrypt("orders", &[7; 100_000], None), UNSUPPORTED);
     assert!(kms.try_request(&store.health()).is_err());
     proxy.connect().request(&store.health()).expect_ok();
@@ -279,8 +281,8 @@ fn errors_are_reported_in_order_of_precedence() {
     assert_rejected(&mut kms, "an unknown key", &store.metadata("unknown"), KEY_NOT_FOUND);
 }
 
-/// The proxy verifies the integrity value by decrypting the new ciphertext, so it cannot return one for a key that may
-/// only encrypt.
+/// A key that may only encrypt cannot return the ciphertext integrity value that KMS asks for, because the proxy
+/// verifies that value by decrypting the new ciphertext.
 #[test]
 fn encrypt_only_key_cannot_decrypt_or_give_an_integrity_value() {
     let fixture = KeyStore::new();

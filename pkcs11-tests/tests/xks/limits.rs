@@ -13,7 +13,7 @@ fn assert_serves(proxy: &Proxy, kms: &mut Connection, request: &Request) {
     proxy.connect().request(request).expect_ok();
 }
 
-/// Waits until the service closes a connection, which it does 10 seconds after the last protocol step.
+/// Waits until the XKS proxy closes a stalled connection, which it does after a 10-second timeout.
 fn wait_until_closed(stream: &mut TcpStream) {
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
     let end = std::io::copy(stream, &mut std::io::sink());

@@ -130,8 +130,8 @@ fn wrong_password_at_startup_causes_no_lockout() {
     fixture.serve().connect().request(&fixture.pay.health()).expect_ok();
 }
 
-/// A password change ends all of the user's logins. The service reads the new password from its file, and meanwhile
-/// does not lock the user out by retrying the old one.
+/// A password change ends all of the user's logins, including the XKS proxy's. The proxy must log in again once its
+/// password file is updated. Until then, it must not lock the user out by retrying the old password.
 #[test]
 fn changed_password_is_reloaded_from_its_file() {
     let fixture = KeyStore::new();
@@ -153,7 +153,8 @@ fn changed_password_is_reloaded_from_its_file() {
     poll_until_some("a new login", || (kms.request(&request).status == 200).then_some(()));
 }
 
-/// A deleted user must not be reported as a missing key store or key, which could lead to the loss of a KMS key.
+/// If the key store's owner is deleted, the proxy must report an internal error. Reporting a missing key store or key
+/// instead could lead to the loss of a KMS key.
 #[test]
 fn deleted_user_is_not_reported_as_missing_key_store() {
     let fixture = KeyStore::new();
@@ -179,7 +180,7 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
         messages.contains("no longer exists").then_some(messages)
     });
     assert!(messages.contains("--only-user user"), "{messages}");
-    // The remedy that the log suggests works without a restart.
+    // Restore the user from the backup, as the proxy's log suggests. The proxy must recover without a restart.
     backup(&["backup", "restore", "copy", "--only-user", "user"]);
     poll_until_some("the user's return", || (kms.request(&requests[1]).status == 200).then_some(()));
 }
@@ -208,7 +209,7 @@ fn mutual_tls_accepts_only_configured_kms_certificates() {
         for untrusted in ["other-region", "impostor"] {
             assert!(served(caller(Some(untrusted))).is_err(), "{version:?}: {untrusted}");
         }
-        // Load balancers have no certificate.
+        // A client without a certificate, such as a load balancer, may connect and use `/ping`, but not the XKS API.
         let refused = served(caller(None)).expect("a response");
         assert_eq!(refused.error(), (401, "AuthenticationFailedException".into()), "{version:?}");
         caller(None).connect().expect("a connection").request(&fixture.pay.ping()).expect_ok();
@@ -278,7 +279,8 @@ fn audit_log_records_the_kms_principal() {
     kms.request(&with_request_id(fixture.pay.decrypt("orders", &encrypted, None), "second")).expect_ok();
     let uses = fixture.vault.audit_events("use");
     let requests: Vec<&Value> = uses.iter().map(|entry| &entry["details"]["kms_request"]).collect();
-    // An encryption that returns an integrity value also decrypts to verify it, which may be logged as a second use.
+    // Do not count the entries: an encryption with an integrity value also decrypts, which may be logged as a second
+    // use of the key.
     assert!(requests.contains(&&"first".into()) && requests.contains(&&"second".into()), "{uses:?}");
     for entry in &uses {
         assert!(entry["details"]["kms_request"].is_string(), "{entry}");
@@ -300,7 +302,7 @@ fn unavailable_token_is_not_reported_as_missing_key() {
         }
     };
     move_token(fixture.vault.directory(), &away);
-    // The service caches nothing for longer than two seconds.
+    // Send requests for three seconds, so that the proxy's caches, which last at most two seconds, expire.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(3) {
         for request in [store.metadata("orders"), store.encrypt("orders", b"a data key", None)] {
@@ -328,7 +330,8 @@ fn ciphertexts_decrypt_after_sigterm_and_restart() {
     assert_eq!(bytes(&decrypted["plaintext"]), b"a data key");
 }
 
-/// KMS retries when a connection closes, but treats an error response as final.
+/// During shutdown the proxy must close connections instead of returning errors. KMS retries after a closed connection,
+/// but treats an error response as final.
 #[test]
 fn shutdown_under_load_returns_no_error_responses() {
     let fixture = KeyStore::new();

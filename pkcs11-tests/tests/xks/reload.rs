@@ -143,7 +143,8 @@ fn rotated_keys_decrypt_earlier_ciphertexts() {
     versions.iter().for_each(|encrypted| assert_decrypts(&mut proxy.connect(), store, encrypted));
 }
 
-/// Bob's rotation leaves a pending version, because he cannot see the key store that lists his key.
+/// The key belongs to bob, who cannot see that another user's key store contains it. His `key rotate` therefore creates
+/// a pending version, and KMS must keep encrypting with the active one.
 #[test]
 fn pending_key_version_is_not_used_for_encryption() {
     let fixture = KeyStore::new();
@@ -153,7 +154,8 @@ fn pending_key_version_is_not_used_for_encryption() {
     bob("key create bobs --type AES-256 --share-with user");
     fixture.vault.checked_output(&["kms", "remove-key", "pay", "orders"]);
     bob("key rotate bobs");
-    // Only the active version decides whether KMS can use the key.
+    // A suspended pending version must not prevent the key from being added to the key store: only the active version
+    // counts.
     bob("key suspend bobs.next");
     fixture.vault.checked_output(&["kms", "add-key", "pay", "orders", "--key", "bobs"]);
     bob("key resume bobs.next");
@@ -175,7 +177,8 @@ fn pending_key_version_is_not_used_for_encryption() {
     assert_decrypts(&mut kms, &fixture.pay, &encrypted);
 }
 
-/// A pending key version must decrypt, because earlier builds encrypted with the newest version even if it was pending.
+/// A pending (not yet active) key version must be able to decrypt, because earlier Strongroom builds encrypted with the
+/// newest version even if it was pending.
 #[test]
 fn pending_key_version_can_decrypt() {
     let fixture = KeyStore::new();
@@ -196,7 +199,8 @@ fn pending_key_version_can_decrypt() {
     assert_decrypts(&mut proxy.connect(), &fixture.pay, &encrypted);
 }
 
-/// The backup predates the first rotation, when the key had no version information.
+/// Restores a key's first version from a backup taken before the first rotation, when the key had no version number
+/// yet. The restored version must decrypt its old ciphertexts.
 #[test]
 fn first_key_version_restored_from_backup_can_decrypt() {
     let fixture = KeyStore::new();
@@ -222,7 +226,8 @@ fn first_key_version_restored_from_backup_can_decrypt() {
     assert_eq!(bytes(&newer["ciphertextMetadata"]), 2_u32.to_be_bytes());
 }
 
-/// Behind a load balancer, a ciphertext from one service may reach another a moment later.
+/// Behind a load balancer, one proxy may be asked to decrypt what another has just encrypted with a new key version. It
+/// must succeed, even if it has cached the old list of versions.
 #[test]
 fn all_proxies_decrypt_immediately_after_key_rotation() {
     let fixture = KeyStore::new();
@@ -230,7 +235,7 @@ fn all_proxies_decrypt_immediately_after_key_rotation() {
     let mut services = proxies.each_ref().map(pkcs11_tests::kms::Proxy::connect);
     let encryption = fixture.pay.encrypt("orders", b"a data key", None);
     for _ in 0..3 {
-        // Both services have just used the key, and may have cached its versions.
+        // Use the key through both proxies first, so that each has cached its list of versions.
         services.iter_mut().for_each(|kms| drop(kms.request(&encryption).expect_ok()));
         fixture.vault.checked_output(&["key", "rotate", "orders"]);
         let encrypted = services[0].request(&encryption).expect_ok();
@@ -261,7 +266,8 @@ fn concurrent_requests_succeed_during_changes() {
             fixture.vault.checked_output(&["key", "rotate", "orders"]);
             fixture.vault.checked_output(&["kms", "add-key", "pay", &format!("new-{number}")]);
         }
-        // Rotate only once, so that the previous credentials stay valid.
+        // Rotate the credentials only once, because the clients still use the previous credentials, which a second
+        // rotation would revoke.
         fixture.vault.checked_output(&["kms", "rotate-credentials", "pay"]);
     };
     std::thread::scope(|scope| {

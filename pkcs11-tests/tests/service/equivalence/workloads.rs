@@ -1,4 +1,5 @@
-//! The generator's plans for cryptographic operations.
+//! Generates the step sequences for cryptographic operations in the equivalence test: digests, signatures, encryption
+//! and their variants.
 
 use super::generator::Generator;
 use super::model::{Model, Object};
@@ -10,7 +11,7 @@ pub struct Workload {
     purpose: Purpose,
     mechanism: &'static str,
     key: String,
-    /// The `data` argument of each part.
+    /// The value of the step argument `data` for each part of the input: a length, or `@name` for an earlier output.
     parts: Vec<String>,
     /// The name under which the output is stored. For a verification, this is the name of the signature to verify.
     output: String,
@@ -44,8 +45,8 @@ impl Workload {
 }
 
 impl Generator {
-    /// Plans an operation. It often repeats the session's previous Init call, which the client serves from its cache
-    /// without a request.
+    /// Returns the steps of a random cryptographic operation. It often repeats the session's previous Init call,
+    /// because the client library answers a repeated Init call without contacting the service.
     pub fn plan_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if let Some((key, _)) = self.object(model, &["generated"]).filter(|_| self.with_probability(15)) {
             return vec![step!("probe session={session} key={key}"); 2];
@@ -81,8 +82,8 @@ impl Generator {
         plan
     }
 
-    /// Plans an operation twice, and makes its key unusable before or during the second run. A result that the client
-    /// returned optimistically, before contacting the service, is then wrong.
+    /// Returns steps that run an operation twice, and make its key unusable before or during the second run. This
+    /// catches a client library that answers from its cache although the key has changed.
     pub fn plan_key_invalidation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Sign, Purpose::Encrypt]);
         let Some(workload) =
@@ -132,8 +133,8 @@ impl Generator {
         steps
     }
 
-    /// For a key with `CKA_ALWAYS_AUTHENTICATE`, inserts the context-specific login right after the Init call or later,
-    /// or leaves it until the token demands it.
+    /// For a key with `CKA_ALWAYS_AUTHENTICATE`, usually inserts a context-specific login into `steps`, either right
+    /// after the Init call or at a random position. Otherwise the token is left to demand it.
     fn add_context_login(&mut self, steps: &mut Vec<Step>, model: &Model, session: &str) {
         if model.objects.get(steps[0].get("key")).is_some_and(|key| key.always_authenticate)
             && self.with_probability(60)
@@ -221,7 +222,8 @@ impl Generator {
         plan
     }
 
-    /// Signs or encrypts one message whole and one in parts, and then verifies or decrypts the first.
+    /// Returns steps for the message-based API. They sign or encrypt one message whole and another in parts, and then
+    /// verify or decrypt the results.
     pub fn plan_message_operation(&mut self, model: &Model, session: &str) -> Vec<Step> {
         let purpose = self.rng.choose(&[Purpose::Sign, Purpose::Encrypt]);
         let Some(workload) = self.choose_workload(model, purpose) else { return Vec::new() };
@@ -256,7 +258,8 @@ impl Generator {
         plan.iter().map(|step| step.with("session", session)).collect()
     }
 
-    /// Saves an operation halfway and finishes it twice, or restores an earlier state.
+    /// Returns steps that save an operation's state halfway, finish the operation, restore the state and finish it
+    /// again. Sometimes they restore a state saved earlier instead.
     pub fn plan_save_and_restore(&mut self, model: &Model, session: &str) -> Vec<Step> {
         if let Some(state) = self.pick(&model.saved_states).filter(|_| self.with_probability(40)) {
             let mut plan = vec![step!("C_SetOperationState session={session} data=@{}", state.name)];

@@ -26,8 +26,8 @@ pub fn parse_conversation(text: &str) -> Vec<Exchange> {
     side("> ").zip(side("< ")).collect()
 }
 
-/// Returns two argument indexes for a function: that of its input object handle, and that of the pointer through which
-/// it returns new handles.
+/// Returns the positions of two arguments of the named PKCS#11 function: the object handle that it takes, and the
+/// pointer through which it returns new handles. Each is `None` if there is no such argument.
 fn handle_argument_indexes(name: &str) -> (Option<usize>, Option<usize>) {
     match name {
         "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => (Some(2), None),
@@ -35,8 +35,8 @@ fn handle_argument_indexes(name: &str) -> (Option<usize>, Option<usize>) {
         "C_OpenSession" => (None, Some(4)),
         "C_CreateObject" => (None, Some(3)),
         "C_GenerateKey" => (None, Some(4)),
-        // Random bytes differ between runs just as handles do, so the output of `C_GenerateRandom` is not compared
-        // either.
+        // The output of `C_GenerateRandom` is treated like a returned handle, because it also differs between runs and
+        // cannot be compared.
         "C_FindObjects" | "C_GenerateRandom" => (None, Some(1)),
         _ => (None, None),
     }

@@ -1,11 +1,11 @@
-//! A client that exercises many functions of a token. Everything that it passes to the library is at the same addresses
-//! in each process, so that two conversations can be compared.
+//! A client that calls many PKCS#11 functions on a token. Requests to the service contain the addresses of the caller's
+//! buffers, so all buffers are allocated at fixed addresses. That makes the requests of different runs comparable.
 
 use cryptoki_sys::*;
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, check};
 use std::ptr::null_mut;
 
-/// A fixed address that the OS does not use for mappings by itself.
+/// The fixed address of the memory mapping that holds all call arguments. The OS does not place other mappings there.
 const ARENA_ADDRESS: usize = 0x20_0000_0000;
 const ARENA_LENGTH: usize = 1 << 16;
 
@@ -181,7 +181,7 @@ fn exercise_signatures(module: &Module, memory: &mut FixedAddressArena, session:
         CKR_OPERATION_NOT_INITIALIZED
     );
     assert_eq!(call!(module, C_SignInit, session, mechanism, 0x7777), CKR_KEY_HANDLE_INVALID);
-    // The second `C_SignInit` is the same as the first, so the library defers it.
+    // Sign twice. The second `C_SignInit` repeats the first, so the library sends it later, together with `C_Sign`.
     for _ in 0..2 {
         mac.fill(0);
         *length = 0;

@@ -31,8 +31,8 @@ fn wrap_lines(text: &str, width: usize, separator: &str) -> String {
     text.as_bytes().chunks(width).map(String::from_utf8_lossy).collect::<Vec<_>>().join(separator)
 }
 
-/// Returns the variants of an enrolment line that copying and pasting can produce: wrapped, quoted, re-encoded and so
-/// on. `command` is the text that precedes the line in the host's output.
+/// Returns the ways in which copying and pasting can mangle an enrolment line (the string that `serve enroll` prints):
+/// wrapped, quoted, re-encoded and so on. `command` is the text that precedes the line in the host's output.
 fn generate_pasted_variants(command: &str, line: &str) -> Vec<Vec<u8>> {
     let whole = format!("{command} {line}");
     let texts = [
@@ -61,8 +61,8 @@ fn generate_pasted_variants(command: &str, line: &str) -> Vec<Vec<u8>> {
     texts.into_iter().map(String::into_bytes).chain(encoded).collect()
 }
 
-/// Returns a configuration path that cannot be written. With this path, a valid enrolment line fails before any
-/// connection is made.
+/// Returns a configuration path that cannot be written. With it, `enroll` parses its input and then fails before
+/// connecting, which lets tests check the parsing alone.
 fn unwritable_config_path(site: &Deployment) -> PathBuf {
     site.config.join("config.toml")
 }
@@ -98,7 +98,8 @@ fn enrolment_lines_without_a_checksum_parse_in_all_pasted_variants() {
     let (live, down) = (&site.hosts[0].address, [address(), address()]);
     let old =
         |first: &str, second: &str| format!("{first},{second}/0/{}", BASE64_URL_SAFE_NO_PAD.encode(&secret));
-    // The client still sends an invitation code that has no checksum. The host rejects this code because it is unknown.
+    // The client accepts an enrolment line in the older format without a checksum, and contacts the host. The host
+    // rejects it only because this test made up the secret.
     assert_contains(
         &run_expecting_failure(&site.machine_config("web1"), &["enroll", &old(live, &down[0])]),
         "already used",
