@@ -72,7 +72,7 @@ fn invalid_user_names_are_rejected_everywhere() {
             !output.contains(['\u{1b}', '\u{202e}', '\u{200b}', '\t']),
             "{name:?} is printed with unescaped control characters"
         );
-        // The name is refused for the acting user, for a user to change, and for one to share with.
+        // Every CLI command that takes a user name must reject the invalid name.
         for arguments in [
             &["user", "delete", name][..],
             &["user", "unlock", name],
@@ -92,7 +92,8 @@ fn invalid_user_names_are_rejected_everywhere() {
                 "{name:?}"
             );
         }
-        // The prefix is not a user's name, so the whole text is the default user's password.
+        // The text before the colon is not an existing user's name, so the whole PIN is taken as the default user's
+        // password.
         let pin = [name.as_bytes(), b":pass-word"].concat();
         if pin.len() <= 255 {
             module.login(session, CKU_SO, SO_PIN).expect("SO login");
@@ -109,7 +110,7 @@ fn invalid_user_names_are_rejected_everywhere() {
     let bytes = [OsStr::new("user"), OsStr::new("create"), OsStr::from_bytes(b"user\xff")];
     assert_eq!(run_cli_with_os_args(&at, &bytes).status.code(), Some(2));
     assert_eq!(user_names(&at), before);
-    // Allowed names: the longest one, and two that differ only in case.
+    // These names are valid, including one of the maximum length and two that differ only in case.
     for name in [&*longest, "A", "a", "_-.@", "0"] {
         let made = run_cli(&at, &["user", "create", name]);
         assert!(made.status.success(), "{name}: {made:?}");
@@ -188,7 +189,7 @@ fn sample_passwords() -> Vec<(Vec<u8>, bool)> {
         (b"line\r\nbreaks\n\n".to_vec(), true),
         (b"  blanks  ".to_vec(), true),
     ];
-    // Both forms of é are allowed. Their bytes differ, so they are two passwords.
+    // Passwords are not Unicode-normalised: precomposed and decomposed é are both valid, and are different passwords.
     all.extend([("caf\u{e9}".into(), true), ("cafe\u{301}".into(), true)]);
     all
 }
@@ -233,7 +234,8 @@ fn unusual_passwords_are_accepted_or_rejected_atomically() {
         assert_eq!(module.login_user(session, CKU_USER, b"user", &present), Ok(()), "{shown:?}");
         check(call!(module, C_Logout, session)).expect("logout");
         if !is_valid {
-            // Such a password counts as a failed login unless it is empty. The next successful login resets the count.
+            // A login with a password of invalid length counts as a failed attempt, unless the password is empty. The
+            // next successful login resets the count.
             assert_eq!(login(&password), Err(CKR_PIN_INCORRECT), "{shown:?}");
             assert_eq!(module.login_user(session, CKU_USER, b"user", &password), Err(CKR_PIN_INCORRECT));
             assert_eq!(at.flags() & CKF_USER_PIN_COUNT_LOW == 0, password.is_empty(), "{shown:?}");
@@ -276,8 +278,8 @@ fn unusual_passwords_work_through_the_cli() {
             assert!(!user_names(&at).contains(&name));
             continue;
         }
-        // The same file logs in through the CLI, and the same bytes log in through the module. Trailing newlines in a
-        // file are not part of the password.
+        // The password file must work with the CLI, and its contents must work with C_LoginUser. Trailing newlines in
+        // the file are not part of the password.
         let listed = with(&["key", "list", "--user", &name], "--password-file", &file);
         assert!(listed.status.success(), "{password:?}: {listed:?}");
         let end = password.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);

@@ -39,7 +39,7 @@ fn assert_fails(config: &Path, words: &[&str], expected_message: &str) {
     assert!(output.contains(expected_message) && output.contains("What to do: "), "{words:?}: {output}");
 }
 
-/// A token with the default user and bob, and a recovery key.
+/// Test fixture: a token with two users (`user` and `bob`), and a recovery key that decrypts its backups.
 struct BackupFixture {
     module: Module,
     folder: tempfile::TempDir,
@@ -137,7 +137,7 @@ fn lost_host_is_fully_restored_elsewhere() {
     let file = site.back_up("a.strongroom-backup");
     site.finalize();
 
-    // On another host, which has only the backup file and the recovery key.
+    // Simulate a replacement host: a new directory that has only the backup file and its decryption key.
     let (directory, config) = cheap_config();
     let recovery = site.recovery_key_path();
     let moved = directory.path().join("carried.strongroom-backup");

@@ -10,8 +10,8 @@ use std::process::{Child, Command, Stdio};
 /// The number of objects in the token, large enough that the test can stop a backup before it finishes.
 const OBJECT_COUNT: usize = 600;
 const OBJECT_LENGTH: usize = 100_000;
-/// How often each operation runs while the backup is frozen. An operation that waited for the backup would fail after
-/// ten seconds.
+/// How many times each PKCS#11 operation runs while the backup process is stopped. An operation that blocked on the
+/// backup would time out after ten seconds.
 const OPERATION_COUNT: usize = 20;
 
 fn data_object_template(label: &str, length: usize) -> Vec<pkcs11_tests::keys::Attribute> {
@@ -84,7 +84,7 @@ fn backup_does_not_block_other_operations() {
     }
     signal(&running, libc::SIGCONT);
     stdout_of_success(&running.wait_with_output().expect("strongroom"));
-    // Data that was deleted while the backup read the file does not stay in SQLite's WAL.
+    // The backup's read transaction blocked checkpoints. Now that it has ended, SQLite's WAL must have been truncated.
     let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the WAL still has {log} bytes");
     stdout_of_success(&build_backup_command(fixture, &["verify", "halted.strongroom-backup"]).run());

@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 const CONFIG: &str = "[[slot]]\npath = \"token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
 
-/// The template directories, and the preloaded fault injection library.
+/// Test fixture: the initial token directories that each run copies, and the path of the `LD_PRELOAD` fault injection
+/// library.
 struct CrashFixture {
     folder: tempfile::TempDir,
     preloaded: PathBuf,
@@ -66,11 +67,12 @@ impl CrashFixture {
     }
 }
 
-/// A command to interrupt, its template directory, and the check that must hold afterwards.
+/// A backup or restore command to interrupt, the directory that it starts from, and a check of the resulting state.
 struct Scenario {
     base: &'static str,
     words: fn(&Path) -> Vec<String>,
-    /// Returns whether the command took effect.
+    /// Asserts that the directory is consistent after the fault, and returns whether the interrupted command took
+    /// effect.
     check: fn(&Path, &str) -> bool,
 }
 
@@ -83,11 +85,12 @@ fn list_user_names(directory: &Path) -> Vec<String> {
         serde_json::from_str(&run_ok(directory, &["user", "list", "--json"])).expect("JSON");
     let list_user_names = json["data"]["users"].as_array().expect("users");
     let names = list_user_names.iter().map(|user| user["username"].as_str().expect("name").to_owned());
-    // Ignore the host's identity, which stays with the token file.
+    // Skip `appliance`, the built-in account that represents the host; a restore does not replace it.
     names.filter(|name| name != "appliance").collect()
 }
 
-/// Checks that every file named like a backup verifies, and that only a killed process leaves a temporary file behind.
+/// Asserts that every backup file verifies, and that only a killed process leaves a temporary file. Returns whether a
+/// backup file exists.
 fn check_backups(directory: &Path, what: &str) -> bool {
     run_ok(directory, &["verify"]);
     assert_eq!(list_user_names(directory), ["alice", "bob", "so"], "{what}");
@@ -102,7 +105,8 @@ fn check_backups(directory: &Path, what: &str) -> bool {
     names.iter().any(|path| is_backup(&path))
 }
 
-/// The backup is older than the user bob, so a restored token does not have that user.
+/// Asserts that the token is intact, and returns whether it was restored. A restored token lacks the user bob, who was
+/// created after the backup.
 fn check_restored(directory: &Path, what: &str) -> bool {
     run_ok(directory, &["verify"]);
     run_ok(directory, &["audit", "verify"]);

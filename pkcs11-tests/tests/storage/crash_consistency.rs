@@ -112,9 +112,11 @@ fn copy_data_object(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {
     check(call!(module, C_CopyObject, session, object, list.as_mut_ptr(), 1, &mut copied))
 }
 
-/// Child process: runs the operation named in `WORK`, injects the fault `MODE` at step `STEP`, and prints `result CODE
-/// STEPS`. In mode `again`, the disk is full at that step and has space afterwards; the operation is then retried, and
-/// its return code is printed as `again CODE`.
+/// Runs as a child process: performs the operation named by the environment variable `WORK`, with the fault `MODE`
+/// injected at I/O call number `STEP`. Prints `result CODE STEPS`.
+///
+/// In mode `again`, the disk is full only temporarily. The operation is then retried, and its code is printed as `again
+/// CODE`.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_work() {
@@ -148,7 +150,8 @@ fn role_work() {
     }
 }
 
-/// Child process: prints the token's observable state. Equal states give equal text.
+/// Runs as a child process: prints the token's flags, login results and objects in a canonical form, so that two states
+/// can be compared as text.
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_tell() {
@@ -205,7 +208,7 @@ fn describe_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<String> 
     lines
 }
 
-/// The fixture for the child processes: the preloaded library and the initial token directories.
+/// Test fixture: the `LD_PRELOAD` fault injection library, and the token directories that each run starts from.
 struct CrashFixture {
     directory: tempfile::TempDir,
     preloaded: PathBuf,
@@ -271,7 +274,8 @@ impl CrashFixture {
         command
     }
 
-    /// Runs the operation in a child process. Returns its `result` and `again` codes, and its number of I/O steps.
+    /// Runs the operation in a child process, injecting the fault `mode` at I/O call number `step`. Returns its return
+    /// codes, its I/O call count, and whether it was killed.
     fn work(&self, work: &Operation, directory: &Path, mode: &str, step: usize) -> ChildOutcome {
         let mut command = self.child_command("role_work", directory);
         command.env("LD_PRELOAD", &self.preloaded).env("STEPS_FOLDER", directory);
@@ -323,7 +327,7 @@ impl CrashFixture {
 }
 
 struct ChildOutcome {
-    /// What the module logged.
+    /// The child process's standard error, which holds the module's log.
     stderr: String,
     killed: bool,
     /// The return code and the number of I/O steps, or `None` if the process was killed first.
@@ -339,7 +343,7 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Returns each I/O operation and the file that it affected, from the step log.
+/// Reads and deletes the fault injection library's log. Returns each I/O call with the file that it affected.
 fn take_step_log(directory: &Path) -> Vec<(String, String)> {
     let name = format!("{}.steps", directory.file_name().expect("name").to_string_lossy());
     let path = directory.parent().expect("parent").join(name);
@@ -357,7 +361,8 @@ fn assert_durable(steps: &[(String, String)], directory: &str, what: &str) {
         if step == "write" && !file.ends_with("-shm") {
             unsynced.push(file);
         } else if step == "link" {
-            // A new file name is durable only once its directory is synced, which is logged under the directory's name.
+            // A new hard link is durable only once its directory is synced, so the directory must appear in a later
+            // `sync` entry.
             unsynced.push(directory);
         } else if matches!(step.as_str(), "sync" | "remove") {
             unsynced.retain(|written| written != file);
@@ -384,7 +389,7 @@ fn inject_faults(fixture: &CrashFixture, operation: &Operation, outcomes: &[Atom
     assert!(count > 1, "{}: {count} steps", operation.name);
     assert_eq!(before == after, operation.name == "C_Finalize", "{}", operation.name);
     for mode in ["kill", "torn", "full", "again"] {
-        // A step that writes nothing cannot be torn, and needs no disk space.
+        // Inject torn writes only at write calls, and a full disk only at calls that need disk space.
         let differs = |step: &usize| match (mode, taken[step - 1].0.as_str()) {
             ("kill", _) | ("torn", "write") => true,
             ("full" | "again", step) => matches!(step, "write" | "make" | "link" | "folder"),

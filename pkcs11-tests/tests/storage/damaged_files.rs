@@ -1,5 +1,6 @@
-//! Tests token files that are partly or wholly unusable: missing or wrong seal keys, a newer format, read-only file
-//! systems and bit flips. Return codes are clear, nothing is lost, and corrupt data is never returned.
+//! Tests token files that are partly or wholly unusable: a missing or wrong seal key (which encrypts the file's key), a
+//! newer format, read-only file systems and bit flips. Return codes are clear, nothing is lost, and corrupt data is
+//! never returned.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
@@ -17,7 +18,7 @@ fn lock_module() -> MutexGuard<'static, ()> {
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The module, and a token directory that also holds the module's log file.
+/// Test fixture: the loaded PKCS#11 module, and a directory with a token and the module's log file.
 struct FaultFixture {
     module: Module,
     folder: tempfile::TempDir,
@@ -77,7 +78,7 @@ impl FaultFixture {
         self.finalize();
     }
 
-    /// Returns what was logged since the last call.
+    /// Returns the contents of the module's log file, and empties the file.
     fn take_log(&self) -> String {
         let text = std::fs::read_to_string(self.path("log")).unwrap_or_default();
         let _ = std::fs::File::create(self.path("log"));
@@ -308,7 +309,7 @@ fn read_only_token_is_usable_but_write_protected() {
     ] {
         check_read_only_access(&fixture, what, files, directory);
     }
-    // A read-only copy of a token that was in use: its WAL holds the latest commits.
+    // Also test a read-only copy taken while the token was open, so that the latest commits are only in its SQLite WAL.
     std::fs::set_permissions(fixture.path("token.db"), PermissionsExt::from_mode(0o600)).expect("mode");
     fixture.initialize();
     let session = fixture.module.session(RW).expect("session");
@@ -333,9 +334,8 @@ fn read_only_token_is_usable_but_write_protected() {
     check_read_only_access(&copy, "a copy with its log", 0o400, 0o500);
 }
 
-/// Flips one bit in every `stride` bytes of a file, one at a time. Each flip must be either harmless or detected by
-/// `strongroom verify`, and the module must never return corrupt data or crash. Returns the number of flips, and how
-/// many were detected.
+/// Flips one bit at every `stride`-th byte of a token file, one flip per run. Each flip must be harmless or detected by
+/// `strongroom verify`, and the module must never crash or return corrupt data. Returns (flips made, flips detected).
 fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
     let keep: Vec<_> = [&[file], others]
         .concat()
@@ -399,7 +399,8 @@ fn bit_flips_are_detected_or_harmless() {
     fixture.assert_intact("put back");
 }
 
-/// SQLite itself would keep writing to a moved or deleted file without reporting an error.
+/// Writes must fail once the token file has been moved or replaced. SQLite by itself would keep writing to the old file
+/// without an error.
 #[test]
 fn moved_or_replaced_token_file_rejects_writes() {
     let _guard = lock_module();

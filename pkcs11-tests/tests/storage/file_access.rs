@@ -12,8 +12,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::ptr::null_mut;
 
-/// Child process: a program that loads the module. `make NAME` creates an object and replies with the return code;
-/// `count NAME` replies with the number of objects with that name. For `reuse` and `intact`, see [`ApplicationFiles`].
+/// Runs as a child process that loads the module, and serves commands from the parent test.
+///
+/// * `make NAME` creates an object and prints the return code.
+/// * `count NAME` prints the number of objects with that label.
+/// * `reuse` and `intact` simulate a daemon that reuses file descriptors; see [`ApplicationFiles`].
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
@@ -88,14 +91,14 @@ impl TokenFixture {
         Role::start(config, "role_program")
     }
 
-    /// Has the program create an object, and expects `CKR_OK`.
+    /// Tells the child process to create a token object, asserts `CKR_OK`, and records the object's label.
     fn create_object(&mut self, program: &mut Role) {
         let name = format!("object-{}", self.created_objects.len());
         assert_eq!(program.request(&format!("make {name}")), "0x0", "{name}");
         self.created_objects.push(name);
     }
 
-    /// Checks that the program sees every object exactly once.
+    /// Asserts that the child process finds each object created so far exactly once.
     fn assert_sees_all_objects(&self, program: &mut Role) {
         for name in &self.created_objects {
             assert_eq!(program.request(&format!("count {name}")), "1", "{name}");
@@ -273,8 +276,8 @@ fn replacing_wal_files_with_stale_copies_loses_no_data() {
     fixture.assert_token_intact();
 }
 
-/// The module closes the token file before a fork. That must not lose a deleted WAL, which only this program can still
-/// reach.
+/// The module closes the token file before a fork. If the SQLite WAL was deleted while open, closing it must not lose
+/// its commits.
 #[test]
 fn fork_preserves_the_contents_of_a_deleted_wal() {
     let mut fixture = TokenFixture::new();
@@ -288,9 +291,9 @@ fn fork_preserves_the_contents_of_a_deleted_wal() {
     fixture.assert_token_intact();
 }
 
-/// A daemon closes some or all file descriptors, and reuses their numbers for other files. Closing them releases its
-/// locks on the token, so another process may remove the WAL. Whatever the daemon does next must damage neither its own
-/// files nor the token.
+/// Simulates a daemon that closes the module's file descriptors and reuses their numbers. This also releases its SQLite
+/// locks, so another process may remove the WAL. Later PKCS#11 calls must damage neither the daemon's files nor the
+/// token.
 #[test]
 fn reusing_the_tokens_file_descriptors_corrupts_nothing() {
     let mut fixture = TokenFixture::new();
@@ -320,7 +323,8 @@ fn reusing_the_tokens_file_descriptors_corrupts_nothing() {
     fixture.assert_token_intact();
 }
 
-/// After reopening the token, the program holds its locks again, so another process that exits leaves the WAL in place.
+/// If an application closes the module's file descriptors, the module must reopen the token and retake its SQLite
+/// locks. Otherwise another process would delete the WAL on exit.
 #[test]
 fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
     let mut fixture = TokenFixture::new();
@@ -337,7 +341,8 @@ fn a_program_that_closed_its_descriptors_takes_its_locks_again() {
     fixture.assert_token_intact();
 }
 
-/// Two FUSE mounts of one directory behave like two hosts: neither sees the other's locks.
+/// A token on a network file system is rejected unless `one_host_only` is set, because file locks may not work across
+/// hosts. A FUSE mount stands in for such a file system.
 #[test]
 fn network_file_system_is_rejected_without_one_host_only() {
     let fixture = TokenFixture::new();
@@ -366,7 +371,8 @@ fn token_file_is_self_contained_after_all_programs_exit() {
     fixture.create_object(&mut second);
     first.finish();
     fixture.create_object(&mut second);
-    // Before a fork, the file is closed without a checkpoint, so `C_Finalize` finds nothing open.
+    // A fork makes the module close the token file without a checkpoint. `C_Finalize` must still checkpoint and remove
+    // the WAL.
     assert_eq!(second.request("fork now"), "true");
     second.finish();
     assert!(!fixture.path("token.db-wal").exists(), "the WAL still exists after all programs exited");

@@ -1,4 +1,5 @@
-//! Tests of the token file: crash consistency, damage, concurrent access, seals and backups.
+//! Tests of the token file: crash consistency, damage, concurrent access, seals (the secrets that unlock the file) and
+//! backups.
 
 mod backup;
 mod backup_concurrency;

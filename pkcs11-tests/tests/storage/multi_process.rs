@@ -78,7 +78,7 @@ fn role_writer() {
     }
 }
 
-/// Parses a writer's output into the last reported state of each key: whether it exists, and its label.
+/// Parses a writer process's output into one (exists, label) pair per key, using the last event reported for that key.
 fn parse_key_states(output: &str) -> Vec<(bool, String)> {
     let mut words: Vec<(bool, String)> = Vec::new();
     for line in output.lines() {

@@ -79,7 +79,7 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     }
     let states = |all: [&str; 3]| (1..).zip(all.map(str::to_owned)).collect::<Vec<_>>();
     assert_eq!(fixture.list_seal_states(&words), states(["intact", "intact", "in use"]));
-    // Use a credential that `systemd-creds` created from a key file.
+    // Test unlocking the token with a systemd credential, which `systemd-creds` creates from an existing key file.
     let held = fixture.path("credentials");
     std::fs::create_dir(&held).expect("create the directory");
     let encrypt =
@@ -90,7 +90,8 @@ fn each_seal_type_opens_the_token_and_wrong_secrets_do_not() {
     std::fs::set_permissions(held.join("strongroom"), PermissionsExt::from_mode(0o400)).expect("mode");
     let credential = fixture.config_with_seal("credential = \"strongroom\"");
     fixture.assert_opens(&credential, Some(&held));
-    // A credential with a different name and key opens the token only after it has been added as a seal.
+    // A systemd credential with a new key opens the token only after `seal add` has registered it as a seal (a secret
+    // that unlocks the token file).
     std::fs::write(held.join("third"), "e1".repeat(32)).expect("credential");
     std::fs::set_permissions(held.join("third"), PermissionsExt::from_mode(0o440)).expect("mode");
     let third = fixture.config_with_seal("credential = \"third\"");
@@ -155,7 +156,8 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
     let log = fixture.run_ok(&["audit", "list"]);
     let recorded = ["seal-added", "seal-removed", "seal-rotated"].map(|event| log.matches(event).count());
     assert_eq!(recorded, [1, 0, 0], "{log}");
-    // --force removes the seal that is in use. After that, only the passphrase opens the token.
+    // With `--force`, even the seal (unlock secret) that the configuration uses can be removed. Afterwards only the
+    // passphrase opens the token.
     fixture.run_ok(&["seal", "remove", "1", "--force"]);
     fixture.assert_does_not_open(
         &fixture.config,
@@ -165,7 +167,7 @@ fn invalid_or_unauthorized_seal_commands_are_rejected() {
     fixture.assert_opens(&fixture.config_with_seal("passphrase_file = \"words\""), None);
 }
 
-/// If the token file is read-only for this user, nothing changes and the error message gives the reason.
+/// If the token file is read-only, the `strongroom seal` commands must change nothing and explain why they failed.
 #[test]
 fn seal_commands_fail_cleanly_on_a_read_only_token() {
     let _guard = MODULE_LOCK.lock();
@@ -205,7 +207,8 @@ fn seal_commands_fail_cleanly_on_a_read_only_token() {
     assert_eq!(fixture.list_seal_states(&fixture.config), [(1, "in use".into())]);
 }
 
-/// One program signs, and other processes repeatedly open the token, while an officer rotates the seal key.
+/// Rotating the seal key (which unlocks the token file) must not disturb an application that is signing, or processes
+/// that are opening the token.
 #[test]
 fn seal_rotation_does_not_disturb_running_programs() {
     let _guard = MODULE_LOCK.lock();
@@ -242,7 +245,8 @@ fn seal_rotation_does_not_disturb_running_programs() {
     assert_eq!(fixture.list_seal_states(&fixture.config), [(21, "in use".into())]);
     fixture.run_ok(&["verify"]);
     fixture.assert_opens(&fixture.config, None);
-    // The old seal key opens only the old copy of the file, and the new key only the file after the rotation.
+    // The old seal key (the file's unlock secret) must open only the copy taken before the rotations. The new key must
+    // open only the current token file.
     past.assert_opens(&past.config, None);
     std::fs::copy(past.path("token.seal"), fixture.path("old.seal")).expect("copy");
     fixture.assert_does_not_open(
@@ -258,7 +262,7 @@ fn seal_rotation_does_not_disturb_running_programs() {
     );
 }
 
-/// Returns the offset of a seal's row in the token file's bytes, which is just after its name.
+/// Finds the database row of the named seal (unlock secret) in the raw token file, and returns the offset of its value.
 fn seal_row_offset(file: &[u8], name: &str) -> usize {
     let at = file.windows(name.len()).position(|part| part == name.as_bytes()).expect("the row");
     at + name.len()
@@ -271,7 +275,8 @@ fn a_removed_seal_is_gone_from_the_disk() {
     fixture.run_ok(&["seal", "add", "--key-file", "second.seal"]);
     let file = std::fs::read(fixture.path("token.db")).expect("token file");
     let at = seal_row_offset(&file, "seal-2");
-    // The two parts of the row to search for: the salt and the encrypted file key.
+    // Take two byte strings from the seal's database row to search for later: its salt, and the wrapped key that
+    // encrypts the token file.
     let parts = [&file[at + 18..at + 34], &file[at + 54..at + 102]];
     let traces = || {
         let read = |name: &&str| std::fs::read(fixture.path(name)).unwrap_or_default();
@@ -281,7 +286,7 @@ fn a_removed_seal_is_gone_from_the_disk() {
         parts.iter().filter(|part| has(part)).count()
     };
     assert_eq!(traces(), 2);
-    // Another program has the token open, but is not reading at the moment.
+    // Keep the token open but idle in this process while the CLI removes the seal (unlock secret).
     let module = Module::load();
     module.initialize(&fixture.config).expect("C_Initialize");
     let session = module.user();

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 const WORKER_PROCESS_COUNT: usize = 8;
 const THREADS_PER_WORKER: usize = 4;
-/// The minimum numbers of killed processes and of created keys. A shorter run proves nothing, so the test continues
-/// until both are reached.
+/// The minimum number of killed processes, and of created keys. The stress test runs past its time limit until both are
+/// reached.
 const MIN_KILLS_AND_KEYS: (usize, usize) = (8, 50);
 
 /// The prefix of every key's label.
@@ -80,7 +80,7 @@ fn spawn_worker(config: &Path, sender: &Sender<String>) -> Child {
     child
 }
 
-/// What the processes reported about their keys.
+/// The labels of the keys that the worker processes reported as created or destroyed.
 #[derive(Default)]
 struct WorkerReports {
     created: BTreeSet<String>,
@@ -92,7 +92,7 @@ struct WorkerReports {
 impl WorkerReports {
     fn record(&mut self, lines: impl Iterator<Item = String>) {
         for line in lines {
-            // Other lines come from the test harness.
+            // Skip lines that are not worker reports, such as the test harness's own output.
             let Some((word, label)) = line.split_once(' ') else { continue };
             let label = label.to_owned();
             match word {

@@ -72,7 +72,7 @@ fn role_client() {
     });
 }
 
-/// Repeats the request until it returns `expected`. Fails if the client never sees the change.
+/// Sends the command `words` to the child process until it replies with the code `expected`. Panics after 20 seconds.
 fn wait_for_code(client: &mut Role, words: &str, expected: CK_RV) {
     let began = Instant::now();
     loop {
@@ -85,7 +85,8 @@ fn wait_for_code(client: &mut Role, words: &str, expected: CK_RV) {
     }
 }
 
-/// A closed token with a user and keys. The process has only one module, so only one fixture exists at a time.
+/// Test fixture: a token with a user and keys, not currently open. It holds a lock, because the tests share one loaded
+/// module.
 struct DiskFixture {
     module: Module,
     folder: PathBuf,
@@ -129,8 +130,8 @@ impl DiskFixture {
         std::fs::set_permissions(self.folder.join(name), PermissionsExt::from_mode(mode)).expect(name);
     }
 
-    /// Writes a configuration for the Unix user `nobody`, with a separate copy of the seal key and read access to the
-    /// token.
+    /// Gives the Unix user `nobody` read access to the token, and writes a configuration for that user with its own
+    /// copy of the token's unlock key. Returns the configuration's path.
     fn read_only_user_config(&self) -> PathBuf {
         let reader_directory = self.folder.join("theirs");
         std::fs::create_dir(&reader_directory).expect("create the directory");
@@ -164,7 +165,8 @@ fn read_only_unix_user_sees_every_change() {
     for key in ["first", "second", "third", "last"] {
         assert_eq!(reader.request(&format!("sign {key}")), CKR_OK_TEXT, "{key}");
     }
-    // Changes made by a process that opens the token, keeps it open, and then closes it.
+    // The read-only process must see changes both while the writer keeps the token open, and after it has closed the
+    // token.
     let session = fixture.open();
     fixture.destroy(session, "first");
     wait_for_code(&mut reader, "sign first", CKR_KEY_HANDLE_INVALID);
@@ -316,15 +318,16 @@ fn role_full_disk() {
         assert_eq!(login(format!("wrong-{guess}").as_bytes(), &[]), format_code(CKR_PIN_INCORRECT));
     }
     assert_eq!(login(PIN, &[]), format_code(CKR_PIN_LOCKED));
-    // Once there is disk space again, an officer unlocks the user. This also recreates the reserve file used to count
-    // failed logins.
+    // Free the disk, and unlock the user as an officer. This also recreates the reserve file, which holds disk space
+    // for recording failed logins.
     std::fs::remove_file(disk.path().join("filler")).expect("filler");
     fixture.module.initialize(&fixture.config()).expect("C_Initialize");
     let session = fixture.module.session(RW).expect("session");
     fixture.module.login(session, CKU_SO, SO_PIN).expect("officer");
     fixture.module.init_pin(session, PIN).expect("C_InitPIN");
     fixture.close();
-    // Without the reserve file, failed logins cannot be counted, so no password is checked at all.
+    // Without the file that reserves disk space, a full disk cannot record failed logins. The token must then refuse to
+    // check any password.
     std::fs::remove_file(disk.path().join("token.db-reserve")).expect("reserve");
     let (right, wrong) = (login(PIN, &[]), login(b"a-wrong-one", &[]));
     assert_eq!((right, wrong), (format_code(CKR_DEVICE_MEMORY), format_code(CKR_DEVICE_MEMORY)));

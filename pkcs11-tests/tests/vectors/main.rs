@@ -91,7 +91,8 @@ fn run_all_vector_files() {
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     for directory in list_directory(&root) {
         let name = directory.file_name().expect("name").to_string_lossy().into_owned();
-        // These vectors test a bare KDF, which has no mechanism: `src/crypto/derive.rs` runs them.
+        // Skip the `KDF` directory. No PKCS#11 mechanism exposes that bare KDF, so a unit test in
+        // `src/crypto/derive.rs` runs its vectors.
         if name == "KDF" {
             continue;
         }
@@ -182,8 +183,8 @@ fn run_all_vector_sets() {
     assert!(count.0 > 20, "{}", count.0);
 }
 
-/// Advertised mechanisms without a published vector, and the reason. Mechanisms that only generate keys are random,
-/// and need none.
+/// The advertised mechanisms that have no published test vector, grouped by the reason. Random key generation
+/// mechanisms need no vectors and are not listed.
 const MECHANISMS_WITHOUT_VECTORS: &[(&str, &[CK_MECHANISM_TYPE])] = &[
     ("nobody publishes any; its two halves, OAEP and KWP, pass theirs", &[CKM_RSA_AES_KEY_WRAP]),
     (

@@ -12,9 +12,9 @@ enum RestoreKind {
     Token,
     User,
     DeletedUser,
-    /// Restores the key after it was deleted with `key delete`.
+    /// Deletes all versions of the key with `key delete`, then restores that key from the backup.
     DeletedKey,
-    /// Restores the active version after it was deleted with `key delete --only`.
+    /// Deletes only the key's active version with `key delete --only`, then restores the key from the backup.
     DeletedVersion,
 }
 
@@ -72,8 +72,8 @@ impl Host {
         self.run(&format!("backup create --recipient {} --out @{name}", self.recipient));
     }
 
-    /// Deletes what this kind of restore needs to be missing, and returns the restore command line. `id` identifies a
-    /// version of the key `k`.
+    /// Prepares a restore: deletes the user or key that this kind of restore brings back, and returns the `backup
+    /// restore` command line. `id` is the ID of a version of the test key.
     fn prepare_restore(&self, kind: RestoreKind, backup: &str, id: &str) -> String {
         let (before, options) = match kind {
             RestoreKind::Token => (None, "--force".to_owned()),
@@ -100,7 +100,8 @@ impl Host {
         version.expect("a version")["id"].as_str().expect("an id").to_owned()
     }
 
-    /// Returns the keys and certificates labelled `k`, and the keys labelled `k.next`.
+    /// Returns the test key's objects as sorted JSON: the keys and certificates of its active version (label `k`), and
+    /// the keys of its pending version (`k.next`).
     fn current_objects(&self) -> Vec<String> {
         let (keys, certificates) = (self.run_for_json("key list"), self.run_for_json("certificate list"));
         let all = [&keys["keys"], &certificates["certificates"]].map(|list| list.as_array().expect("a list"));
@@ -112,7 +113,8 @@ impl Host {
         current
     }
 
-    /// Imports a certificate, which activates a pending version.
+    /// Creates and imports a self-signed certificate for `key`. If `key` is the pending version of a rotation, this
+    /// activates it.
     fn certify(&self, key: &str) {
         self.run(&format!("certificate self-sign {key} --out @{key}.pem"));
         self.run(&format!("certificate import @{key}.pem"));
@@ -276,7 +278,7 @@ fn compromised_version_is_remembered_across_restores() {
         let restored = host.run_for_json(&host.prepare_restore(RestoreKind::Token, backup, ""));
         assert_eq!(restored["keys"][0]["suspended"], json!([active]));
     }
-    // Restoring a newer version from a later backup makes it active.
+    // Restoring a newer key version from a later backup makes that version the active one.
     host.run(&format!("backup restore @third --recovery-key @recovery --only-key {third}"));
     assert_eq!(host.version_id("k"), third);
     assert_eq!(host.run("crypto decrypt k @sealed"), "third");
@@ -340,7 +342,8 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
         assert_eq!((&rotated["key"], &rotated["version"]), (&json!("k"), &json!(4)), "{kind}");
         host.run(&format!("crypto {operation} k --data x"));
         host.run_expecting_failure(&format!("crypto {operation} k.v2 --data x"));
-        // The deleted version's public key and certificate no longer have the label `k`.
+        // Only the new key version has the label `k` now; the deleted version's public key and certificate have lost
+        // it.
         assert_eq!(host.current_objects().len(), if kind == "P-256" { 2 } else { 1 });
     }
 }

@@ -1,5 +1,5 @@
-//! The fixture of the seal tests: a temporary directory with a token, and helpers that run the `strongroom` command and
-//! the module on it.
+//! The fixture for testing seals, the secrets that unlock a token file: a temporary directory with a token, and helpers
+//! that run the `strongroom` command and the module on it.
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand, stdout_of_success};
@@ -62,7 +62,8 @@ impl SealFixture {
         self.directory.path().join(name)
     }
 
-    /// Writes a configuration for the same token with another seal, and returns its path.
+    /// Writes another configuration for the same token, whose `[slot.seal]` section (how to unlock the file) contains
+    /// `seal`. Returns its path.
     pub fn config_with_seal(&self, seal: &str) -> PathBuf {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let config = self.path(&format!("config-{}.toml", COUNT.fetch_add(1, Ordering::Relaxed)));
@@ -91,7 +92,8 @@ impl SealFixture {
         assert!(text.contains("What to do: "), "{words:?}: {text}");
     }
 
-    /// Returns the number and state of each seal.
+    /// Runs `strongroom seal status`, and returns the number and state of each seal (a secret that unlocks the token
+    /// file).
     pub fn list_seal_states(&self, config: &Path) -> Vec<(u64, String)> {
         let text = stdout_of_success(&self.command(config, &["seal", "status", "--json"]).run());
         let result: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -103,7 +105,8 @@ impl SealFixture {
             .collect()
     }
 
-    /// Opens the token through the module in a child process. Returns the reported result and the module's log.
+    /// Opens the token through the module in a child process. Returns the outcome (`signs`, or an error code in hex)
+    /// and the module's log.
     pub fn open_in_child_process(&self, config: &Path, credentials: Option<&Path>) -> (String, String) {
         let mut command = role::command("role_use");
         command.env("STRONGROOM_CONFIG", config).env_remove("CREDENTIALS_DIRECTORY");

@@ -1,4 +1,5 @@
-//! Fault injection for seal rotation: a kill, a torn write or a full disk at each file system operation.
+//! Fault injection for rotating a seal (the secret that unlocks a token file): a kill, a torn write or a full disk at
+//! each file system operation.
 
 use super::MODULE_LOCK;
 use super::fixture::SealFixture;
@@ -31,8 +32,8 @@ fn take_step_log(fixture: &SealFixture) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Kills the command at this step, or makes the disk full from this step on. Then checks that the configured seal still
-/// opens the token, and that the next rotation leaves exactly one seal.
+/// Runs a `seal rotate` command with the fault `mode` injected at I/O call number `step`. Then checks that the token
+/// still opens, and that the next rotation leaves exactly one seal (unlock secret).
 fn check_recovery_from_fault(
     base: &SealFixture,
     steps: &Path,
@@ -61,8 +62,8 @@ fn check_recovery_from_fault(
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
-/// Injects faults into one command, at the steps that `steps::select_faults` chooses, using three threads. Returns the
-/// number of faults. The steps of the officer's login are skipped, because `crash_consistency` covers them.
+/// Runs a command repeatedly, each time with a fault at a different I/O call, and returns the number of faults
+/// injected. Skips the I/O calls of the officer's login, which `crash_consistency` covers.
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
@@ -77,7 +78,7 @@ fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     }
     let begin = names.iter().position(|name| name.contains("draft")).expect("a draft") + 1;
     let wanted = |mode: &str, name: &str| match mode {
-        // Opening with a passphrase is slow, and the writes are the same as with a key file.
+        // With a passphrase, skip the write calls: each run is slow, and the key file test covers the same writes.
         "kill" if seal.starts_with("passphrase") => !name.starts_with("write"),
         "torn" => name.starts_with("write"),
         "full" => ["write", "make", "rename"].iter().any(|word| name.starts_with(word)),

@@ -1,4 +1,5 @@
-//! The tests of NIST's Automated Cryptographic Validation Protocol, as `vectors/trim` writes them.
+//! Reads test cases of NIST's Automated Cryptographic Validation Protocol (ACVP) from the JSON files that the script
+//! `vectors/trim` produces.
 
 use pkcs11_tests::vectors::{file, hex};
 use serde_json::Value;
@@ -19,13 +20,13 @@ impl Test {
         self.0[name] == true
     }
 
-    /// A description of the test, for messages.
+    /// Returns the test case's parameter set, hash and reason, for failure messages.
     pub fn description(&self) -> String {
         ["parameterSet", "hashAlg", "reason"].map(|name| self.0[name].to_string()).join(" ")
     }
 }
 
-/// The tests of one kind in a file of `vectors/acvp`.
+/// Reads the test cases of one kind, such as `sigGen`, from the file `name` in `vectors/acvp`.
 pub fn read(name: &str, kind: &str) -> Vec<Test> {
     let tests = file(&format!("acvp/{name}"))[kind].take();
     serde_json::from_value::<Vec<Value>>(tests).expect("tests").into_iter().map(Test).collect()

@@ -13,7 +13,8 @@ fn hash(name: &str) -> &'static Hash {
     hashes::find(name).unwrap_or_else(|| panic!("no hash {name}"))
 }
 
-/// Checks the outcome against what the vector expects.
+/// Asserts that a signature verification succeeded or failed as the test vector expects. Always returns true, meaning
+/// that the vector was run.
 fn check_outcome(vector: &Vector, outcome: Result<()>) -> bool {
     if vector.must_fail {
         let code = outcome.expect_err(&vector.location);
@@ -28,7 +29,7 @@ fn check_outcome(vector: &Vector, outcome: Result<()>) -> bool {
     true
 }
 
-/// The public key and the signature of a vector.
+/// Returns the RSA public key template and the signature of a test vector.
 fn rsa_key_and_signature(vector: &Vector) -> ([Attribute; 5], Vec<u8>) {
     let modulus = vector.unsigned("n");
     let public = [
@@ -104,12 +105,13 @@ fn parse_curve(sections: &str) -> (&'static [u8], usize) {
     }
 }
 
-/// An uncompressed point; `None` if a coordinate is too large.
+/// Builds an uncompressed EC point from the vector's fields `x` and `y`. Returns `None` if a coordinate is longer than
+/// `length` bytes.
 fn point(vector: &Vector, x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
     Some([vec![4], vector.padded(x, length)?, vector.padded(y, length)?].concat())
 }
 
-/// A DER octet string, the form of CKA_EC_POINT.
+/// Wraps `content` in a DER OCTET STRING, as CKA_EC_POINT requires.
 fn der_octet_string(content: &[u8]) -> Vec<u8> {
     let length = content.len();
     let head = if length < 128 { vec![4, length as u8] } else { vec![4, 0x81, length as u8] };
@@ -139,7 +141,7 @@ pub fn run_ecdsa_vector(vector: &Vector) -> bool {
     check_outcome(vector, verify(&key, parameterless_mechanism(hash.ecdsa), &text, &signature))
 }
 
-/// A public key that is off the curve or out of range is refused.
+/// Runs a NIST public key validation vector: importing an EC point that is off the curve or out of range must fail.
 pub fn run_public_key_vector(vector: &Vector) -> bool {
     let (params, length) = parse_curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
@@ -198,8 +200,8 @@ pub fn run_key_pair_vector(vector: &Vector) -> bool {
     true
 }
 
-/// Static unified model, shared secret only. In some vectors, the public and private key of the implementation under
-/// test (IUT) do not match. The module gets only the private key, so those vectors are skipped.
+/// Runs a NIST ECDH vector (static unified model, shared secret only). Returns false, meaning skipped, for vectors
+/// whose only fault is in our own public key, because the module is given just the private key.
 pub fn run_ecdh_vector(vector: &Vector) -> bool {
     let (params, length) = parse_curve(&vector.sections);
     let reason = vector.text("Result");
@@ -208,17 +210,18 @@ pub fn run_ecdh_vector(vector: &Vector) -> bool {
     let agree =
         |kind| derive(agreement(kind, CKD_NULL, b"", peer.as_deref().unwrap_or_default()), &private, length);
     let outcome = agree(CKM_ECDH1_DERIVE);
-    // The cofactor of these curves is 1.
+    // Cofactor ECDH must give the same result, because the NIST curves have cofactor 1.
     assert_eq!(agree(CKM_ECDH1_COFACTOR_DERIVE), outcome, "{}", vector.location);
     let shared = vector.padded("Z", length).expect("Z");
     match reason.split(|c: char| !c.is_ascii_digit()).find(|n| !n.is_empty()).expect("a reason") {
-        // 13: Z begins with a zero nibble.
+        // NIST reason codes 0 and 13 mark valid vectors. With 13, the shared secret Z begins with a zero nibble.
         "0" | "13" => assert_eq!(outcome, Ok(shared), "{}", vector.location),
-        // The peer's public key is not valid.
+        // NIST reason codes 1 and 2: the peer's public key is invalid.
         "1" | "2" => assert!(outcome.is_err(), "{}: {outcome:x?}", vector.location),
-        // The Z of the vector was changed.
+        // NIST reason code 8: the vector's shared secret Z was deliberately altered.
         "8" => assert!(outcome.is_ok_and(|z| z != shared), "{}", vector.location),
-        // The IUT's own public key is not valid, but the module never gets it.
+        // NIST reason codes 5 to 7: our own public key is wrong. Skip these, because the module is given only the
+        // private key.
         "5" | "6" | "7" => return false,
         other => panic!("{}: reason {other}", vector.location),
     }

@@ -25,7 +25,7 @@ fn base_key_template(prf: CK_SP800_108_PRF_TYPE, value: &[u8]) -> Vec<Attribute>
     secret_key_template(if prf == CKM_AES_CMAC { CKK_AES } else { CKK_GENERIC_SECRET }, value)
 }
 
-/// Derives with the standard's mechanism and with AWS CloudHSM's.
+/// Runs an SP 800-108 counter mode vector through both CKM_SP800_108_COUNTER_KDF and AWS CloudHSM's vendor mechanism.
 pub fn run_counter_mode_vector(vector: &Vector) -> bool {
     let section_value =
         |name| vector.sections.lines().find_map(|line| line.strip_prefix(name)).expect("a section");
@@ -70,8 +70,8 @@ pub fn run_chained_mode_vector(vector: &Vector) -> bool {
     true
 }
 
-/// Runs one of Botan's vectors. Its section names the PRF, and the widths of the counter and the length if they are not
-/// 32 bits.
+/// Runs an SP 800-108 vector from the Botan library. Its section header names the PRF, and optionally the bit widths of
+/// the counter and length fields (default 32).
 fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let (_, named) = vector.sections.trim().split_once('(').expect("a PRF");
     let mut parts = named.trim_end_matches(')').split(',');
@@ -83,7 +83,7 @@ fn run_botan_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
         dkm_length_field(CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS, bits()),
     );
     let (value, salt, output) = (vector.bytes("Secret"), vector.bytes("Salt"), vector.bytes("Output"));
-    // In feedback mode, a salt that is long enough begins with the initial value.
+    // In Botan's feedback mode, the first PRF block of the salt is the IV, if the salt is at least that long.
     let block = match prf {
         CKM_AES_CMAC => 16,
         CKM_SHA_1_HMAC => 20,

@@ -10,7 +10,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::keys::Attribute;
 use pkcs11_tests::params::with;
 
-/// The hash that a file of vectors is for, from the file's name.
+/// Returns the hash algorithm that a test vector is for, judging by the name of its file.
 fn hash(vector: &Vector) -> &'static Hash {
     let name = vector.file().trim_end_matches("ShortMsg").trim_end_matches("LongMsg");
     hashes::find(name).unwrap_or_else(|| panic!("{name}"))
@@ -35,7 +35,8 @@ pub fn digest(vector: &Vector) -> bool {
         .extend(truncation_bits(hash).map(|t| (with(CKM_SHA512_T, t), with(CKM_SHA512_T_KEY_DERIVATION, t))));
     for (digest, key_derivation) in mechanisms {
         assert_eq!(digest_with(digest, &message), expected, "{}", vector.location);
-        // A key cannot be empty.
+        // Also test key derivation by hashing, with the message as the base key. Skip empty messages, because a key
+        // cannot be empty.
         if !message.is_empty() {
             let base = secret_key_template(CKK_GENERIC_SECRET, &message);
             let derived = derive(key_derivation, &base, expected.len());

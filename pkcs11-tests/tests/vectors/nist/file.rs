@@ -9,7 +9,7 @@ pub struct Vector {
     pub location: String,
     file: String,
     pub sections: String,
-    /// The vector must be refused.
+    /// Whether this is a negative test vector, which the module must reject.
     pub must_fail: bool,
     fields: BTreeMap<String, String>,
 }
@@ -54,14 +54,14 @@ impl Vector {
         Some([vec![0; zeros], number].concat())
     }
 
-    /// The number in the section's line `[NAME = number]`.
+    /// Returns the number from the section header `[NAME = number]` that applies to this vector.
     pub fn section_number(&self, name: &str) -> usize {
         let found = self.sections.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_prefix('='));
         found.and_then(|n| n.trim().parse().ok()).unwrap_or_else(|| panic!("{}: no {name}", self.location))
     }
 }
 
-/// The vectors of a file.
+/// Parses a NIST response file into its test vectors.
 pub fn read(path: &Path) -> Vec<Vector> {
     let text = std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let (mut vectors, mut sections, mut above) = (Vec::new(), String::new(), BTreeMap::new());
@@ -85,7 +85,8 @@ pub fn read(path: &Path) -> Vec<Vector> {
             continue;
         }
         section_open = false;
-        // A block with only key fields applies to the vectors after it.
+        // A block that has only the fields `n`, `e` or `N` is not a test vector. Its fields apply to the vectors that
+        // follow it.
         if fields.keys().all(|name| matches!(name.as_str(), "n" | "e" | "N")) {
             above = fields;
             continue;

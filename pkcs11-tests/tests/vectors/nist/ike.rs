@@ -16,8 +16,8 @@ fn prf(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
     }
 }
 
-/// Checks one derived key against the field `expected`. `with` builds the mechanism; its argument creates a key from a
-/// named field.
+/// Derives a key from `base`, and compares it with the vector's field named `expected`. `with` builds the mechanism,
+/// and is passed a helper that imports any vector field as a key.
 fn check_derived_key(
     vector: &Vector,
     base: &[u8],
@@ -39,7 +39,7 @@ fn check_derived_key(
     assert_eq!(made, Ok(expected), "{}", vector.location);
 }
 
-/// IKEv1, with signatures or a pre-shared key.
+/// Runs an IKEv1 key derivation vector, for either signature or pre-shared key authentication.
 pub fn run_ikev1_vector(vector: &Vector) -> bool {
     let ((prf, _), shared) = (prf(vector), vector.has("pre-shared-key"));
     let (nonces, cookies) =
@@ -64,7 +64,7 @@ pub fn run_ikev2_vector(vector: &Vector) -> bool {
     check_derived_key(vector, &bytes("g^ir"), "SKEYSEED", |_| ike_prf(prf, true, None, nonces));
     let seed = [nonces.concat(), bytes("SPIi"), bytes("SPIr")].concat();
     check_derived_key(vector, &bytes("SKEYSEED"), "DKM", |_| ike2_prf_plus(prf, None, &seed));
-    // SK_d is the beginning of the derived bytes.
+    // IKEv2's key SK_d is the first PRF block of the derived keying material (DKM).
     let (all, new) = (bytes("DKM"), "g^ir (new)");
     let base = &all[..length];
     check_derived_key(vector, base, "DKM(Child SA)", |_| ike2_prf_plus(prf, None, &nonces.concat()));

@@ -15,7 +15,7 @@ fn mechanism<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: parameter, ulParameterLen: size as CK_ULONG }
 }
 
-/// One-shot encryption or decryption with a key of the mechanism's type.
+/// Imports `value` as a key of the type that the mechanism needs, and encrypts or decrypts `input` in one call.
 fn encrypt_or_decrypt_with_key(
     encrypt: bool,
     mechanism: CK_MECHANISM,
@@ -76,8 +76,8 @@ fn encrypt_data_mechanism(kind: CK_MECHANISM_TYPE, iv: [u8; 16], data: &[u8]) ->
     }
 }
 
-/// These vectors are bit strings of any length. The module works on whole bytes, so the excess bits of the last byte
-/// are ignored.
+/// Runs an AES-CFB1 vector, whose data is a bit string of any length. The module works on whole bytes, so the surplus
+/// bits of the last byte are ignored.
 pub fn run_cfb1_vector(vector: &Vector) -> bool {
     let value = vector.bytes("KEY");
     let with = with(CKM_AES_CFB1, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));
@@ -96,7 +96,7 @@ pub fn run_cfb1_vector(vector: &Vector) -> bool {
     true
 }
 
-/// Ciphertext stealing, variant CBC-CS1.
+/// Runs a vector for AES-CBC with ciphertext stealing (variant CBC-CS1).
 pub fn run_cts_vector(vector: &Vector) -> bool {
     let (value, plain) = (vector.bytes("Key"), vector.bytes("Plaintext"));
     let with = with(CKM_AES_CTS, <[u8; 16]>::try_from(vector.bytes("IV")).expect("an IV"));

@@ -33,7 +33,7 @@ fn check_master_secret(vector: &Vector, kinds: [CK_MECHANISM_TYPE; 2], client: &
     }
 }
 
-/// The extended master secret (RFC 7627).
+/// Runs a vector for the TLS extended master secret (RFC 7627).
 pub fn run_extended_master_secret_vector(vector: &Vector) -> bool {
     let kinds = [CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH];
     check_master_secret(vector, kinds, &read_random_field(vector, "session_hash"), &[0; 32]);
@@ -47,7 +47,7 @@ pub fn keys(vector: &Vector) -> bool {
     let [client, server] = ["client_random", "server_random"].map(|name| read_random_field(vector, name));
     let (base, block) = (readable_template(&vector.bytes("master_secret")), vector.bytes("key_block"));
     for kind in [CKM_TLS_KDF, CKM_TLS12_KDF] {
-        // In a key block, the server's random comes first.
+        // TLS key expansion puts the server's random before the client's.
         let whole = exporter_mechanism_with_randoms(kind, b"key expansion", (&server, &client), None);
         assert_eq!(derive(whole, &base, block.len()).as_ref(), Ok(&block), "{}", vector.location);
     }

@@ -56,7 +56,7 @@ pub fn verify(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8], signature:
     record_pass(with.mechanism, outcome)
 }
 
-/// Returns the signature or MAC of `data`, which may be up to 50,000 bytes long.
+/// Imports `key`, and returns its signature or MAC over `data`. The signature may be up to 50,000 bytes long.
 pub fn sign(key: &[Attribute], mut with: CK_MECHANISM, data: &[u8]) -> Result<Vec<u8>> {
     let (mut out, mut length) = (vec![0; 50_000], 50_000);
     let (data, size) = (data.as_ptr().cast_mut(), data.len() as CK_ULONG);

@@ -15,7 +15,7 @@ pub struct Hash {
     pub key_derivation: CK_MECHANISM_TYPE,
 }
 
-/// Placeholder for a combination that has no mechanism.
+/// Placeholder in the hash table for a hash that has no PKCS#11 mechanism of the required kind.
 pub const NONE: CK_MECHANISM_TYPE = CK_MECHANISM_TYPE::MAX;
 
 macro_rules! hashes {

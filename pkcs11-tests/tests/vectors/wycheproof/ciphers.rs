@@ -76,7 +76,7 @@ pub fn run_aead_vectors(count: &mut VectorCounts) {
                         "{what}"
                     );
                 }
-                // CloudHSM's mechanism expects the IV before the ciphertext, and it is always 12 bytes long.
+                // Also test CloudHSM's AES-GCM mechanism, which takes a 12-byte IV prepended to the ciphertext.
                 if name == aead::TestName::AesGcm && test.nonce.len() == 12 {
                     let whole = [&test.nonce[..], &sealed].concat();
                     let again = encrypt_or_decrypt(
@@ -174,7 +174,8 @@ pub fn run_mac_vectors(count: &mut VectorCounts) {
                 let length = group.tag_size as CK_ULONG / 8;
                 let outcome = verify(&key, with(cut, length), &test.msg, &test.tag);
                 count.check_outcome(test.result, &outcome, &what);
-                // For SHA-512/224 and SHA-512/256, there is also the mechanism that takes the number of bits.
+                // SHA-512/224 and SHA-512/256 are also tested through CKM_SHA512_T_HMAC, which takes the digest length
+                // as a parameter.
                 if let CKM_SHA512_224_HMAC | CKM_SHA512_256_HMAC = whole {
                     let bits = if whole == CKM_SHA512_224_HMAC { 224 } else { 256 };
                     let outcome =

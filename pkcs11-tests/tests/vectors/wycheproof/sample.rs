@@ -22,7 +22,7 @@ impl VectorSampler {
 pub struct VectorCounts(pub usize, pub usize);
 
 impl VectorCounts {
-    /// Checks an outcome against the published one.
+    /// Asserts that the module's outcome matches the vector's expected `result`, and counts the vector.
     pub fn check_outcome<T: Debug>(&mut self, result: TestResult, outcome: &Result<T>, what: &str) {
         match result {
             TestResult::Valid => assert!(outcome.is_ok(), "{what}: {outcome:x?}"),

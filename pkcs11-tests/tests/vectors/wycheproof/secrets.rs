@@ -51,7 +51,7 @@ pub fn run_ecdh_vectors(count: &mut VectorCounts) {
 
 pub fn run_xdh_vectors(count: &mut VectorCounts) {
     for name in xdh::TestName::all() {
-        // RFC 8410's object identifiers.
+        // The DER-encoded curve OID (RFC 8410) and the shared secret's length in bytes.
         let (params, length) = match name {
             xdh::TestName::X25519 => (b"\x06\x03\x2b\x65\x6e", 32),
             xdh::TestName::X448 => (b"\x06\x03\x2b\x65\x6f", 56),

@@ -36,7 +36,8 @@ pub fn run_ecdsa_vectors(count: &mut VectorCounts) {
                 let der = group.test_type == ecdsa::TestGroupTypeId::Ecdsa;
                 let signature =
                     if der { der_to_raw_signature(&test.sig, length) } else { Some(test.sig.to_vec()) };
-                // DER encoding errors do not apply to this interface. A short r or s is padded to full length.
+                // Skip signatures that cannot be expressed as fixed-length r || s. PKCS#11 uses that raw form, so DER
+                // encoding errors do not apply.
                 let Some(signature) = signature.filter(|signature| signature.len() == 2 * length) else {
                     continue;
                 };
@@ -80,7 +81,7 @@ pub fn run_eddsa_vectors(count: &mut VectorCounts) {
                 bytes(CKA_EC_POINT, &group.key.pk),
                 yes(CKA_VERIFY),
             ];
-            // Ed448 always needs a parameter.
+            // Ed448 requires CK_EDDSA_PARAMS, even with an empty context.
             let none =
                 CK_EDDSA_PARAMS { phFlag: CK_FALSE, ulContextDataLen: 0, pContextData: std::ptr::null_mut() };
             let parameter = |kind| {
