@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use std::time::Instant;
 
 /// SQL queries for the columns that must be identical on all hosts. They leave out per-host data: the replication
-/// position, the queue of unsent changes, the audit log, and each row's seal.
+/// position, the queue of unsent changes, the audit log, and the seal (how the host unlocks its token file).
 const QUERIES: [&str; 3] = [
     "SELECT 'record ' || hex(id) || ' kind ' || kind || ' version ' || version || ' epoch ' || epoch || ' by ' || hex(author)
      || ' of ' || hex(owner) || ' flags ' || flags || ' element ' || hex(element) || ' body ' || hex(body)
