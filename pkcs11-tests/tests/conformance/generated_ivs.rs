@@ -97,7 +97,7 @@ fn zero_iv_is_accepted_once_per_key_by_default() {
 }
 
 /// C_WrapKey with AES-GCM replaces an all-zero IV with a generated one, whatever the `token_ivs` setting. The length
-/// query must not consume the all-zero IV.
+/// query and the actual call pass the same zeroed IV buffer.
 #[test]
 fn key_wrapping_generates_ivs() {
     let at = ExclusiveFixture::new();

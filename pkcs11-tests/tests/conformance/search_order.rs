@@ -112,7 +112,7 @@ fn check_order(module: &Module, config: &Path, own: &[String], context: &str) {
             1
         );
         let expected = match template.first().map(|attribute| attribute.kind) {
-            // With an empty template, all public objects come after the private ones, whoever created them.
+            // With an empty template, public token objects come after the private ones, whoever created them.
             None => [own, &of_sessions, &of_others, &public, &built_in].concat(),
             Some(CKA_LABEL) => [&public, own, &of_sessions, &of_others].concat(),
             Some(_) => [&public, own, &of_others, &built_in].concat(),

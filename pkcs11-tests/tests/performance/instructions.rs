@@ -42,8 +42,11 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_GenerateKey", 1_200_000),
 ];
 
-/// The workload that callgrind measures, run as a child process. It makes the most frequent PKCS#11 calls: signing,
-/// encryption, searches, session and object management, logins and key generation.
+/// The workload that callgrind measures, run as a child process:
+///
+/// * P-256 signing, AES-GCM of 64 bytes, a search by label, and opening and closing sessions;
+/// * creating, unwrapping, deriving (HKDF), encapsulating and destroying session keys;
+/// * repeated logins, and token key generation.
 #[test]
 #[ignore = "the role that is counted"]
 fn work() {

@@ -93,8 +93,8 @@ fn officer_can_trust_a_users_key_by_its_id() {
     assert!(!at.is_trusted(wrapping));
 }
 
-/// An officer cannot inspect a user's private key object before marking it CKA_TRUSTED. The mark therefore has no
-/// effect on an imported or extractable key, whose value may be known outside the token.
+/// An officer cannot inspect a user's key before marking it CKA_TRUSTED by ID. The mark therefore has no effect on an
+/// imported or extractable key, whose value may be known outside the token.
 #[test]
 fn imported_or_extractable_key_does_not_become_trusted() {
     let at = KeySession { at: fixture(), session: fixture().open() };

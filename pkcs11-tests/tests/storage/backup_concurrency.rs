@@ -84,7 +84,7 @@ fn backup_does_not_block_other_operations() {
     }
     signal(&running, libc::SIGCONT);
     stdout_of_success(&running.wait_with_output().expect("strongroom"));
-    // The backup's read transaction blocked checkpoints. Now that it has ended, SQLite's WAL must have been truncated.
+    // Now that the backup has ended, SQLite's WAL must no longer hold the data that was deleted during the backup.
     let log = std::fs::metadata(fixture.directory().join("token.db-wal")).map_or(0, |file| file.len());
     assert!(log < 16 << 20, "the WAL still has {log} bytes");
     stdout_of_success(&build_backup_command(fixture, &["verify", "halted.strongroom-backup"]).run());

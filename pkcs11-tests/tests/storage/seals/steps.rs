@@ -62,8 +62,8 @@ fn check_recovery_from_fault(
     assert!(after.len() == 1 && after[0].1 == "in use", "{what}: {after:?}");
 }
 
-/// Runs a command repeatedly, each time with a fault at a different I/O call, and returns the number of faults
-/// injected. Skips the I/O calls of the officer's login, which `crash_consistency` covers.
+/// Runs a command repeatedly, each time with a fault at one of the I/O calls that `steps::select_faults` chooses.
+/// Returns the number of faults injected. Skips the officer's login, which `crash_consistency` covers.
 fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
