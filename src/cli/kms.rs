@@ -98,8 +98,8 @@ fn parse_store_name(text: &str) -> Result<String, String> {
     parse_identifier(text, 64, "-_")
 }
 
-/// Parses an external key id. KMS signs the normalised path (RFC 3986 §5.2.4) but sends the original, so a path with a
-/// dot segment never has a valid signature.
+/// Parses an XKS external key ID. Rejects `.` and `..`: AWS KMS signs the normalised URI path (RFC 3986 §5.2.4) but
+/// sends the original, so the request signature would never verify.
 fn parse_external_key_id(text: &str) -> Result<String, String> {
     match text {
         "." | ".." => Err("AWS treats . and .. as directory names; choose another key ID".into()),
@@ -133,7 +133,8 @@ fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
     })
 }
 
-/// Generates credentials, stores them in the token, and writes the file for the KMS console.
+/// Generates SigV4 credentials for a key store, stores them in the token, and writes the JSON file to upload in the AWS
+/// KMS console. Returns the file's path.
 fn generate_credentials(
     view: &UserView,
     store: &mut XksKeyStore,
@@ -219,8 +220,8 @@ fn rotate_credentials(
     ))
 }
 
-/// Checks whether a key is suitable for KMS. Returns the reason and the remedy if KMS cannot use the key, or if the key
-/// could be exported and used elsewhere.
+/// Checks whether AWS KMS can use a key. Returns `None` if so, and otherwise the reason and a remedy. Extractable keys
+/// are rejected too.
 fn check_key_suitability(
     view: &UserView,
     key: Handle,

@@ -55,7 +55,7 @@ enum KeyAlgorithm {
     GenericSecret(u64),
 }
 
-/// The value of --type.
+/// The parsed value of `key create --type`, such as `P-256`.
 #[derive(Clone)]
 struct KeyType {
     /// The type name, normalised by [`normalize_type_name`].
@@ -131,8 +131,8 @@ fn parse_key_type(text: &str) -> Result<KeyType, &'static str> {
 }
 
 impl Create {
-    /// Implements --skip-existing: returns the output if the key exists. Fails if the existing key differs from the
-    /// requested one, for example in type or owner.
+    /// Implements `--skip-existing`. Returns a "nothing created" output if a matching key exists, and `None` if no key
+    /// has the label. Fails if the existing key differs, for example in type or owner.
     fn check_existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
         let key = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {

@@ -71,7 +71,7 @@ fn build_pkcs11_uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
             _ => text + &format!("%{byte:02X}"),
         })
     };
-    // Every byte of the id is escaped, as the RFC advises.
+    // Percent-encode every byte of the `CKA_ID`, as RFC 7512 advises.
     let id: String = reader.bytes(CKA_ID).iter().map(|byte| format!("%{byte:02X}")).collect();
     let kind = match reader.number(CKA_CLASS) {
         Some(CKO_PRIVATE_KEY) => "private",
@@ -181,8 +181,8 @@ pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     }))
 }
 
-/// Returns the SubjectPublicKeyInfo of the key pair with this name, and fails if the name is ambiguous. Only one of the
-/// public and the private key has to exist.
+/// Returns the SubjectPublicKeyInfo of the key pair with this label or ID. It is read from the private or the public
+/// key object, whichever exists. Fails if several key pairs match.
 pub(crate) fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<u8>, Failure> {
     let (mut found, mut keys): (Vec<Vec<u8>>, _) = (Vec::new(), Vec::new());
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {

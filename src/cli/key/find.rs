@@ -18,7 +18,7 @@ pub(crate) const KEY_CLASSES: [(&str, u64); 3] =
 /// to match.
 const MIN_BARE_ID_BYTES: usize = 8;
 
-/// The maximum number of ids in an error message.
+/// The maximum number of key IDs listed in the error for an ambiguous key name.
 const MAX_LISTED_IDS: usize = 5;
 
 /// Formats a CKA_ID so that commands accept it as a key name.
@@ -38,8 +38,8 @@ pub(crate) fn find_private_or_secret(session: &Session, key: &str) -> Result<Han
     find_unique_key(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
-/// Finds the keys of these classes with this label or unique id. Falls back to display names (`key/names.rs`), and then
-/// to CKA_ID.
+/// Finds the keys of these classes whose label or unique ID is `name`. If there are none, tries the names that `key
+/// list` shows for unlabelled or unprintable keys, and finally `CKA_ID` in hex.
 pub(crate) fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
     let mut found = Vec::new();
     for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
@@ -77,7 +77,8 @@ pub(crate) fn build_ambiguous_name_error(
         let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
         if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
             failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
-            // If any match is a private key, the advice is the one for private keys.
+            // The error's advice depends on the key class. Use the advice for private keys if any matching key is
+            // private.
             class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
         }
     }

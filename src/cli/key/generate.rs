@@ -1,5 +1,5 @@
-//! `key generate-symmetric` and `key generate-asymmetric-pair`, with the names and options of CloudHSM's command.
-//! The keys are stored in the token's file. The token's rules decide every attribute that the user does not give.
+//! `key generate-symmetric` and `key generate-asymmetric-pair`, with the same command names and options as the AWS
+//! CloudHSM CLI. The generated keys are persistent. Attributes that the user omits get the token's defaults.
 
 use super::attributes::{AttributeEntry, assignment};
 use super::find::warn_duplicate_label;

@@ -211,7 +211,7 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
     Ok(files)
 }
 
-/// Whether this error would also stop every further import.
+/// Returns whether this error would make the remaining imports fail too, such as a full disk or a lost login.
 fn is_fatal(error: Error) -> bool {
     matches!(
         error,
@@ -238,7 +238,8 @@ pub(crate) fn files(
     })
 }
 
-/// Imports each named source independently, and reports the result for each. `noun` is what messages call a source.
+/// Imports each source (a file, or an object of another token) independently, and reports the result for each. `noun`
+/// is the word for a source in messages: "file" or "object".
 fn import_each<T>(
     context: &mut Context,
     noun: &str,
@@ -303,7 +304,8 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
     if finished.is_empty() { output } else { output.with("finished_rotations", finished.into()) }
 }
 
-/// Warns about labels that are now duplicated. Call it after the failed imports have been reported.
+/// Warns if an imported key now shares its label with another key. Call it only after the failed imports have been
+/// reported.
 fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
         rows.iter().filter(|row| row.outcome == OUTCOME_IMPORTED).map(|row| &row.label).collect();

@@ -142,7 +142,7 @@ struct VersionRow {
 }
 
 impl VersionRow {
-    /// The name by which a command finds this version.
+    /// Returns this key version's label, or its unique ID if the label is empty.
     fn name(&self) -> &str {
         if self.label.is_empty() { &self.id } else { &self.label }
     }
@@ -158,7 +158,7 @@ fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>,
     let (mut rows, mut has_active) = (Vec::new(), false);
     for version in session.versions(key)? {
         let number = read_attribute(session, version, CKA_STRONGROOM_VERSION)?;
-        // If an earlier version is still active, this one is pending.
+        // Versions are listed oldest first. This version is pending (not yet in use) if an older one is still active.
         let is_pending = has_active;
         let is_retired = read_attribute(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
         has_active |= !is_retired;
@@ -306,7 +306,8 @@ fn delete_key(
         .fold(output, Output::append_line))
 }
 
-/// Describes the state of a key after only its active version was deleted.
+/// Returns a note on which version is active after the key's active version was deleted on its own. Returns `None` if
+/// the active version was not deleted.
 fn describe_after_active_deletion(destroyed: &[VersionRow], remaining: &[VersionRow]) -> Option<String> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match remaining.iter().find(|row| !row.is_retired) {

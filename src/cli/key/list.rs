@@ -70,7 +70,8 @@ fn lookup_row_attribute(values: &[Result<Value, Error>], kind: AttributeType) ->
     values.get(ROW_ATTRIBUTES.iter().position(|describe_key| *describe_key == kind)?)?.as_ref().ok()
 }
 
-/// Returns the series ID and version number of a key version, or `None` if the version is retired.
+/// Returns a key version's series ID (shared by all versions of the key) and version number, or `None` if the version
+/// is retired.
 fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
     let Value::Ulong(number) = lookup_row_attribute(values, CKA_STRONGROOM_VERSION)? else { return None };
     let series =
@@ -80,13 +81,14 @@ fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
         .then_some((series, *number))
 }
 
-/// The number of the active version of each series: the lowest one that is not retired.
+/// Maps each rotated key's series ID to the number of its active version, which is the lowest version that is not
+/// retired.
 #[derive(Default)]
 struct ActiveVersions(HashMap<Vec<u8>, u64>);
 
 impl ActiveVersions {
-    /// Computes the active versions of these keys. If `is_complete`, `keys` contains all their versions, so no lookup
-    /// is needed.
+    /// Computes the active version of each key in `keys`. Set `is_complete` if `keys` already contains every version;
+    /// otherwise the missing versions are looked up in the token.
     fn compute(
         session: &Session,
         keys: &[AttributeResults],
@@ -166,8 +168,8 @@ fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &Activ
     }
 }
 
-/// Fills in display names for unlabelled keys, which Java creates, and warns about private keys that Java does not
-/// show.
+/// Gives unlabelled keys (as Java creates them) a display name from their certificate or `CKA_ID`. Also warns about
+/// private keys that Java hides because they have no certificate.
 fn fill_in_display_names(session: &Session, rows: &mut [(KeyRow, Vec<u8>)]) -> Result<(), Failure> {
     if rows.iter().all(|(row, _)| !row.label.is_empty()) {
         return Ok(());

@@ -26,8 +26,8 @@ fn find_certificates(session: &Session, attribute: (u64, &[u8])) -> Result<Vec<H
     Ok(session.find(template)?)
 }
 
-/// Returns the display name that a key has once it is active: a pending version will take over the name of the version that
-/// it replaces.
+/// Returns the name that a key will have once it is active. For a pending version of a rotated key, that is the name of
+/// the version it will replace.
 pub(crate) fn display_name_when_active(session: &Session, key: Handle) -> Result<String, Failure> {
     Ok(session.display_name(session.predecessor(key)?.unwrap_or(key))?)
 }
@@ -77,9 +77,8 @@ pub(crate) fn argument(name: &str) -> String {
     quoted(Path::new(&escape_label(name)))
 }
 
-/// Returns the labels that are displayed as `name` although their bytes differ from it, among the objects that match
-/// `terms`. Such a label has trailing zero bytes, characters that are escaped in output, or bytes that are not valid
-/// UTF-8.
+/// Returns the stored labels that print as `name` but are not byte-for-byte equal to it, among the objects that match
+/// `terms`. Such labels contain trailing zero bytes, escaped characters or invalid UTF-8.
 pub(crate) fn labels_printed_as(
     session: &Session,
     name: &str,
@@ -136,7 +135,7 @@ impl CertificateLabels {
         Ok(CertificateLabels(labels))
     }
 
-    /// Whether there is a certificate with this CKA_ID. Java shows a private key only then.
+    /// Returns whether a certificate has this `CKA_ID`. Java lists a private key only if it has such a certificate.
     pub(crate) fn has(&self, id: &[u8]) -> bool {
         !id.is_empty() && self.0.contains_key(id)
     }

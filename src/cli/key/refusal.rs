@@ -20,8 +20,8 @@ pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     }
 }
 
-/// Like [`build_key_change_error`], for a key that was found. Also covers keys whose attributes forbid the change even to the
-/// owner.
+/// Builds the error for a rejected change to the key `found`. Unlike [`build_key_change_error`], it detects when the
+/// user does own the key but the key's attributes forbid the change.
 pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
     let owner = state::read_text_attribute(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);

@@ -1,4 +1,4 @@
-//! `key replicate`: copies a key to a clone of the token.
+//! `key replicate`: copies a key to a clone of the token (a separate cluster created with `cluster clone`).
 
 use super::find::{KEY_CLASSES, find_by_name};
 use crate::context::{Context, LocalLogin};
@@ -32,7 +32,8 @@ struct ObjectsToCopy {
     labels: Vec<String>,
 }
 
-/// Finds the keys with this name. An active version brings all its other versions with it, unless `only` is set.
+/// Finds the keys with this name. If a key is the active version of a rotated key, its other versions are included too,
+/// unless `only` is set.
 fn find_objects_to_copy(
     context: &mut Context,
     local_login: &LocalLogin,

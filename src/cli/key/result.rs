@@ -5,8 +5,8 @@ use crate::output_file::{FileSensitivity, write_new};
 use serde_json::{Value as Json, json};
 use std::path::Path;
 
-/// Writes public data to a new file that follows the umask, or to standard output. `what` describes it, such as "public
-/// key".
+/// Writes non-secret data to a new file with default (umask) permissions, or to standard output if `path` is `None`.
+/// `what` names the data in messages, such as "public key".
 pub(crate) fn write_public_data(
     what: &str,
     path: Option<&Path>,

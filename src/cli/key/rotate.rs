@@ -38,7 +38,8 @@ impl Rotate {
         let mode = match self {
             Rotate { retire_now: true, .. } => RotationMode::RetireNow,
             Rotate { finish: true, .. } => RotationMode::Finish,
-            // Without a terminal to prompt at, make the cautious assumption.
+            // If there is no terminal to ask the user, assume that others rely on the old public key, so that the old
+            // version stays active for now.
             _ => RotationMode::Routine { is_public_key_in_use: (!prompt::is_interactive()).then_some(true) },
         };
         self.request_rotation(session, find_private_or_secret(session, &self.key)?, mode)
@@ -173,7 +174,8 @@ fn describe_new_version(report: &RotationReport) -> String {
     }
 }
 
-/// Says which version has which CKA_ID, and what that means for programs that find a secret key by it.
+/// Describes the `CKA_ID` of the old and the new key version, and the effect on programs that look up a secret key by
+/// `CKA_ID`.
 fn describe_key_ids(report: &RotationReport, replaces_active_version: bool) -> String {
     let RotationReport { old, new, .. } = report;
     let [new_id, old_id] = [&new.key_id, &old.key_id]

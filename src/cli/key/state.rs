@@ -25,8 +25,8 @@ pub(crate) fn read_text_attribute(
     Ok(String::from_utf8_lossy(&read_bytes_attribute(session, key, kind)?).into_owned())
 }
 
-/// Returns advice for a suspended key. The advice is to rotate first if a restore suspended the key, because resuming
-/// it could put a stolen key back into use.
+/// Returns advice on ending a key's suspension. If a restore suspended the key as possibly stolen, the text advises
+/// rotating the key before resuming it.
 pub(crate) fn format_suspension_advice(key: &str) -> String {
     let key = argument(key);
     format!(

@@ -18,7 +18,7 @@ pub(crate) struct VersionScope {
     only: bool,
 }
 
-/// The versions to which a command applies, including the named one.
+/// The versions of a rotated key that a command applies to, including the version that the user named.
 pub(crate) struct SelectedVersions {
     pub(crate) keys: Vec<Handle>,
     labels: Vec<String>,
@@ -26,8 +26,8 @@ pub(crate) struct SelectedVersions {
     unselected: Vec<String>,
 }
 
-/// Returns the fallback value `otherwise` if the server is too old to support the call. An old server always changes
-/// only one key version.
+/// Returns `otherwise` if the call failed because the server is too old to support it. Such a server applies every
+/// change to a single key version.
 fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Error> {
     match result {
         Err(Error::FunctionNotSupported) => Ok(otherwise),
@@ -63,7 +63,8 @@ impl SelectedVersions {
         output.with("versions", self.labels.iter().cloned().map(Value::String).collect())
     }
 
-    /// Adds to the output how the other versions are affected.
+    /// Adds the selected versions to the JSON output, and a line that says whether the command also changed the key's
+    /// other versions.
     pub(crate) fn add_versions_to_output(&self, output: Output) -> Output {
         let output = self.add_labels_to_output(output);
         match (&self.labels[1..], &self.unselected[..]) {

@@ -6,7 +6,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::Secret;
 use strongroom_xks::accounts::LoginPasswordSource;
 
-/// Where a user's password comes from.
+/// The source of the password with which the AWS KMS proxy logs in to the token as one user.
 pub(crate) enum ProxyPassword {
     Known(Secret),
     File(PathBuf),

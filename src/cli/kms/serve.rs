@@ -88,13 +88,15 @@ impl Serve {
         // The slot's `defaults` apply to PKCS#11 programs, not to the proxy.
         let slot = SlotConfig { defaults: None, ..context.slot().map_err(mark_as_config_error)? };
         if config.users.is_empty() {
-            // The token's disk may be mounted late, so this failure is worth a retry.
+            // Check the token separately, so that a failure is not marked as a configuration error. systemd then
+            // restarts the service, which helps if the token's disk is mounted late.
             context.require_ready_token()?;
         }
-        // Without `[[kms.user]]`, this call logs in. Treat a failure as a configuration error, so that systemd does not
-        // restart the service: the password would still be wrong.
+        // If no `[[kms.user]]` is configured, this call logs in. Mark a failure as a configuration error, so that
+        // systemd does not restart the service with the same wrong password.
         let proxy_users = resolve_proxy_users(context, &config).map_err(mark_as_config_error)?;
-        // From here on, each user is a separate PKCS#11 application.
+        // Close the CLI's own library instance. From here on, each proxy user has separate sessions and a separate
+        // login.
         context.close();
         output::start_service_log();
         let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
@@ -115,7 +117,7 @@ impl Serve {
     }
 }
 
-/// The users whose key stores are served, and where their passwords come from.
+/// Returns the names of the users whose key stores the proxy serves, each with the source of that user's password.
 fn resolve_proxy_users(
     context: &mut Context,
     config: &KmsConfig,
@@ -150,7 +152,7 @@ fn log_in_accounts(
     proxy_users: Vec<(String, ProxyPassword)>,
     allowed: &[KmsAccessRule],
 ) -> Result<Vec<XksAccount>, Failure> {
-    // The host is leaked deliberately, because threads use it until the process exits.
+    // Leak the `ApplicationHost` deliberately, because worker threads use it until the process exits.
     let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
     undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
@@ -160,7 +162,8 @@ fn log_in_accounts(
         account.log_in(&password).map_err(|error| {
             let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
             let failure = failure.next(error.remedy());
-            // Retrying would lock the user out.
+            // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
+            // would lock the user out.
             if error == Error::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
         })?;
         accounts.push(account);

@@ -59,8 +59,8 @@ pub(crate) fn render_unit(
     ))
 }
 
-/// Warns about settings that the service needs to start. These are not errors, because they can be added after the unit
-/// is printed.
+/// Warns if the KMS proxy's TLS certificate, private key or password is not configured. These are only warnings,
+/// because they can be configured after the unit is printed.
 fn warn_of_missing_settings(context: &Context, config: &KmsConfig) {
     if config.certificate.is_none() || config.private_key.is_none() {
         queue_notice(

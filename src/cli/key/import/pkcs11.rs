@@ -41,7 +41,7 @@ pub(crate) struct Pkcs11 {
     placing: ImportOptions,
 }
 
-/// A key or certificate on the other token.
+/// A key or certificate in the third-party token that is being imported from.
 struct SourceObject {
     class: CK_OBJECT_CLASS,
     handle: CK_OBJECT_HANDLE,
@@ -91,8 +91,8 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
     })
 }
 
-/// Lists all keys and certificates of the token, each with a display name. Keys come first, so that certificates can be
-/// matched to them.
+/// Lists the source token's keys and certificates, each with a display name. Keys come first, so that the import can
+/// match certificates to them.
 fn list_source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
     let mut originals = Vec::new();
     for (class, _) in IMPORTABLE_CLASSES {
@@ -117,8 +117,8 @@ impl SourceObject {
         format!("{word} {}", self.label)
     }
 
-    /// Builds the error for a key that cannot be exported. If the key was not generated on that token, the advice is to
-    /// import its original file.
+    /// Builds the error for a key that the source token will not export. If the key was imported into that token, the
+    /// error advises importing the key's original file instead.
     fn build_not_extractable_error(&self, session: &Session<'_>, reason: &str) -> ImportError {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
@@ -156,8 +156,8 @@ impl SourceObject {
         Some((CKA_EC_POINT, Value::Bytes(value(public_key, CKA_EC_POINT).filter(|point| !point.is_empty())?)))
     }
 
-    /// Checks whether this non-extractable private key is already in the destination token, because it was imported
-    /// from its original file. If so, returns a result that reports it as present.
+    /// Checks whether Strongroom's token already has this non-extractable private key, imported from its original file.
+    /// If so, returns an "already present" result; otherwise `None`.
     fn find_existing_import(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
@@ -224,8 +224,8 @@ impl SourceObject {
 
 impl Pkcs11 {
     pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
-        // Open the destination token before loading the module. The module may load another copy of Strongroom, for
-        // example through p11-kit's proxy, and that copy could otherwise claim the token's file first.
+        // Open the destination token before loading the third-party PKCS#11 module. That module may load a second copy
+        // of Strongroom, for example through p11-kit's proxy, and the second copy must not open the token's file first.
         context.session()?;
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {
@@ -239,7 +239,8 @@ impl Pkcs11 {
             return Err(Failure::new(format!("The token {} has no keys or certificates.", token.1))
                 .next("select another token with --from-token, if there is one."));
         }
-        // A migration takes several runs, so objects that an earlier run imported are not an error.
+        // Always skip objects that already exist, because migrating from another token may take several runs of this
+        // command.
         let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };
         let import = if self.dry_run { plan::preview } else { plan::import_items };
         import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {

@@ -87,17 +87,18 @@ pub(crate) struct ImportResult {
     pub(crate) id: Vec<u8>,
     /// Descriptions of the created objects: `private RSA-3072`, `certificate`.
     pub(crate) created: Vec<String>,
-    /// Whether everything was already in the token.
+    /// Whether the token already had every object of the imported file, so that nothing was created.
     pub(crate) present: bool,
     /// The start and end of the validity period of the source's first certificate, in RFC 3339 format.
     pub(crate) dates: Option<[String; 2]>,
-    /// The key rotations that the imported certificates finished.
+    /// The pending key rotations that this import completed. Importing a certificate for a pending key version
+    /// activates that version.
     pub(crate) finished: Vec<FinishedRotation>,
     /// Notices for the user.
     pub(crate) notes: Vec<String>,
 }
 
-/// Collects the objects to create from one source.
+/// Collects the objects to create for one imported file, or for one object of another token.
 struct ImportPlanner<'a> {
     session: &'a Session,
     options: &'a ImportOptions,
@@ -105,28 +106,28 @@ struct ImportPlanner<'a> {
     fallback_label: &'a str,
     /// The templates of the objects to create.
     new_objects: Vec<Template>,
-    /// The search templates that matched no existing object. The token creates the new objects only if these still
-    /// match nothing, which detects concurrent imports.
+    /// Search templates that matched no object during planning. The token checks them again when it creates the new
+    /// objects, to detect a concurrent import of the same keys.
     absent_templates: Vec<Template>,
     created: Vec<String>,
-    /// Public keys processed so far: SubjectPublicKeyInfo, label and id.
+    /// The public keys planned so far, each as (SubjectPublicKeyInfo, label, `CKA_ID`).
     processed_keys: Vec<(Vec<u8>, String, Vec<u8>)>,
-    /// Labels of private and secret keys that were in the token before.
+    /// The labels of the file's private and secret keys that the token already has.
     existing_key_labels: Vec<String>,
-    /// Labels of public keys and certificates that were in the token before.
+    /// The labels of the file's public keys and certificates that the token already has.
     existing_public_labels: Vec<String>,
-    /// Label and id of the first object.
+    /// The label and `CKA_ID` of the file's first object, whether new or already in the token.
     first_object: Option<(String, Vec<u8>)>,
-    /// The object shown in the result: the first new private or secret key. If the source has no such key, new or
-    /// existing, it is the first new public key or certificate.
+    /// The object that the import's result row describes: the first new private or secret key. For a file without
+    /// private or secret keys, it is the first new public key or certificate.
     reported: Option<ReportedObject>,
-    /// For each certificate, its effect on the stored certificates and on a pending rotation.
+    /// One plan per imported certificate: which stored certificates it replaces, and which key rotation it finishes.
     renewals: Vec<Renewal>,
     /// Labels of the certificates to store.
     new_certificates: Vec<String>,
     /// Labels of the certificates that the token has already.
     known_certificates: Vec<String>,
-    /// Stored certificates that need the CKA_ID of their key.
+    /// Stored certificates whose `CKA_ID` must be changed to match their key, each with the new ID.
     id_updates: Vec<(Handle, Vec<u8>)>,
     notes: Vec<String>,
 }
@@ -135,7 +136,7 @@ struct ImportPlanner<'a> {
 struct ReportedObject {
     label: String,
     id: Vec<u8>,
-    /// The validity of a certificate.
+    /// The start and end of the validity period, if the object is a certificate.
     dates: Option<[String; 2]>,
 }
 
@@ -174,13 +175,13 @@ impl<'a> ImportPlanner<'a> {
         }
     }
 
-    /// Selects this object for the result row, unless one is already selected.
+    /// Makes this object the one that the import's result row describes, unless an earlier object was already chosen.
     fn report_if_first(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
         self.reported.get_or_insert_with(|| ReportedObject { label: label.into(), id: id.to_vec(), dates });
     }
 
-    /// Returns the label of a token object with these attributes. If there is none, records its absence as a
-    /// precondition of the import.
+    /// Returns the label of an existing token object with these attributes. If there is none, returns `None` and
+    /// remembers the search, so that the token can repeat it atomically when it creates the new objects.
     fn find_existing_label(
         &mut self,
         class: u64,
@@ -390,8 +391,8 @@ fn already_exists_error(label: &str) -> Failure {
         .next("--skip-existing treats that as success; `strongroom key list` shows it.")
 }
 
-/// Converts an error from object creation. If the token rejected a weak RSA key, adds advice. That case is recognised
-/// by the name of the `[slot.allow]` setting in the logged cause.
+/// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key. A weak
+/// key is recognised by the logged cause, which names the `[slot.allow]` setting that would permit it.
 fn creation_failure(error: Error) -> ImportError {
     let (option, logged) = (AllowSwitch::WeakRsaKeys.name(), reasons());
     let is_weak = logged.iter().any(|reason| reason.contains(option));
@@ -425,8 +426,8 @@ fn has_no_private_or_secret_key(items: &[KeyFileItem]) -> bool {
 }
 
 impl ImportPlanner<'_> {
-    /// Decides which objects to create, without changing the token. Keys go first, because certificates take their
-    /// label and id from them.
+    /// Decides which objects to create, without changing the token. Keys are planned before certificates, because a
+    /// certificate takes its label and `CKA_ID` from its key.
     fn plan(&mut self, items: &[KeyFileItem]) -> Result<(), Failure> {
         let pss_only = [(CKA_ALLOWED_MECHANISMS, pss_only_mechanisms())];
         for item in items {
@@ -467,7 +468,8 @@ impl ImportPlanner<'_> {
         Ok(())
     }
 
-    /// Returns the result that the plan will have. Fails if everything already exists, unless --skip-existing is set.
+    /// Builds the result to report for the planned import. Fails if the token already has every object, unless
+    /// `--skip-existing` is set.
     fn build_result(&self) -> Result<ImportResult, Failure> {
         let reported = self.reported.as_ref();
         let named = reported.map(|reported| (reported.label.clone(), reported.id.clone()));
@@ -549,7 +551,7 @@ pub(crate) fn import_items(
     for renewal in &renewals {
         imported.finished.extend(renewal.apply(session, &mut imported.notes)?);
     }
-    // Finishing a rotation changes the certificate's label and CKA_ID.
+    // Read the certificate's label and `CKA_ID` again, because finishing a key rotation has changed them.
     if let Some((der, _)) = certificates(items).next()
         && has_no_private_or_secret_key(items)
         && !imported.finished.is_empty()

@@ -1,4 +1,5 @@
-//! Validates the transport key of `key import wrapped`, and deletes it after use.
+//! Validates the transport key of `key import wrapped`, and deletes it after use. A transport key is an expiring RSA
+//! key pair that only receives wrapped keys (BYOK).
 
 use crate::key::attributes;
 use crate::key::find::find_unique_key;
@@ -25,8 +26,8 @@ pub(crate) fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Fa
     }
 }
 
-/// Checks that --delete-transport would delete only a transport key. A key from `key transport create` can only unwrap,
-/// and has an end date.
+/// Fails unless `key` looks like a key from `key transport create`: it can only unwrap, and has an end date. This stops
+/// `--delete-transport` from deleting any other key.
 pub(crate) fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
     let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
     let values = session.attributes(key, kinds)?;

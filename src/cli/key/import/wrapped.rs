@@ -91,8 +91,8 @@ impl WrappedKeyImport<'_> {
         template
     }
 
-    /// Unwraps the key into a token object. It is first unwrapped as a session object and inspected, because its CKA_ID
-    /// depends on the key.
+    /// Unwraps the key into a persistent token object. The key is first unwrapped into a temporary session object,
+    /// because its default `CKA_ID` is computed from the key itself.
     pub(crate) fn import(&self, session: &Session, label: &str) -> CommandResult {
         let session_key = self
             .unwrap_unless_present(session, self.kind.class_and_type_attributes().to_vec(), &[])?

@@ -11,7 +11,7 @@ use std::ptr::{from_ref, null_mut};
 use strongroom_crypto::Secret;
 use strongroom_token::store::real_path;
 
-/// A call that did not return CKR_OK.
+/// A call to the third-party PKCS#11 library that did not return `CKR_OK`.
 pub(crate) struct ModuleError {
     call: &'static str,
     pub(crate) code: CK_RV,
@@ -101,7 +101,7 @@ impl Module {
         slots.truncate(count as usize);
         let token = |slot| {
             let mut info = CK_TOKEN_INFO::default();
-            // A token that cannot be read does not stop the import from others.
+            // Skip a token whose info cannot be read, so that the library's other tokens can still be imported from.
             call!(self, C_GetTokenInfo(slot, &mut info)).ok()?;
             (info.flags & CKF_TOKEN_INITIALIZED != 0).then(|| (slot, decode_padded_string(&info.label)))
         };
@@ -130,7 +130,7 @@ pub(crate) struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// The token's objects of a class.
+    /// Returns the handles of the source token's persistent objects of this class.
     pub(crate) fn find(&self, class: CK_OBJECT_CLASS) -> ModuleResult<Vec<CK_OBJECT_HANDLE>> {
         let mut template = [attribute(CKA_CLASS, &class), attribute(CKA_TOKEN, &CK_TRUE)];
         let length = template.len() as CK_ULONG;

@@ -28,7 +28,7 @@ struct PendingRotation {
     pending: Handle,
 }
 
-/// A rotation that an import finished.
+/// A key rotation that was completed by importing a certificate for the new key version.
 #[derive(serde::Serialize)]
 pub(crate) struct FinishedRotation {
     key: String,
@@ -37,7 +37,8 @@ pub(crate) struct FinishedRotation {
     old_until: String,
 }
 
-/// The plan for one certificate. It is made before anything is stored, and carried out afterwards.
+/// What importing one certificate does to the key's stored certificates and to a pending key rotation. It is computed
+/// before anything is stored, and applied afterwards.
 pub(crate) struct Renewal {
     status: CertificateStatus,
     /// The beginning and the end of the certificate's validity, as RFC 3339.
@@ -48,13 +49,14 @@ pub(crate) struct Renewal {
     replaced: Vec<Handle>,
     /// The other stored certificates for the same key, which are kept.
     kept: Vec<Handle>,
-    /// The label of a stored certificate with the same key and subject. Any suffix that marks it as expired or not yet
-    /// valid is removed.
+    /// The label that the imported certificate takes over from a stored certificate with the same key and subject,
+    /// without any expired or not-yet-valid suffix.
     pub(crate) inherited_label: Option<String>,
-    /// The label of the certificate's key, if the certificate has a default subject, which contains that label.
+    /// The label of the certificate's key. Set only if the subject contains that label, as the default subject of
+    /// `certificate request` does.
     pub(crate) key_label: Option<String>,
-    /// Whether the imported certificate is not a CA certificate, but its key has a CA certificate with the same
-    /// subject. The CA certificate is then kept.
+    /// Whether a stored CA certificate with the same key and subject is kept because the imported certificate is not a
+    /// CA certificate.
     keeps_ca_certificate: bool,
     /// Whether the imported file also contains a valid certificate with the same key and subject.
     has_valid_in_file: bool,
@@ -96,8 +98,8 @@ impl Renewal {
                 continue;
             }
             let old = Certificate::parse_prefix(&value);
-            // Default subjects contain the key's label. Two of them with the same label count as the same subject, even
-            // if their host names differ.
+            // The default subject of `certificate request` contains the key's label. Treat two such subjects as the
+            // same if their labels match, even if their host names differ.
             let has_same_label = |old: &Certificate| {
                 plan.key_label.is_some()
                     && !is_ca(&value)
@@ -127,7 +129,8 @@ impl Renewal {
         Ok(plan)
     }
 
-    /// Whether the certificate was stored before it became valid, and is valid now.
+    /// Returns whether the imported certificate is already stored with a not-yet-valid label suffix, and has since
+    /// become valid.
     fn has_become_valid(&self, session: &Session) -> bool {
         let has_suffix = |stored_copy| {
             label_of(session, stored_copy).ends_with(CertificateStatus::NotYetValid.label_suffix())
@@ -135,8 +138,8 @@ impl Renewal {
         self.status == CertificateStatus::Valid && self.stored_copy.is_some_and(has_suffix)
     }
 
-    /// Fails if the certificate is not currently valid, would finish a key rotation, and the service is too old to
-    /// check certificate dates. Such a service would finish the rotation anyway, which cannot be undone.
+    /// Fails if importing an expired or not yet valid certificate would finish a key rotation, which cannot be undone.
+    /// This happens only with an old `strongroom serve` that does not check certificate dates.
     fn check_service_validates_dates(&self, session: &Session) -> Result<(), Failure> {
         if self.status == CertificateStatus::Valid || self.rotation.is_none() || self.stored_copy.is_some() {
             return Ok(());
@@ -158,7 +161,8 @@ impl Renewal {
         }
     }
 
-    /// Chooses the label: the requested one, unless programs would then find this certificate instead of a valid one.
+    /// Chooses the imported certificate's label. An expired or not yet valid certificate gets a suffix if a search for
+    /// the `requested` label could otherwise find it instead of a valid one.
     pub(crate) fn choose_label(&mut self, session: &Session, requested: String) -> String {
         let is_valid_with_same_label = |other: &Handle| {
             label_of(session, *other) == requested
@@ -180,14 +184,16 @@ impl Renewal {
         self.label.clone()
     }
 
-    /// Whether the certificate is already stored, and importing it again activates it.
+    /// Returns whether the certificate is already stored, and re-importing it either finishes a key rotation or removes
+    /// its not-yet-valid label suffix.
     pub(crate) fn activates_stored(&self, session: &Session) -> bool {
         let finishes_rotation =
             self.stored_copy.is_some() && self.status == CertificateStatus::Valid && self.rotation.is_some();
         finishes_rotation || self.has_become_valid(session)
     }
 
-    /// Applies the plan after the certificate is stored, and appends notices for the user to `notes`.
+    /// Applies the renewal after the certificate is stored, and appends notices for the user to `notes`. Returns the
+    /// key rotation that the import finished, if any.
     pub(crate) fn apply(
         &self,
         session: &Session,
@@ -198,8 +204,9 @@ impl Renewal {
             if !self.activates_stored(session) {
                 return Ok(None);
             }
-            // If a rotation is pending, finish it, which also gives the certificate its regular label. Unlike a direct
-            // label change, this works even if another user owns the certificate.
+            // If a key rotation is pending, finish it; this also removes the not-yet-valid suffix from the
+            // certificate's label. Unlike relabelling the certificate directly, it works even if another user owns the
+            // certificate.
             match &self.rotation {
                 Some(rotation) if !is_retired(session, rotation.active)? => {
                     session.finish_rotation(rotation.active)?;
@@ -260,7 +267,8 @@ impl Renewal {
                 CertificateStatus::Expired => "has expired",
             };
             let renamed = format!("{label}{}", status.label_suffix());
-            // Another user's certificate cannot be changed; `apply` then warns that the key has two.
+            // Ignore a failure to relabel, which happens if another user owns the certificate. `apply` then warns that
+            // the key has two certificates.
             if session.modify(other, [text(CKA_LABEL, &renamed)]).is_ok() {
                 let advice = if status == CertificateStatus::NotYetValid { IMPORT_AGAIN_ADVICE } else { "" };
                 notes.push(format!("The key's certificate that {state} is called {renamed} now.{advice}"));
@@ -311,8 +319,8 @@ fn certificate_status(der: &[u8]) -> CertificateStatus {
     CertificateStatus::of(der, SystemTime::now()).unwrap_or(CertificateStatus::Valid)
 }
 
-/// Returns the key label contained in the certificate's default subject, but only if the certificate's key is in the
-/// token and has that label.
+/// Returns the key label that the default subject of `certificate request` embeds in a certificate. Returns `None`
+/// unless the certificate's key is in the token and has that label.
 fn key_label_in_subject(session: &Session, certificate: &Certificate) -> Result<Option<String>, Failure> {
     let Some(label) = extract_label_from_subject(&certificate.subject) else { return Ok(None) };
     let Ok(validated_key) = super::validate_public_key(&certificate.public_key_info) else { return Ok(None) };

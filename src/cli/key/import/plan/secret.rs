@@ -43,8 +43,8 @@ impl ImportPlanner<'_> {
         Ok(())
     }
 
-    /// Returns the label of this key if the token already has it. Fails if a different key of the same length has the
-    /// label, unless the new key has a CKA_ID that distinguishes them.
+    /// Returns the stored key's label if the token already has this secret key, and `None` if the key is new. Fails if
+    /// a different key has the same label and length, unless the new key's `CKA_ID` distinguishes them.
     fn find_existing_secret(
         &mut self,
         label: &str,

@@ -19,7 +19,8 @@ pub(crate) struct UnwrapPlan {
     pub(crate) present: bool,
     /// Search templates that would detect a concurrent import of the same key.
     pub(crate) absent: Vec<Template>,
-    /// The template for its public key, if the token does not have that yet.
+    /// The template for creating the unwrapped key's public key. `None` for a secret key, or if the token already has
+    /// the public key.
     pub(crate) public: Option<Template>,
 }
 
