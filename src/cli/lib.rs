@@ -92,7 +92,8 @@ use std::sync::{LazyLock, OnceLock};
 #[cfg(windows)]
 use windows::{serve, system};
 
-/// What differs between builds of the executable.
+/// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
+/// library.
 pub struct BuildInfo {
     /// The abbreviated Git commit that was built, if it is known.
     pub commit: Option<&'static str>,
@@ -138,7 +139,8 @@ impl Arguments {
         let parsed = description.try_get_matches_from_mut(&args).and_then(|mut matches| {
             let line = CommandLine::new(description, &matches);
             if !line.misplaced.is_empty() {
-                // `key import --label a pem FILE` means `key import pem FILE --label a`.
+                // Move options that were typed before a subcommand to the end, and parse again: `key import --label a
+                // pem FILE` becomes `key import pem FILE --label a`.
                 let end = args.iter().position(|word| word == "--").unwrap_or(args.len());
                 args.splice(end..end, line.misplaced.iter().cloned());
                 matches = description.try_get_matches_from_mut(&args)?;
@@ -148,7 +150,7 @@ impl Arguments {
         parsed.map_err(|error| error.format(description))
     }
 
-    /// Runs the command, and adds the warnings that several commands share.
+    /// Runs the command, then warns about options that had no effect and about outdated cluster members.
     fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin_command(&self.line);
         let outcome = self.command.run(context);
@@ -270,7 +272,7 @@ pub fn run(build: BuildInfo) -> ExitCode {
     output::install_collecting_logger();
     #[cfg(unix)]
     completion::complete_if_requested();
-    // Argument errors must be shown as JSON too, so look for the flag before parsing.
+    // Detect `--json` before clap parses the arguments, so that a parsing error can be printed as JSON too.
     let json = std::env::args_os().any(|word| word == "--json");
     // The clap command tree is never freed: the allocator wipes freed memory, and wiping the tree would take as long as
     // running a short command.

@@ -29,7 +29,8 @@ struct MechanismRow {
     can: String,
     key_sizes: String,
     fips_approved: bool,
-    /// The configuration switch that enables the mechanism, or enables wrapping with it.
+    /// The `[slot.allow]` setting that must be enabled to use the mechanism, or to wrap keys with it. Empty if none is
+    /// needed.
     needs: String,
 }
 
@@ -109,7 +110,7 @@ pub(crate) fn parse_key_type_name(word: &str) -> Option<u64> {
     found.map(|(_, number)| *number)
 }
 
-/// The mechanism with this name or number: `CKM_SHA256`, `sha256`, `rsa-pkcs-pss`, `0x250`.
+/// Returns the mechanism with this name or number, such as `CKM_SHA256`, `sha256`, `rsa-pkcs-pss` or `0x250`.
 pub(crate) fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
     let normalize =
         |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();

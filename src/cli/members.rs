@@ -61,7 +61,7 @@ pub(crate) enum Command {
         #[arg(value_name = "MEMBER")]
         member: String,
     },
-    /// Begin a new epoch: replace the keys that encrypt replicated data. Needs an officer.
+    /// Begin a new epoch (key generation): replace the keys that encrypt replicated data. Needs an officer.
     Rotate,
     /// List the members, and the hosts that ask to join. Needs no login.
     List,
@@ -105,7 +105,8 @@ pub(crate) fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failur
     })
 }
 
-/// Converts an etcd error or a local error into a `Failure`.
+/// Converts a replication error into a CLI error. `what` is the main message, and the replication error is shown as its
+/// cause.
 pub(crate) fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
         ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
@@ -210,7 +211,8 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
     run_initial_sync(context, &etcd_config)
 }
 
-/// Whether an earlier `cluster join` made the token's file, but was interrupted before it had read all records.
+/// Returns whether an earlier `cluster join` created the token's file but was interrupted before it had downloaded all
+/// records.
 fn is_join_incomplete(context: &mut Context) -> Result<bool, Failure> {
     let token = context.require_ready_token()?;
     let is_member =
@@ -218,7 +220,8 @@ fn is_join_incomplete(context: &mut Context) -> Result<bool, Failure> {
     Ok(is_member && strongroom_replication::current_host_status(token)?.revision == 0)
 }
 
-/// Waits until the other members know this host. Until then they would reject its records.
+/// Waits until the cluster's other members have been notified of this newly approved host. Until then they would reject
+/// its writes.
 fn wait_until_admitted(
     joined: &ApprovedJoin<'_>,
     etcd: &ClusterConfig,
@@ -238,7 +241,7 @@ fn wait_until_admitted(
         .next("check that the agent is running on the member that approved it, then join again."))
 }
 
-/// The last step of joining: reads all records of the cluster.
+/// Downloads all of the cluster's records from etcd, as the last step of `cluster join`.
 fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandResult {
     let token = context.require_ready_token()?;
     let mut progress = Progress::new("records");
@@ -258,9 +261,10 @@ fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> Comma
     Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
 }
 
-/// Prints this host's fingerprint and the `cluster approve` command, with `option` appended, and waits until an officer
-/// runs that command on a member. Then asks for the confirmation code, which proves that the response came from that
-/// member.
+/// Requests to join a cluster, and waits for an officer's approval.
+///
+/// Prints this host's fingerprint and the `cluster approve` command for the officer, with `option` appended. After the
+/// approval, prompts for the confirmation code, which proves that the response came from the officer's host.
 pub(crate) fn await_approval<'a>(
     joining: &'a PendingJoin,
     etcd: &ClusterConfig,
@@ -290,7 +294,7 @@ pub(crate) fn await_approval<'a>(
     Ok(joined)
 }
 
-/// Asks for the code that the officer reads out.
+/// Prompts for the confirmation code that `cluster approve` showed to the officer.
 fn prompt_for_code() -> Result<String, Failure> {
     print_stderr(format_args!("Approved. Enter the code that `cluster approve` showed: "));
     let _ = std::io::stderr().flush();
@@ -335,8 +339,8 @@ fn approve_join_request(context: &mut Context, fingerprint: &str, as_clone: bool
              requests.",
         )
     })?;
-    // Approving a host again resends the response, in case it was lost. A member that has published its status must
-    // have received the response, so its request is stale.
+    // Reject the join request as stale if the host is already an active member, which it shows by publishing its
+    // status. Otherwise approving it again is allowed, and resends a response that may have been lost.
     let here = ClusterObserver::new(token, &etcd_config)
         .and_then(|mut observer| observer.overview())
         .map_err(map_not_a_member_error)?

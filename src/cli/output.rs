@@ -53,7 +53,7 @@ pub(crate) fn format_timestamp(seconds: u64) -> String {
 }
 
 fn to_json_value(value: impl Serialize) -> Value {
-    // Fails for maps whose keys are not strings; no command has one.
+    // Serialisation fails only for maps with non-string keys, and no command's output has such a map.
     serde_json::to_value(value).unwrap_or_default()
 }
 
@@ -192,10 +192,12 @@ fn render_table(rows: &[Value]) -> String {
     align_columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
 }
 
-/// The --config and --slot options of this invocation, which every suggested command must repeat.
+/// The `--config` and `--slot` options of this invocation. They are inserted into the commands that messages suggest,
+/// so that those commands act on the same token.
 static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
-/// Suggested commands to which --config and --slot are not added, because they are meant for another slot or host.
+/// Subcommands that messages suggest without adding this invocation's `--config` and `--slot`, because they must be run
+/// for another slot or host.
 const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
 
 /// Sets the configuration and slot that suggested commands refer to from now on.
@@ -205,7 +207,8 @@ pub(crate) fn set_token_options(config: Option<&Path>, slot: Option<u64>) {
     *locked(&TOKEN_OPTIONS) = [config, slot].into_iter().flatten().collect();
 }
 
-/// Inserts --config and --slot into the commands that a text suggests, in backticks or on separate lines.
+/// Inserts this invocation's `--config` and `--slot` into each `strongroom` command that `text` suggests, whether in
+/// backticks or on an indented line.
 fn add_token_options(text: String) -> String {
     let options = locked(&TOKEN_OPTIONS);
     let begins = ["`strongroom", "\n  strongroom"];
@@ -383,7 +386,8 @@ pub(crate) fn print_usage_error(mut error: clap::Error, line: &[String], json: b
         let sentence = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         print_json_line(json!({ "error_code": 1, "data": sentence }));
     } else if line.iter().any(|word| word.contains(needs_escape)) {
-        // clap would echo the argument without escaping it.
+        // An argument contains control characters, which clap would print unescaped. Use `print_stderr`, which escapes
+        // them.
         print_stderr(&error);
     } else {
         // There is nowhere to report that standard error failed.
@@ -405,8 +409,8 @@ pub(crate) fn print(bytes: &[u8]) -> bool {
 
 /// The first error in writing to standard output that has not been reported yet.
 static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
-/// Set when a write to standard output fails. It is never cleared, so that the interactive mode also exits with a
-/// failure.
+/// Set when a write to standard output fails. It is never cleared, so that a failed write in any command of an
+/// interactive session makes the final exit code non-zero.
 static OUTPUT_INCOMPLETE: AtomicBool = AtomicBool::new(false);
 
 /// Records the result of a write to standard output, and returns whether it succeeded. An error makes the command fail
@@ -452,7 +456,8 @@ pub(crate) fn print_stderr(text: impl Display) {
 /// Messages logged while the command ran. They are shown as the causes of a failure, or as notices.
 static LOGGED_MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Queues a notice for standard error. The command's output must be complete without it.
+/// Queues a notice to print on standard error when the command ends. Use it only for information that scripts reading
+/// standard output do not need.
 pub(crate) fn queue_notice(text: String) {
     locked(&LOGGED_MESSAGES).push(text);
 }
@@ -471,7 +476,7 @@ impl log::Log for CollectingLogger {
         true
     }
     fn log(&self, record: &log::Record<'_>) {
-        // Ignore other crates, such as rustyline.
+        // Collect only Strongroom's own log messages, not those of dependencies such as rustyline.
         if record.target().starts_with("strongroom") {
             #[cfg(unix)]
             if service_log::write(record) {

@@ -34,7 +34,8 @@ pub(crate) fn create_new(path: &Path, contents: FileSensitivity) -> Result<File,
     contents.options().create_new(true).open(path).map_err(|error| build_write_error(path, &error))
 }
 
-/// Writes a file that must not exist yet. After an error no partial file stays, so the command can be repeated.
+/// Creates and writes a file that must not exist yet. On error, removes the partial file, so that the command can be
+/// repeated.
 pub(crate) fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
     let mut file = create_new(path, contents)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
@@ -62,7 +63,8 @@ pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Refuses an output file that the configuration depends on: overwriting it would lose keys, or the access to them.
+/// Rejects an output path that is the configuration file, or a token, seal key or client key file of any slot.
+/// Overwriting such a file would destroy keys or lock the user out.
 pub(crate) fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
     match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
         Some((_, what)) => {
@@ -126,7 +128,7 @@ pub(crate) enum PendingFile {
 }
 
 impl PendingFile {
-    /// Starts writing a file with [`FileSensitivity::Secret`].
+    /// Starts writing a file. If the file is new, only its owner can read it.
     pub(crate) fn new(path: &Path) -> io::Result<PendingFile> {
         PendingFile::with_contents(path, FileSensitivity::Secret)
     }
@@ -141,7 +143,8 @@ impl PendingFile {
         PendingFile::with_contents(path, contents).map_err(|error| build_write_error(path, &error))
     }
 
-    /// Starts writing a file. If the file already exists, it keeps its owner and permissions, regardless of `contents`.
+    /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
+    /// permissions.
     fn with_contents(path: &Path, contents: FileSensitivity) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
@@ -149,7 +152,8 @@ impl PendingFile {
         if before.as_ref().is_some_and(|before| !before.is_file()) {
             return open_in_place().map(PendingFile::InPlace);
         }
-        // Renaming needs only write access to the directory. Require write access to the file too.
+        // Check that the existing file is writable. Otherwise the rename would replace a read-only file, because it
+        // needs only write access to the directory.
         if before.is_some() {
             OpenOptions::new().write(true).open(&path)?;
         }

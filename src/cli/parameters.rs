@@ -1,4 +1,4 @@
-//! Builds a mechanism's parameters from command-line options, in the form that the mechanism table specifies.
+//! Builds a PKCS#11 mechanism's parameters (IV, AAD, hash, salt length) from command-line options.
 
 use crate::crypto::InputSource;
 use crate::ignored;
@@ -89,8 +89,8 @@ pub(crate) struct PreparedParams {
 }
 
 impl Parameters {
-    /// Builds the parameters. When decrypting without --iv, reads the IV from the start of `data`. With `token_ivs`,
-    /// the token replaces an all-zero AES-GCM IV with one that it generates.
+    /// Builds the mechanism's parameters from the options. When decrypting without `--iv`, removes the IV from the
+    /// start of `data`. If `token_ivs` is set, an AES-GCM IV is left all zeros, which asks the token to generate it.
     pub(crate) fn of(
         &self,
         mechanism: &Mechanism,

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use strongroom_model::config::Config;
 
-/// Returns the problem and its remedy if opening the token's file is denied.
+/// Returns a description and a remedy if this account lacks permission to open the token's file, and `None` otherwise.
 pub(crate) fn diagnose(token: &Path) -> Option<(String, String)> {
     if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
         return None;

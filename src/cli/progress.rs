@@ -18,7 +18,7 @@ fn write_time_left(state: &ProgressState, out: &mut dyn Write) {
 }
 
 impl Progress {
-    /// `what` names the things that are counted, such as records.
+    /// Creates a progress bar. `what` is the plural noun for the items being counted, such as "records".
     pub(crate) fn new(what: impl Into<Cow<'static, str>>) -> Progress {
         let bar = ProgressBar::no_length().with_message(what);
         let template = "{wide_bar} {pos} of {len} {msg}{left}";

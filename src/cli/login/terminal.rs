@@ -23,11 +23,11 @@ use strongroom_crypto::{Hash, Secret};
 
 /// The read timeout on both ends of the socket.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a connection while the listen backlog is full. Our own cache process accepts promptly, so a
-/// longer wait means that another process has taken the socket name.
+/// How long to wait when connecting to the login cache process while its listen backlog is full. That process accepts
+/// promptly, so a longer wait means that another process has taken its socket name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The request byte for fetching the login.
+/// The byte that a command sends to the login cache process to fetch the user name and password.
 const GET_LOGIN_REQUEST_BYTE: u8 = b'?';
 const END_LOGIN_REQUEST_BYTE: u8 = b'x';
 
@@ -57,7 +57,7 @@ impl TerminalSession {
         TerminalSession::of_process(std::process::id())
     }
 
-    /// Checks that the socket's peer is a process of this account and this session.
+    /// Returns whether the socket's peer process belongs to this Unix account and to this terminal session.
     fn contains_peer(self, stream: &UnixStream) -> bool {
         socket_peercred(stream).is_ok_and(|other| {
             let process = other.pid.as_raw_nonzero().get().unsigned_abs();
@@ -116,11 +116,12 @@ fn read_secret(mut from: impl Read) -> io::Result<Secret> {
 /// Ends the login that this terminal has for a token. Returns whether there was one.
 pub(crate) fn end(token: &str) -> bool {
     let Some(mut stream) = connect_to_cache(token) else { return false };
-    // The peer closes the connection only after it has released the socket name.
+    // Wait until the login cache process closes the connection. It does so only after releasing its socket name, so a
+    // new cache process can then bind that name.
     stream.write_all(&[END_LOGIN_REQUEST_BYTE]).and_then(|()| read_secret(stream)).is_ok()
 }
 
-/// Starts the process that holds a login for this terminal.
+/// Starts the background process that caches the user name and password for this terminal.
 pub(crate) fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Duration) -> Result<(), Failure> {
     let instead = "set STRONGROOM_PASSWORD, or use `strongroom interactive`.";
     if TerminalSession::of_current_process().is_none() {
@@ -162,7 +163,8 @@ pub(crate) fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Durati
 /// Serves the cached login until it ends. This runs in the process that [`spawn_login_cache`] starts.
 pub(crate) fn serve_login_cache(token: &str, time: Duration) -> io::Result<()> {
     let (begun, until) = (Instant::now(), SystemTime::now() + time);
-    // Other programs of this account can neither trace this process nor read its memory.
+    // Make this process non-dumpable, so that other programs of the same account can neither trace it nor read the
+    // password from its memory.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // Bypass `Stdin`, whose buffer would keep a copy of the password.
     let login = read_secret(File::from(io::stdin().as_fd().try_clone_to_owned()?))?;
@@ -185,7 +187,7 @@ pub(crate) fn serve_login_cache(token: &str, time: Duration) -> io::Result<()> {
         }
         let mut request = [0];
         match stream.read_exact(&mut request).map(|()| request[0]) {
-            // A write error only means that the client has gone.
+            // Ignore a write error, which only means that the client has disconnected.
             Ok(GET_LOGIN_REQUEST_BYTE) => drop(stream.write_all(&login)),
             Ok(END_LOGIN_REQUEST_BYTE) => {
                 drop(listener);

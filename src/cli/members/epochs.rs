@@ -1,5 +1,5 @@
-//! `strongroom cluster remove|rotate`: removes a host, or renews the cluster's keys. A removed host cannot read
-//! what is written afterwards.
+//! `strongroom cluster remove|rotate`: removes a host from the cluster, or replaces the keys that encrypt replicated
+//! data. Both begin a new epoch (key generation), so a removed host cannot decrypt later writes.
 
 use super::{build_replication_error, etcd_config, map_not_a_member_error};
 use crate::context::Context;
@@ -13,8 +13,8 @@ use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::MemberSyncState;
 
-/// Looks up a member by name or id, and returns both. Also finds the most recently removed member, so that an
-/// interrupted removal can be repeated.
+/// Returns the ID and name of the cluster member whose name or ID is `wanted`. Also finds the most recently removed
+/// member, so that an interrupted removal can be repeated.
 fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     let is_wanted = |(id, name): &(Id, String)| name == wanted || id.to_string() == wanted;
     let members = token.members()?.into_iter().map(|member| (member.id, member.name));
@@ -40,8 +40,8 @@ fn map_rotation_error(result: Result<u32, ReplicationError>, what: &str) -> Resu
     })
 }
 
-/// Reports changes that a member may not have replicated, from its published status: when it was last seen, and how
-/// many records it had not sent. Returns `None` if the other members have everything.
+/// Checks whether a cluster member may have changes that it has not replicated. If so, returns when it was last seen
+/// and how many records it had not sent. Returns `None` if it is up to date or its status is unavailable.
 fn find_unreplicated_changes(token: &Token, etcd: &ClusterConfig, member: Id) -> Option<(String, u64)> {
     let overview = ClusterObserver::new(token, etcd).and_then(|mut observer| observer.overview()).ok()?;
     let row = overview.members.into_iter().find(|row| row.member.id == member)?;

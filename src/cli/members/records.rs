@@ -60,8 +60,8 @@ fn build_finding_row(finding: ComparisonFinding) -> FindingRow {
     }
 }
 
-/// Returns each member's digest, and whether it matches this host's. The match is `None` if the member is behind or has
-/// not reported.
+/// Returns each cluster member's digest (a hash of all its records), and whether it equals this host's. `same_digest`
+/// is `None` if the member is behind or has not reported its status.
 fn compare_member_digests(overview: &ClusterOverview) -> Vec<MemberDigest> {
     let row = |row: &strongroom_replication::status::MemberOverview| {
         let here = &overview.local.digest;

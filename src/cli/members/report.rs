@@ -10,7 +10,7 @@ use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
-/// How many seconds a possibly transient condition must last before monitoring is alerted.
+/// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
 const BEHIND_ALERT_SECONDS: u64 = 60;
 const DIVERGED_ALERT_SECONDS: u64 = 30;
 
@@ -20,8 +20,8 @@ struct MemberJson {
     name: String,
     here: bool,
     state: String,
-    /// When the member was last seen. The time is from this host's clock if replication is running on this host, and
-    /// otherwise from the member's clock.
+    /// When the member was last seen. The time comes from this host's clock if this host's replication process is
+    /// running, and otherwise from the member's own clock.
     last_seen: String,
     revision: i64,
     lag: Option<i64>,
@@ -34,18 +34,18 @@ struct MemberJson {
     to_seal_anew: u64,
     refused: u64,
     last_error: String,
-    /// The settings in the member's configuration that affect all its users. `same_policy` says whether they match this
+    /// The member's configuration settings that affect all users of the token. `same_policy` is true if they equal this
     /// host's settings.
     policy: String,
     same_policy: bool,
-    /// Entries in the member's own audit log.
+    /// The number of entries in the member's audit log. Each member has a separate log.
     audit_entries: u64,
     #[serde(rename = "peer")]
     id: String,
     /// The member's software version, or `None` if it does not publish one.
     version: Option<String>,
-    /// The member's feature level, which determines the restrictions that it enforces. It is 0 for a build that
-    /// publishes no level, and `None` if the member has published no status.
+    /// The member's feature level: a number that increases when a release enforces new access restrictions. It is 0 for
+    /// a release that predates feature levels, and `None` if the member has published no status.
     feature_level: Option<u32>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct ClusterReport {
     pub(crate) data: Value,
     header: String,
     problems: Vec<(AlertLevel, String)>,
-    /// Lines below the table: signs that this host is at fault, and warnings about etcd.
+    /// The warnings printed below the table: about this host's own data, about etcd, and about outdated members.
     footer: Vec<String>,
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport 
 }
 
 impl ClusterReport {
-    /// The level of the worst problem.
+    /// Returns the alert level of the most serious problem, or `None` if there are no problems.
     pub(crate) fn level(&self) -> Option<AlertLevel> {
         self.problems.iter().map(|(level, _)| *level).max()
     }
@@ -140,7 +140,8 @@ impl ClusterReport {
             true => format!("{in_step} of {} members in step{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
         };
-        // An outdated member does not raise the alert level, because a rolling update must not trigger alerts.
+        // Mention members that run an old release, but do not raise the alert level: a rolling update must not trigger
+        // alerts.
         let outdated = outdated_warning(&self.rows).map(|warning| format!("; {warning}")).unwrap_or_default();
         let here = self.rows.iter().find(|row| row.here);
         let number = |of: fn(&MemberJson) -> u64| here.map(of).unwrap_or_default();
@@ -185,7 +186,8 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
         (Some(agent), true) => agent.last_error.clone(),
         (None, true) => "replication is not running on this host: start `strongroom agent`".into(),
     };
-    // This host's agent may be an older build than this command, so report the version that the agent published.
+    // This host's running replication process may be an older release than this command. Report the version that the
+    // process published, or this command's version if none is running.
     let build =
         if row.this_host && overview.agent.is_none() { Some(&overview.local) } else { row.status.as_ref() };
     MemberJson {
@@ -224,14 +226,14 @@ fn outdated_warning(rows: &[MemberJson]) -> Option<String> {
     (!names.is_empty()).then(|| format!("too old to enforce all restrictions: {}", names.join(", ")))
 }
 
-/// Returns whether a member has the same policy settings as this host. A member that reports no settings counts as
-/// matching.
+/// Returns whether a cluster member's token-wide configuration settings equal this host's. Returns true if the member
+/// reports no settings.
 fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
     let published = row.status.as_ref().map(|published| published.policy.as_str()).unwrap_or_default();
     row.this_host || published.is_empty() || published == overview.local.policy
 }
 
-/// A member's state in a word or two.
+/// Returns a short description of a member's replication state, such as `behind`.
 fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
     if row.this_host {
         match &overview.agent {
@@ -264,7 +266,8 @@ fn etcd_warnings(overview: &ClusterOverview) -> impl Iterator<Item = String> {
     overview.agent.iter().flat_map(|agent| agent.etcd_warnings.iter().cloned())
 }
 
-/// If more members agree with each other than with this host, this host is probably the one at fault.
+/// Returns a warning if this host's digest (the hash of its records) is in the minority: more members share one other
+/// digest than share this host's. This host's data is then probably wrong.
 fn minority_digest_warning(overview: &ClusterOverview) -> Option<String> {
     let digest = |row: &&MemberOverview| row.status.as_ref().map(|published| published.digest.clone());
     let others = overview.members.iter().filter(|row| !row.this_host);
@@ -287,7 +290,7 @@ fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
         // No replication process is running locally, so the duration is unknown. Treat it as long enough to alert.
         None => u64::MAX,
         Some(seen) if Some(seen.standing) == row.standing => now.saturating_sub(seen.since),
-        // The local replication process has not noticed the new state yet.
+        // The member's state has just changed, and the local replication process has not recorded the change yet.
         Some(_) => 0,
     }
 }
@@ -297,7 +300,8 @@ fn find_persistent_problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertL
     let mut found = Vec::new();
     match &overview.agent {
         None => found.push((AlertLevel::Critical, "replication is not running on this host".into())),
-        // An error that persists during a resync means that the other members reject this host's writes.
+        // A disconnected host is not a problem during a full resync, unless it also has an error. Such an error means
+        // that the other members reject this host's writes.
         Some(agent) if !agent.connected && (agent.reading.is_none() || !agent.last_error.is_empty()) => {
             found.push((AlertLevel::Critical, format!("this host is cut off: {}", agent.last_error)));
         }
@@ -319,8 +323,8 @@ fn find_persistent_problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertL
     for row in overview.members.iter().filter(|row| !row.this_host) {
         let ago = |at: u64| now.saturating_sub(at);
         let seconds_in_state = seconds_in_state(row, now);
-        // Alternating between `behind` and `differs` resets the timer, so use the time since the member was last in
-        // sync.
+        // Measure from when the member was last in sync. The time in its current state would be too short, because it
+        // restarts whenever the member alternates between `behind` and `differs`.
         let out_of_sync = row.seen.as_ref().filter(|seen| seen.in_step > 0);
         let out_of_sync =
             out_of_sync.map_or(seconds_in_state, |seen| ago(seen.in_step).max(seconds_in_state));
@@ -395,7 +399,7 @@ fn format_seconds(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
-/// The lines above the table.
+/// Formats the lines above the `cluster status` table: which process replicates this host, and etcd's revision.
 fn format_header(overview: &ClusterOverview, kept_by: Option<String>) -> String {
     let who = match (kept_by, &overview.agent) {
         (Some(who), Some(agent)) if agent.connected => format!("{who}, connected to {}", agent.endpoint),

@@ -13,7 +13,8 @@ use strongroom_base::error::Error;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;
 
-/// How long a single check waits for lagging members. Each reports its state once a second.
+/// How long `cluster status` waits for lagging members to catch up before reporting them. Each member publishes its
+/// state once a second.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(clap::Args)]

@@ -1,4 +1,5 @@
-//! Warns of cluster members that are too old to enforce a restriction. Never waits for etcd.
+//! Warns when some cluster members run a release too old to enforce a revocation, such as `key suspend` or `user lock`.
+//! Never waits for etcd.
 
 use crate::context::Context;
 use crate::output::{Output, queue_notice};
@@ -9,7 +10,8 @@ use strongroom_replication::versions::{OutdatedMembers, outdated};
 const RETIRED_VERSIONS_WARNING: &str = "a key's retired versions may stay usable on those members";
 const ACTIVE_LOGINS_WARNING: &str = "programs that are logged in on those members may stay logged in";
 
-/// The commands that revoke access, each with what an older member may still allow.
+/// The commands that revoke access, each with a warning about what may still work on cluster members that run an older
+/// release.
 const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
     ("key suspend", RETIRED_VERSIONS_WARNING),
     ("key set-validity", RETIRED_VERSIONS_WARNING),
@@ -19,7 +21,7 @@ const RESTRICTING_COMMANDS: [(&str, &str); 6] = [
     ("serve revoke", ACTIVE_LOGINS_WARNING),
 ];
 
-/// What to do about an older member.
+/// The advice shown when a cluster member runs an outdated release.
 pub(crate) const OUTDATED_MEMBER_ADVICE: &str =
     "Update Strongroom on those members, and restart their agents, services and programs.";
 
@@ -52,7 +54,8 @@ pub(crate) fn warn_about_outdated_members(
     output
 }
 
-/// Returns the outdated members, or `None` unless the slot's token is local, in a cluster, and readable.
+/// Returns the cluster members that run an outdated release. Returns `None` if the slot's token is remote, not in a
+/// cluster, or unreadable.
 fn find_outdated_members(context: &mut Context) -> Option<OutdatedMembers> {
     context.slot().ok()?.cluster?;
     outdated(context.require_ready_token().ok()?).ok()

@@ -1,7 +1,8 @@
-//! The log of `serve`, `agent` and `kms serve` on standard error.
+//! The log that the daemons `serve`, `agent` and `kms serve` write to standard error.
 //!
-//! Callers who have no PIN can cause lines here. So every line is escaped and bounded in length, and repeated lines are
-//! rate-limited. Each client has its own limits, so that it cannot suppress the lines of others, or the service's own.
+//! Unauthenticated clients can trigger log lines, so every line is escaped and limited in length, and repeated lines
+//! are rate-limited. Each client has separate rate limits, so that it cannot suppress the lines about other clients or
+//! about the service itself.
 
 use super::print_stderr;
 use crate::system::goes_to_journal;
@@ -13,7 +14,7 @@ use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::text::log_message;
 use strongroom_token::audit::AuditProcess;
 
-/// How many lines of one kind are written in each [`RATE_LIMIT_WINDOW`].
+/// The maximum number of log lines with the same rate-limit key in each [`RATE_LIMIT_WINDOW`].
 const MAX_LINES_PER_WINDOW: u32 = 20;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of message kinds that have a separate rate limit. Further kinds share the limit of
@@ -26,7 +27,7 @@ type Formatter = Box<dyn Fn(&log::Record<'_>) -> String + Send + Sync>;
 /// Formats each log line. It is set only if this process runs as a service.
 static FORMATTER: OnceLock<Formatter> = OnceLock::new();
 static LIMITER: Mutex<RateLimiter> = Mutex::new(RateLimiter(BTreeMap::new()));
-/// Wakes the thread that reports suppressed lines.
+/// Wakes the thread that logs how many lines the rate limiter has suppressed.
 static SUPPRESSED_LINES_CONDVAR: Condvar = Condvar::new();
 
 /// Switches to service logging: lines are printed immediately, and include the info level.
@@ -46,7 +47,8 @@ pub(crate) fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String
     log::set_max_level(log::LevelFilter::Info);
 }
 
-/// Prints a service's line on standard error. It begins with the time, unless the service manager adds one.
+/// Prints a daemon's log line on standard error. The line gets a timestamp unless it goes to the systemd journal, which
+/// adds one.
 pub(crate) fn log_line(line: &str) {
     let line = log_message(line);
     match goes_to_journal() {
@@ -58,8 +60,8 @@ pub(crate) fn log_line(line: &str) {
     }
 }
 
-/// Whether a line of this kind is within its rate limit. If not, it is counted, and the count is reported as
-/// "suppressed N lines: `kind`".
+/// Returns whether a log line of this kind may be written under the rate limit. A suppressed line is counted, and
+/// reported later as "suppressed N lines: `kind`".
 pub(crate) fn is_within_limit(kind: &str) -> bool {
     let is_allowed = LIMITER.lock().allow(kind, Instant::now());
     if !is_allowed {
@@ -68,7 +70,8 @@ pub(crate) fn is_within_limit(kind: &str) -> bool {
     is_allowed
 }
 
-/// Writes or suppresses a record. Returns false if this process is not a service.
+/// Writes a log record to the service log, subject to the rate limit. Returns false, without handling the record, if
+/// this process is not running as a service.
 pub(super) fn write(record: &log::Record<'_>) -> bool {
     let Some(format) = FORMATTER.get() else { return false };
     if is_within_limit(&rate_limit_key(record)) {
@@ -98,8 +101,8 @@ fn report_suppressed_loop() {
     }
 }
 
-/// Returns the rate-limit key of a record: its PKCS#11 error or source location, and the client. The caller controls no
-/// part of the key, so a new process or program name does not get a new limit.
+/// Returns the rate-limit key of a log record: its PKCS#11 error name or source location, plus the client that caused
+/// it. A client cannot influence the key, so it cannot evade the limit by changing its process or program name.
 fn rate_limit_key(record: &log::Record<'_>) -> String {
     let text = record.args().to_string();
     let what = match text.split_once(": ") {
