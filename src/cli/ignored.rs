@@ -1,9 +1,9 @@
 //! Warns about command-line options that have no effect.
 //!
-//! Such options are not rejected, because scripts written for earlier releases pass them. [`RULES`] lists the cases
-//! that can be detected from the command line alone. For cases that are detected only at run time, the command calls
-//! [`warn_unless_used`]. An unused global option causes no warning if it is harmless, such as `--password-file` on a command
-//! that needs no login.
+//! Such options are not rejected, because scripts written for earlier releases pass them. [`IGNORED_OPTION_RULES`]
+//! lists the cases that can be detected from the command line alone. For cases that are detected only at run time, the
+//! command calls [`warn_unless_used`]. An unused global option causes no warning if it is harmless, such as
+//! `--password-file` on a command that needs no login.
 
 use crate::output::print_stderr;
 use clap::parser::ValueSource;
@@ -259,8 +259,8 @@ enum OptionStatus {
 
 static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTreeMap::new());
 
-/// Resets the ignored-option tracking for a new command, and prints a warning for each matching rule in [`RULES`]. It
-/// warns before the command runs, because daemons such as `serve` never finish.
+/// Resets the ignored-option tracking for a new command, and prints a warning for each matching rule in
+/// [`IGNORED_OPTION_RULES`]. It warns before the command runs, because daemons such as `serve` never finish.
 pub(crate) fn begin_command(line: &CommandLine) {
     *locked(&OPTION_STATUSES) =
         line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();

@@ -1,5 +1,6 @@
-//! Opens a clone of the token whose file is also on this host, and implements `strongroom user replicate`, which copies
-//! a user to it. `key/replicate.rs` copies keys.
+//! Implements `strongroom user replicate`, which copies a user to a clone (an independent copy of the token, made by
+//! `cluster clone`). The clone's file must also be on this host. `key/replicate.rs` copies keys, and uses this module
+//! to open the clone.
 
 use crate::context::{Context, LocalLogin};
 use crate::identity::{password_from_file, pin_from_env, prompt_password};

@@ -1,5 +1,5 @@
-//! `strongroom reset`: a quorum of officers approves a user's password reset, or admits a new officer to the quorum
-//! (reset policy `quorum`).
+//! `strongroom reset`: lets a quorum of officers approve a user's password reset, or admit a new officer to that
+//! quorum. It applies only to tokens with the password reset policy `quorum`.
 
 use crate::Run;
 use crate::context::Context;
@@ -79,12 +79,12 @@ fn run_reset_operation(
 #[derive(Serialize)]
 struct PendingResetRow {
     username: String,
-    /// What the request is for.
+    /// What the request asks for: a user's password reset, or an officer's admission to the reset quorum.
     asked_for: &'static str,
     asked_by: String,
     approved_by: Vec<String>,
     needed: u32,
-    /// RFC 3339, UTC.
+    /// When the request expires, in RFC 3339 format and UTC.
     expires: String,
 }
 

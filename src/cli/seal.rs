@@ -62,7 +62,7 @@ impl SealSource {
             (.., Some(name)) => {
                 SealConfig::credential(name).map_err(|reason| Failure::usage(format!("{reason}.")))
             }
-            // Cannot happen: clap requires one of them.
+            // Unreachable: clap requires one of `--key-file`, `--passphrase-file` and `--credential`.
             (None, None, None) => Err(Error::ArgumentsBad.into()),
         }
     }
@@ -83,10 +83,10 @@ impl Run for Command {
 struct SealRow {
     number: u32,
     provider: &'static str,
-    /// RFC 3339, UTC.
+    /// When the seal was created, in RFC 3339 format and UTC.
     made: String,
     state: &'static str,
-    /// Where the key of the seal in use is stored.
+    /// Where the seal's key file or passphrase is stored. Empty except for the seal that this configuration uses.
     key: String,
 }
 
@@ -99,7 +99,8 @@ fn state_name(state: SealState) -> &'static str {
     }
 }
 
-/// Where the configured seal key is stored, and the file's mode.
+/// Returns the path and permission bits of the key file or passphrase file that unlocks the token, or the name of the
+/// environment variable that holds the passphrase.
 fn describe_key_location(config: &SealConfig) -> String {
     let path = match config {
         SealConfig::KeyFile(path) | SealConfig::Passphrase(PassphraseSource::File(path)) => path.clone(),
@@ -140,7 +141,8 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
             Error::ActionProhibited | Error::ArgumentsBad => {
                 failure.next("`strongroom seal status` shows the existing seals.")
             }
-            // The token is open already, so this error is about the file or credential for the new seal.
+            // The token has already been unlocked, so `TokenNotRecognized` here refers to the file or credential being
+            // added.
             Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
                 .next("specify a passphrase file, key file or credential that you can read."),
             _ => failure,

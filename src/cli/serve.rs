@@ -94,12 +94,13 @@ impl Run for Serve {
             return Ok(Output::text(unit.render(context, &config, &command)?));
         }
         undumpable::protect_memory()?;
-        // Take the sockets before starting other programs, which would inherit them.
+        // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
+        // them.
         let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(mark_as_config_error)?;
         let config = self.config(context).map_err(mark_as_config_error);
         let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
-        // A missing account may be created soon. So do not reject the queued clients on this error: they wait for the
-        // service to restart.
+        // If a configured Unix account does not exist, exit without rejecting the queued clients. The account may be
+        // created soon, and the clients then connect once systemd has restarted the service.
         let accounts = resolve_client_uids(&config)?;
         let is_activated = !sockets.is_empty();
         if !is_activated {
@@ -146,7 +147,7 @@ impl Run for Serve {
 }
 
 impl Serve {
-    /// The configuration, with the options applied to it.
+    /// Returns the service's configuration, overridden by `--socket`, `--listen` and `--metrics`.
     fn config(&self, context: &mut Context) -> Result<Config, Failure> {
         let mut config = context.config()?.clone();
         if let Some(socket) = &self.socket {
@@ -164,7 +165,7 @@ impl Serve {
     }
 }
 
-/// Resolves the accounts in the configuration to user ids.
+/// Resolves the Unix account of each `[[service.client]]` entry to its UID.
 fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
     let named = config.service.clients.iter().map(|client| {
         let account = &client.account;
@@ -204,7 +205,7 @@ fn raise_open_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Accepts connections on one socket until an error occurs.
+/// A closure that accepts connections on one socket until an error occurs.
 type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 
 fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> CommandResult {

@@ -18,7 +18,8 @@ pub(crate) fn listen_for_termination() -> io::Result<impl Future<Output = ()>> {
         signal_hook::low_level::pipe::register(signal, sender.try_clone()?)?;
     }
     Ok(async move {
-        // The handlers keep the other end open, so the read ends only when one of them writes.
+        // The signal handlers keep the other end of the socket pair open, so this read completes only when a signal
+        // arrives.
         let _ = receiver.read_u8().await;
     })
 }

@@ -45,11 +45,12 @@ struct SlotRow {
     serial: String,
     file: String,
     seal: String,
-    /// The `[slot.allow]` options that are enabled.
+    /// The enabled `[slot.allow]` settings, each of which relaxes a key protection rule.
     loosened: String,
 }
 
-/// Builds the row for a remote slot, whose state only the service knows.
+/// Builds the `slot list` row for a remote slot. The token's label, serial number and other details stay empty, because
+/// the server is not contacted.
 fn build_remote_row(slot: &RemoteSlot) -> SlotRow {
     let file = slot.service.iter().map(Address::with_scheme).collect::<Vec<_>>().join(" ");
     let (label, serial, seal, loosened) = Default::default();

@@ -4,8 +4,8 @@ use crate::Arguments;
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
-/// Pairs of an unknown subcommand and the command to suggest. An entry that starts with a group applies only in that
-/// group.
+/// Maps mistyped or guessed subcommands to the real command to suggest. An entry such as `key rm` applies only below
+/// the command `key`.
 const SUGGESTIONS: &[(&str, &str)] = &[
     ("activate", "init"),
     ("add", "key create"),
@@ -85,7 +85,7 @@ const SUGGESTIONS: &[(&str, &str)] = &[
 
 /// Replaces clap's spelling-based suggestion with the intended command, keeping the other arguments.
 pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
-    // The group is taken from clap's usage line: `Usage: strongroom key [OPTIONS] <COMMAND>`.
+    // Find the parent command, such as `key`, in clap's usage line: `Usage: strongroom key [OPTIONS] <COMMAND>`.
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     let group = usage.split_whitespace().skip_while(|word| *word != "strongroom").nth(1);
     let group = group.filter(|word| word.chars().all(|c| c.is_ascii_lowercase()));

@@ -52,12 +52,13 @@ pub(crate) fn standard_input() -> io::Result<File> {
     io::stdin().as_fd().try_clone_to_owned().map(File::from)
 }
 
-/// The length of a file. `None` for a pipe or a device.
+/// Returns the length of a regular file in bytes, or `None` for a pipe or a device.
 pub(crate) fn length(file: &File) -> io::Result<Option<u64>> {
     file.metadata().map(|file| file.is_file().then_some(file.len()))
 }
 
-/// Returns the path of the configuration that this account's programs read. Only root changes the system-wide one.
+/// Returns the path of the configuration file that this account's programs read. If none exists yet, returns the
+/// system-wide path for root, and the per-user path for other accounts.
 pub(crate) fn default_config_path() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
     let own = base_directory("XDG_CONFIG_HOME", ".config")

@@ -61,9 +61,8 @@ pub(crate) fn format_token_directories(context: &mut Context, prefix: &str) -> R
     Ok(folders.collect::<Vec<_>>().join(" "))
 }
 
-/// Returns the `[Unit]` lines common to all services. The number of restarts is unlimited, because dependencies may
-/// become available late: accounts, the disks that hold the tokens and the configuration, and others that systemd does
-/// not track.
+/// Returns the `[Unit]` lines common to all services. They allow unlimited restarts, because a service may depend on
+/// things that appear late in the boot and that systemd does not fully track, such as Unix accounts and disks.
 pub(crate) fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
     let mut mounts = format!("RequiresMountsFor={}\n", format_token_directories(context, "")?);
     let config = context.options.config.clone().or_else(Config::default_path);
@@ -73,7 +72,7 @@ pub(crate) fn common_unit_lines(context: &mut Context) -> Result<String, Failure
     Ok(format!("After=nss-user-lookup.target\n{mounts}StartLimitIntervalSec=0\n"))
 }
 
-/// The lines of `[Unit]` for a service that needs the machine's addresses when it starts.
+/// The `[Unit]` lines that delay a service until the network is online.
 pub(crate) const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
@@ -81,7 +80,7 @@ pub(crate) fn no_restart_lines() -> String {
     format!("Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n")
 }
 
-/// Marks a failure that lasts until somebody changes the configuration, so that systemd does not retry.
+/// Marks a failure as a configuration error. Under systemd, this sets the exit code that prevents a restart.
 pub(crate) fn mark_as_config_error(failure: Failure) -> Failure {
     if is_supervised() { failure.code(EXIT_NO_RESTART) } else { failure }
 }
@@ -91,8 +90,8 @@ pub(crate) fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
     addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
 }
 
-/// Returns the unit lines that load seal keys stored as systemd credentials. Warns if a slot takes its passphrase from
-/// the environment, because the service will not have that variable.
+/// Returns the `LoadCredentialEncrypted=` lines for slots whose token is unlocked by a systemd credential. Warns if a
+/// slot takes its passphrase from an environment variable, which the service will not have.
 pub(crate) fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
     let mut lines = BTreeSet::new();
     for slot in slots {
@@ -136,8 +135,8 @@ SystemCallFilter=~@privileged @resources
 SystemCallFilter=@chown
 ";
 
-/// Returns the lines that hide the home and temporary directories from a service. Each is omitted if the command line
-/// or the configuration refers to a file there.
+/// Returns the `ProtectHome=` and `PrivateTmp=` lines for a unit. A line is omitted if the command line or the
+/// configuration refers to a file in the directories that it would hide.
 pub(crate) fn format_directory_protection_lines(
     context: &mut Context,
     command: &UnitCommand,
@@ -192,7 +191,8 @@ fn guess_token_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure
     Ok(owner)
 }
 
-/// As [`format_user_line`], for a service that others connect to: also warns if root owns the token.
+/// Returns the `User=` line as [`format_user_line`] does, and also warns if the service would run as root. Use it for
+/// services that accept connections.
 pub(crate) fn format_server_user_line(file: &Path) -> Result<String, Failure> {
     let line = format_user_line(file)?;
     if line.is_empty() && file.exists() {

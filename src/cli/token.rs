@@ -22,17 +22,18 @@ struct LocalTokenStatus {
     version: &'static str,
     seal: String,
     writable: bool,
-    /// The fingerprint of this host's identity, the appliance user (AU).
+    /// The fingerprint of this host's identity key. The host appears in `user list` as the appliance user (AU).
     appliance: String,
     officers: usize,
     users: usize,
     locked: usize,
     reset_policy: String,
-    /// The `[slot.allow]` options that are enabled.
+    /// The enabled `[slot.allow]` settings, each of which relaxes a key protection rule.
     loosened: String,
     approved_only: bool,
     token_ivs: bool,
-    /// The name of the other token product whose defaults this slot applies for programs, if any.
+    /// The slot's `defaults` setting, if any: the name of another vendor's token whose default attribute values this
+    /// slot imitates.
     #[serde(skip_serializing_if = "Option::is_none")]
     defaults: Option<&'static str>,
     password_bytes: String,

@@ -136,13 +136,14 @@ struct UserRow {
     role: &'static str,
     locked: bool,
     failures: u32,
-    /// `given` if an officer chose it, `own` if the user did; empty for the host.
+    /// Who chose the password: `given` for an officer, `own` for the user. Empty for the host's own account, which has
+    /// no password.
     password: &'static str,
     id: String,
-    /// An officer's status in the reset quorum. Only for the reset policy `quorum`.
+    /// Whether this officer is in the quorum that approves password resets. `None` unless the reset policy is `quorum`.
     #[serde(skip_serializing_if = "Option::is_none")]
     resets: Option<&'static str>,
-    /// What to do if two users have the same name.
+    /// Advice on renaming this user if another user has the same name. `None` if no names are duplicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
 }
@@ -193,7 +194,7 @@ fn list_users(context: &mut Context) -> CommandResult {
     Ok(Output::rows("users", rows))
 }
 
-/// Describes an officer's status in the reset quorum.
+/// Describes whether an officer is in the quorum that approves password resets, and if not, what is missing.
 fn quorum_status(quorum_status: ShareholderStatus) -> &'static str {
     match quorum_status {
         ShareholderStatus::Shareholder => "takes part",
@@ -332,8 +333,8 @@ fn change_password(
     Ok(build_password_change_output(context, sentence, (&name, ended), &format!("user set-password {name}")))
 }
 
-/// Builds the output of a password change, which says what happens to programs logged in as the user. `command` is the
-/// command that changed it.
+/// Builds the output of a password change, including whether the user's running programs were logged out (`ended`).
+/// `command` is the subcommand to suggest repeating with `--end-logins`.
 fn build_password_change_output(
     context: &mut Context,
     sentence: String,
@@ -386,8 +387,8 @@ fn resolve_password_target(context: &mut Context, name: Option<&str>) -> Result<
     let Some(name) = name else { return context.log_in_any_user().map(PasswordTarget::Own) };
     let logged_in = context.logged_in_user()?.map(|login| login.name.clone());
     let acting = logged_in.or_else(|| context.options.identity.explicit_user_name());
-    // If a password was supplied explicitly, ignore the terminal's cached login. That login needs no password, so the
-    // supplied one must belong to another user.
+    // If an option or environment variable supplies a password, ignore the login stored by `strongroom login`. That
+    // login needs no password, so the supplied password must be for a different user.
     let is_given = context.options.identity.has_password(None, false);
     let held = if is_given { None } else { context.terminal() };
     let acting = acting.or_else(|| Some(held?.name.clone()));

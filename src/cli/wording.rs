@@ -5,7 +5,7 @@ use crate::output::Failure;
 use strongroom_base::error::Error;
 use strongroom_model::config::{ResetPolicy, SealConfig};
 
-/// A reset policy in a word or two.
+/// Returns the short name of a password reset policy, such as `keeps` or `quorum of 2`.
 pub(crate) fn describe_reset_policy(policy: ResetPolicy) -> String {
     match policy {
         ResetPolicy::Keeps => "keeps".into(),
@@ -14,7 +14,7 @@ pub(crate) fn describe_reset_policy(policy: ResetPolicy) -> String {
     }
 }
 
-/// Describes a seal: its key file, credential or passphrase.
+/// Describes the secret that unlocks the token's file: a key file, a systemd credential or a passphrase.
 pub(crate) fn describe_seal(config: &SealConfig) -> String {
     match config {
         SealConfig::KeyFile(path) => format!("key file {}", path.display()),
@@ -23,7 +23,7 @@ pub(crate) fn describe_seal(config: &SealConfig) -> String {
     }
 }
 
-/// Returns the advice to keep a copy of the seal.
+/// Returns the advice to back up the key file, credential or passphrase that unlocks the token.
 pub(crate) fn format_seal_advice(config: &SealConfig) -> String {
     format!(
         "Keep a copy of its seal {} in a safe place: the token does not open without it.",
@@ -31,7 +31,8 @@ pub(crate) fn format_seal_advice(config: &SealConfig) -> String {
     )
 }
 
-/// Converts an error from changing a user into a `Failure`. `unchanged` says what did not happen.
+/// Converts an error from an administrative change into a CLI error. `unchanged` starts the message, for example "alice
+/// was not deleted".
 pub(crate) fn map_user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
     match error {
         Error::PinLenRange => {
@@ -44,7 +45,7 @@ pub(crate) fn map_user_change_error(context: &mut Context, error: Error, unchang
     }
 }
 
-/// The failure for a password that is too short or too long.
+/// Builds the error for a password that is too short or too long.
 pub(crate) fn build_password_length_error(min_length: usize) -> Failure {
     Failure::new(format!(
         "A password must have {min_length} to {} bytes; nothing was changed.",

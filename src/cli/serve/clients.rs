@@ -77,7 +77,8 @@ impl Enroll {
     }
 }
 
-/// Returns the default host list: this host, then the other cluster members by name.
+/// Returns the host addresses to put in an enrolment invitation if `--hosts` is omitted: this host first, then the
+/// other cluster members, sorted by name.
 fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
     let listen = listen.ok_or_else(|| {
         Failure::new("The service is not configured to listen for remote clients.").next(
@@ -107,7 +108,7 @@ struct ClientRow {
     state: &'static str,
     /// The users that the client may log in as. Empty means any user.
     users: String,
-    /// When the invitation or the certificate ends.
+    /// When the client's invitation or TLS certificate expires. Empty if it never does.
     until: String,
 }
 

@@ -1,4 +1,4 @@
-//! `strongroom serve host-key`: shows or renews the host key that clients pin.
+//! `strongroom serve host-key`: shows or renews this host's TLS key, which remote clients pin.
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};

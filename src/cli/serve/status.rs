@@ -1,4 +1,5 @@
-//! `strongroom serve status` and `logout`: list the service's clients, and log a user out of all of them.
+//! `strongroom serve status` and `serve logout`: list the programs connected to the service, and log a user out of all
+//! those programs.
 
 use crate::context::Context;
 use crate::hosts;
@@ -80,8 +81,8 @@ fn is_unknown_user(context: &mut Context, name: &str) -> bool {
     !config.slots.is_empty() && config.slots.iter().all(|slot| lacks(slot.id))
 }
 
-/// Returns the service's socket path. An explicit path takes precedence, then the socket of the configuration's remote
-/// slot, and finally the socket in `[service]`.
+/// Returns the path of the service's Unix socket. In order of precedence: `explicit`, the first remote slot's socket
+/// (if the configuration has no local slots), and the socket in `[service]`.
 fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
     let remote =
@@ -113,7 +114,8 @@ impl Status {
     }
 }
 
-/// Lists the clients of the service at this socket. The list is empty for unauthorised accounts.
+/// Returns the programs that are connected to the service at this socket. The list is empty unless the caller is root
+/// or the service's account.
 pub(crate) fn fetch_connected_clients(socket: &Path) -> std::io::Result<Vec<ConnectedClient>> {
     let mut names = BTreeMap::new();
     let client = |line: &str| {

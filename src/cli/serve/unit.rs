@@ -45,7 +45,8 @@ fn render_socket_unit(context: &mut Context, service: &ServiceConfig) -> Result<
     ))
 }
 
-/// The value of `ListenStream=`. It must be an absolute path, and systemd does not remove quotes from it.
+/// Formats a socket path as the value of systemd's `ListenStream=`. The path is made absolute, and is not quoted,
+/// because systemd would keep the quotes.
 fn format_listen_stream(socket: &Path) -> Result<String, Failure> {
     let unusable = |reason: &dyn std::fmt::Display| {
         Failure::new(format!("The socket {} cannot be used in a systemd unit: {reason}.", socket.display()))
@@ -73,7 +74,8 @@ fn render_service_unit(
     let owner = format_server_user_line(&context.slot()?.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
-    // Socket activation does not cover remote clients, so start at boot.
+    // If the service listens for remote clients, start it at boot: systemd's socket activation covers only the local
+    // Unix socket.
     let at_boot = if listen.is_some() { "WantedBy=multi-user.target\n" } else { "" };
     let needs_addresses = listen.is_some() || metrics.is_some_and(|address| !address.ip().is_loopback());
     let after_network = if needs_addresses { AFTER_NETWORK_LINES } else { "" };

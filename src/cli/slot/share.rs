@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use strongroom_token::store::real_path;
 
-/// The id of a group, given by its name or number.
+/// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
 fn lookup_group_id(group: &str) -> Option<u32> {
     let found = Command::new("getent").args(["group", group]).output().ok()?;
     String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
@@ -87,7 +87,8 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
              for all of them."));
     }
     let result = (|| {
-        // Begins with the step that only root can do, so that nothing has changed if it fails.
+        // Change the seal key file's owner first. Only root can do that, so for any other user the command fails before
+        // it has changed anything.
         seal.iter().try_for_each(|seal| set_ownership(&real_path(seal)?, Some(0), gid, 0o640))?;
         share_directory(directory, gid, is_ours)?;
         let backups = directory.join("backups");

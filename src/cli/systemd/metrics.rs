@@ -16,7 +16,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The address that the option or the configuration gives, if any.
+    /// Returns the address at which to serve metrics: `--metrics`, or else `configured`. `None` disables metrics. Fails
+    /// if `--metrics` is not a loopback address and `--metrics-from-network` is not set.
     pub(crate) fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {
         let Some(address) = self.metrics else { return Ok(configured) };
         if !address.ip().is_loopback() && !self.metrics_from_network {

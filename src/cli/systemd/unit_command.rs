@@ -1,7 +1,7 @@
-//! The command line that a unit file or a crontab runs. It repeats the options of the command that printed it.
+//! Builds the command line for a systemd unit or a crontab entry, by repeating the options of the current invocation.
 //!
-//! A command's own options are copied from what clap parsed, so a new one needs no code here. The global options are
-//! destructured without `..`, so a new one does not compile until it is handled here.
+//! A subcommand's own options are copied from clap's matches, so adding one needs no change here. The global options
+//! are destructured without `..`, so adding one fails to compile until it is handled here.
 
 use super::reject_control_characters;
 use crate::Arguments;
@@ -14,8 +14,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use strongroom_model::config::Config;
 
-/// Captures the raw options of a command. It must be the first field of the command's arguments, because clap removes
-/// each value from the matches when it fills that value's field.
+/// A copy of a subcommand's clap matches, used to repeat its options in a systemd unit. It must be the first field of
+/// the arguments struct, because clap removes each value from the matches as it fills the other fields.
 pub(crate) struct RawOptions(ArgMatches);
 
 impl clap::FromArgMatches for RawOptions {
@@ -39,7 +39,8 @@ impl clap::Args for RawOptions {
     }
 }
 
-/// A command line that depends on neither the working directory nor the current environment.
+/// The command line for a systemd unit or a crontab entry. It does not depend on the working directory or the
+/// environment.
 pub(crate) struct UnitCommand(Vec<String>);
 
 impl UnitCommand {
@@ -57,8 +58,8 @@ impl UnitCommand {
         Ok(line)
     }
 
-    /// Builds the command line of another command for the same token. That command does not log in, so the user and
-    /// password options are omitted.
+    /// Builds a command line that runs the subcommand `command` on the current token. It omits the user and password
+    /// options, so the subcommand must not need a login.
     pub(crate) fn without_login(context: &mut Context, command: &[&str]) -> Result<Self, Failure> {
         let mut line = UnitCommand::for_token(context)?;
         line.add_words(command);
@@ -113,7 +114,8 @@ impl UnitCommand {
     }
 
     fn add_explicit_options(&mut self, command: &[&str], matches: &ArgMatches) -> Result<(), Failure> {
-        // `build` has not been called on the clap command, so each subcommand lists only its own options.
+        // Use a fresh clap command without calling `build`, so that global options are not propagated and each
+        // subcommand lists only its own.
         let root = Arguments::command();
         let description = command.iter().try_fold(&root, |parent, name| parent.find_subcommand(name));
         for option in description.into_iter().flat_map(clap::Command::get_arguments) {

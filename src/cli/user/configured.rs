@@ -6,7 +6,7 @@ use crate::output::Failure;
 use strongroom_model::config::Config;
 use strongroom_token::UserInfo;
 
-/// Returns the settings that refer to this user for a slot, named as in the configuration file.
+/// Returns the names of the configuration settings that mention this user name, such as the slot's `default_user`.
 fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
     let mut references = Vec::new();
     for slot in config.slots.iter().filter(|one| one.id == slot) {
@@ -29,8 +29,8 @@ fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
     references
 }
 
-/// Returns the settings that still refer to a renamed or deleted user, and a warning line about them, which is empty if
-/// there are none.
+/// Returns the configuration settings that still mention a renamed or deleted user, and a warning to print. The warning
+/// is empty if there are no such settings.
 pub(crate) fn find_stale_references(
     context: &mut Context,
     former: Option<UserInfo>,

@@ -1,5 +1,5 @@
-//! Lists the programs that a password change may log out. Only a program knows which user it is logged in as, so the
-//! list has every program that uses the token on this host, and every enrolled client.
+//! Lists the programs that a password change may log out. The CLI cannot tell which user a program is logged in as, so
+//! it lists every program that uses the token on this host, and every enrolled remote client.
 
 use crate::context::Context;
 use crate::output::Failure;
@@ -10,8 +10,9 @@ use strongroom_token::store::other_processes_using;
 /// The process name of the service, which is the same executable as this command.
 const SERVICE_PROCESS_NAME: &str = "strongroom";
 
-/// Lists the other programs that have the token file open, and the service's clients, such as `nginx (process 812)`.
-/// Empty if that cannot be determined.
+/// Lists the programs that use the token, such as `nginx (process 812)`: other processes that have its file open,
+/// programs connected to the service, and enrolled remote clients. The list is empty if the token or the configuration
+/// cannot be loaded.
 pub(crate) fn list_programs_using_token(context: &mut Context) -> Vec<String> {
     let (Ok(token), Ok(config)) = (context.token(), context.config()) else { return Vec::new() };
     let named = |process: u32| {
@@ -30,7 +31,8 @@ pub(crate) fn list_programs_using_token(context: &mut Context) -> Vec<String> {
     all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect()
 }
 
-/// Asks for confirmation at the terminal. Without a terminal, it proceeds.
+/// Asks the user to confirm that changing the password will log out these programs. Does not ask if there are none, or
+/// if there is no terminal.
 pub(crate) fn confirm_logout(name: &str, programs: &[String]) -> Result<(), Failure> {
     if programs.is_empty() || !prompt::is_interactive() {
         return Ok(());

@@ -19,7 +19,8 @@ use windows_sys::Win32::Storage::FileSystem::{
 const SYSTEM: &str = "S-1-5-18";
 const ADMINISTRATORS: &str = "S-1-5-32-544";
 const EVERYONE: &str = "S-1-1-0";
-/// Everyone, Local, Network, Interactive, Anonymous, Authenticated Users, Users and Guests.
+/// The well-known SIDs of groups that include ordinary users: Everyone, Local, Network, Interactive, Anonymous,
+/// Authenticated Users, Users and Guests.
 const ORDINARY_USER_GROUPS: [&str; 8] =
     [EVERYONE, "S-1-2-0", "S-1-5-2", "S-1-5-4", "S-1-5-7", "S-1-5-11", "S-1-5-32-545", "S-1-5-32-546"];
 
@@ -85,8 +86,8 @@ impl Run for Grant {
 }
 
 impl Grant {
-    /// Resolves the account. Fails if the change would expose the password to ordinary users, or lock out the system or the
-    /// administrators.
+    /// Looks up the Windows account named on the command line. Fails when granting access to a group of ordinary users,
+    /// or when revoking the access of SYSTEM or Administrators.
     fn resolve_account(&self) -> Result<Account, Failure> {
         // icacls prefixes a SID with an asterisk.
         let account = win32::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {

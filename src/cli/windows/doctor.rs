@@ -50,7 +50,7 @@ fn check_machine(file: &Path) -> Vec<Finding> {
             let found = "none: services and TLS need `strongroom enroll --machine LINE`";
             return vec![Finding::none(CONFIGURATION_CHECK, found)];
         }
-        // This is expected for a user who has a personal enrolment.
+        // Being denied access to the machine-wide configuration is normal for a user who has a per-user configuration.
         Err(error) if windows_config::is_access_denied(&error) && in_use.is_some() => {
             return vec![Finding::none(
                 CONFIGURATION_CHECK,
@@ -148,7 +148,8 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
     }
 }
 
-/// Parses the PIN as the provider does, logs in, and returns the user name.
+/// Logs in with a PIN of the form `name:password` or `password`, as the key storage provider does. Returns the user
+/// name.
 fn log_in(session: &Session, pin: &str) -> Result<String, Error> {
     let (name, password) = match pin.split_once(':') {
         Some((name, password)) => (session.user(name)?.map(|user| user.name), password),

@@ -72,8 +72,8 @@ impl Run for Link {
     }
 }
 
-/// Warns if the machine-wide configuration does not point to this token. Services, and TLS in any application, use keys
-/// outside this account, so they cannot use its personal enrolment.
+/// Warns if the machine-wide configuration does not point to this token. Windows services and Schannel (TLS) use keys
+/// from another account's process, so they cannot read this user's configuration.
 fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure> {
     let current_slot = context.remote_slot()?;
     let shares_a_host = |slot: &RemoteSlot| {

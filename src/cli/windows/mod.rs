@@ -20,7 +20,7 @@ use serde_json::json;
 use std::io::{self, ErrorKind};
 use strongroom_model::config::windows::PROVIDER;
 
-/// The provider's file name. Windows loads it from the system directory.
+/// The file name of the CNG key storage provider's DLL. Windows loads it from the system directory.
 const PROVIDER_DLL: &str = "strongroom-ksp.dll";
 
 /// The target name of the credential that the provider reads from the Credential Manager.

@@ -1,6 +1,6 @@
-//! `strongroom windows password`: stores the password that the provider logs in with.
+//! `strongroom windows password`: stores the password with which the CNG key storage provider logs in to the token.
 //!
-//! The password is verified by a login first, so that no service is left with one that the token rejects.
+//! The command first verifies the password by logging in, so that services are never given a wrong one.
 
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};

@@ -124,7 +124,8 @@ pub(crate) fn add_certificate(
             ))?;
             let mut stored = null_mut();
             check_bool(CertAddCertificateContextToStore(store, certificate, inherit, &mut stored))?;
-            // The stored certificate may have inherited an older link.
+            // Set the link to the private key again, because the stored certificate may have inherited the link of the
+            // certificate that it replaced.
             let relinked =
                 check_bool(CertSetCertificateContextProperty(stored, property, 0, (&raw const link).cast()));
             CertFreeCertificateContext(stored);
@@ -133,8 +134,8 @@ pub(crate) fn add_certificate(
         let certificate = CertCreateCertificateContext(X509_ASN_ENCODING, der.as_ptr(), length);
         let added = check_bool((!certificate.is_null()).into()).and_then(|()| add_linked(certificate));
         CertFreeCertificateContext(certificate);
-        // Windows has already persisted the change, and may reject this call. Wine needs it to persist a replaced
-        // certificate.
+        // Commit the store and ignore the result. Windows has already persisted the change and may reject this call,
+        // but Wine needs it to persist a replaced certificate.
         CertControlStore(store, CERT_STORE_CTRL_COMMIT_FORCE_FLAG, CERT_STORE_CTRL_COMMIT, null());
         CertCloseStore(store, 0);
         added
@@ -284,7 +285,8 @@ pub(crate) fn set_read_access(directory: &Path, account: &Account, is_allowed: b
         check_error_code(SetEntriesInAclW(1, &entry, security.acl, &mut acl))?;
     }
     let acl = LocalMemory(acl.cast());
-    // Without this flag, the directory could again inherit from ProgramData, which all users can read.
+    // If the ACL had inheritance disabled, keep it disabled. Otherwise the directory would inherit from ProgramData,
+    // which all users can read.
     let protected = if control & SE_DACL_PROTECTED == 0 { 0 } else { PROTECTED_DACL_SECURITY_INFORMATION };
     let (parts, none) = (DACL_SECURITY_INFORMATION | protected, null_mut());
     // SAFETY: the path is null-terminated, and `parts` selects only the DACL.
@@ -312,7 +314,8 @@ pub(crate) fn create_directory(directory: &Path, sddl: &str) -> Result<()> {
     };
     // SAFETY: the path is null-terminated, and the descriptor lives until the function returns.
     match check_bool(unsafe { CreateDirectoryW(to_wide(directory).as_ptr(), &attributes) }) {
-        // The caller is not a member of the group that would own the directory.
+        // `ERROR_INVALID_OWNER` means that the caller is not in the group that would own the directory. Report it as
+        // access denied.
         Err(error) if error.raw_os_error() == Some(ERROR_INVALID_OWNER as i32) => {
             check_error_code(ERROR_ACCESS_DENIED)
         }
@@ -367,7 +370,8 @@ impl SecurityDescriptor {
 }
 
 fn parse_sid(text: &str) -> Result<LocalMemory> {
-    // Windows would also accept the two-letter SDDL aliases, which could be account names.
+    // Accept only the `S-1-…` form. Windows would also parse two-letter SDDL aliases as SIDs, but such text could be an
+    // account name.
     if !text.starts_with("S-1-") {
         return Err(std::io::ErrorKind::InvalidInput.into());
     }
