@@ -93,6 +93,6 @@ pub struct HostsInfo {
     pub name: String,
     /// Whether this host is partitioned from the majority of its cluster, and so neither receives nor accepts changes.
     pub is_partitioned: bool,
-    /// The public keys of all hosts, including this one.
+    /// The public signing keys of all hosts that serve the token, starting with this host's.
     pub keys: Vec<[u8; 32]>,
 }

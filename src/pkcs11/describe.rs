@@ -23,7 +23,7 @@ const DISPLAYED_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     attribute::CKA_STRONGROOM_MADE_AT as CK_ATTRIBUTE_TYPE,
     attribute::CKA_STRONGROOM_GIVEN_BY as CK_ATTRIBUTE_TYPE,
 ];
-/// Longer values are truncated to this many bytes.
+/// The maximum number of bytes of an attribute value that the call trace shows. Longer values are truncated.
 const MAX_DISPLAYED_BYTES: usize = 64;
 
 macro_rules! names {

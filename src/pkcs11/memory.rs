@@ -38,11 +38,11 @@ pub(crate) unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
     Ok(unsafe { pointer.read_unaligned() })
 }
 
-/// Like [`read`], for pointers that may be arbitrary integers: the kernel reads the value, and reports unmapped memory
-/// as an error.
+/// Like [`read`], but safe for a pointer that may be an arbitrary integer. The value is read through
+/// `process_vm_readv`, so unmapped memory yields an error instead of a crash.
 ///
 /// # Safety
-/// Where the system forbids `process_vm_readv`, the same as for [`read`].
+/// If the system forbids `process_vm_readv`, `pointer` must be NULL or point to a `T`, as for [`read`].
 pub(crate) unsafe fn read_if_mapped<T: Copy>(pointer: *const T) -> Result<T> {
     /// No system maps memory below this address (`vm.mmap_min_addr`).
     const MIN_MAPPED_ADDRESS: usize = 4096;
@@ -134,11 +134,12 @@ pub(crate) unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Resu
     std::str::from_utf8(name).map(|name| Some(name.to_owned())).map_err(|_| Error::PinIncorrect)
 }
 
-/// Runs `f`, and writes its output and the output's length by the convention of PKCS#11 3.2 §5.2.
+/// Runs `f` to produce a variable-length output, and returns the output and its length to the C caller as PKCS#11 3.2
+/// §5.2 specifies.
 ///
-/// If `buffer` is NULL, the call is a length query, and the old value of the length is ignored. If the buffer is too
-/// small, the caller gets the required length. `f` also receives the input: borrowed, or copied if it overlaps the
-/// buffer.
+/// If `buffer` is NULL, the call is a length query, and the old value of `*buffer_length` is ignored. If the buffer is
+/// too small, the required length is written. `f` also receives the input, which is copied first if it overlaps the
+/// output buffer.
 ///
 /// # Safety
 /// `input` and `buffer` are NULL or valid for their lengths.
@@ -205,9 +206,10 @@ pub(crate) unsafe fn output_buffer<'a>(pointer: *mut u8, count: CK_ULONG) -> Res
     Ok(unsafe { std::slice::from_raw_parts_mut(pointer, count) })
 }
 
-/// Writes a list and its count, by the same convention as [`with_output`]. The whole list is written in one operation,
-/// so that it forms a single memory segment in the server's response. Released clients accept at most 10,000 segments
-/// in a response.
+/// Writes a list and its item count to the C caller. As in [`with_output`], a NULL `list` is a length query.
+///
+/// The whole list is copied at once, so that it forms a single memory segment when the server responds to a remote
+/// client. Released clients accept at most 10,000 segments in a response.
 ///
 /// # Safety
 /// `list` is NULL or valid for writing `*count` items.
@@ -231,7 +233,7 @@ pub(crate) unsafe fn write_list<T: Copy>(list: *mut T, count: *mut CK_ULONG, ite
     }
 }
 
-/// Declares, for a remote call, the outputs that [`write_list`] may write.
+/// Marks the list and count that [`write_list`] will write as outputs of a call that is forwarded to a remote service.
 ///
 /// # Safety
 /// As for [`write_list`].
@@ -246,11 +248,11 @@ pub(crate) unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULO
 }
 
 /// Reads a C string of at most `max_length` bytes. Returns `None` for NULL, for a longer string, or if it is not UTF-8.
-/// Some programs pass an arbitrary integer as the pointer; unmapped memory yields `ArgumentsBad`.
+/// Some programs pass an arbitrary integer as the pointer, so unmapped memory yields `ArgumentsBad`.
 ///
 /// # Safety
-/// `pointer` is NULL or points to a NUL-terminated string. Where the system lets the kernel check the memory, it may
-/// also be an arbitrary integer.
+/// `pointer` is NULL or points to a NUL-terminated string. If the system allows `process_vm_readv`, it may also be an
+/// arbitrary integer.
 pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Result<Option<String>> {
     const MIN_PAGE_SIZE: usize = 4096;
     if pointer.is_null() {
@@ -263,8 +265,8 @@ pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Res
             // SAFETY: `read_if_mapped` has the same requirements as this function.
             unsafe { read_if_mapped(address)? };
         }
-        // SAFETY: `read_if_mapped` has just checked this page. Where it cannot check, the caller guarantees that the
-        // byte is part of the string.
+        // SAFETY: `read_if_mapped` has checked that this page is mapped. On systems that forbid that check, the caller
+        // guarantees that the byte is part of the string.
         let byte = unsafe { read(address)? };
         if byte == 0 {
             return Ok(String::from_utf8(text).ok());
@@ -280,7 +282,8 @@ pub(crate) unsafe fn read_c_string(pointer: *const u8, max_length: usize) -> Res
 /// `pointer` is NULL or points to `width` bytes, or to fewer that end in a zero byte.
 pub(crate) unsafe fn read_text_field(pointer: *const u8, width: usize) -> Result<Vec<u8>> {
     let pointer = require_non_null(pointer.cast_mut())?;
-    // SAFETY: a byte is read only if no earlier byte was zero.
+    // SAFETY: the caller guarantees `width` readable bytes or an earlier zero byte, and reading stops at the first zero
+    // byte.
     let bytes = (0..width).map(|index| unsafe { read(pointer.wrapping_add(index).cast_const()) });
     bytes.take_while(|byte| *byte != Ok(0)).collect()
 }

@@ -32,7 +32,8 @@ unsafe fn start_message_cipher(
     library.start(session, purpose, row, &mut Params::None, Some(key))
 }
 
-/// Infers the type of a message parameter from its length, for a remote session whose mechanism is not known here.
+/// Infers the structure type of a per-message parameter from its size. This is needed for a remote session, because the
+/// client does not know the session's mechanism.
 fn shape_from_length(length: CK_ULONG) -> Result<MessageParamsType> {
     const GCM_PARAMS_SIZE: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
     const CCM_PARAMS_SIZE: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
@@ -61,7 +62,8 @@ unsafe fn read_session_message_params(
     unsafe { read_message_params(shape, parameter.cast(), length, purpose == Purpose::MessageEncrypt) }
 }
 
-/// Processes the next part of a message. An invalid pointer ends the message, like every other error.
+/// Runs `f`, the body of a call such as C_EncryptMessageNext. If it fails with `ArgumentsBad` (an invalid pointer),
+/// aborts the current message, as the session does for every other error.
 fn run_message_step(
     library: &Library,
     session: CK_SESSION_HANDLE,

@@ -43,9 +43,11 @@ fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part:
     library.update(session, purpose, part, &mut OperationOutput { buffer: None, length: 0 })
 }
 
-/// Runs `f`, one call within the active operations `purposes`, and terminates those operations if a pointer argument is
-/// invalid. Every error except a short buffer must terminate an operation. The session layer normally does that, but a
-/// call with an invalid pointer never reaches it.
+/// Runs `f`, the body of one call within the active operations `purposes`. If it fails with `ArgumentsBad` (an invalid
+/// pointer), terminates those operations.
+///
+/// PKCS#11 requires every error except CKR_BUFFER_TOO_SMALL to terminate an operation. The session layer does so for
+/// other errors, but a call with an invalid pointer never reaches it.
 fn run_operation_step(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -55,15 +57,16 @@ fn run_operation_step(
     f().inspect_err(|error| {
         if *error == Error::ArgumentsBad {
             for purpose in purposes {
-                // This fails only for a closed session, which has no operations.
+                // Ignore the result: stopping fails only if the session is closed, and then no operation is left to
+                // stop.
                 let _ = library.stop(session, *purpose);
             }
         }
     })
 }
 
-/// Defines the `C_…Init` functions. Each macro in this file defines the C functions that share one signature, from rows
-/// that give a function's purpose and name.
+/// Defines the `C_…Init` functions that take a mechanism and a key. Each input row gives the kind of operation (a
+/// `Purpose`) and the C function's name.
 macro_rules! inits {
     ($($purpose:ident $name:ident;)*) => {
         c_functions! {$(

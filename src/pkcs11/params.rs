@@ -191,11 +191,11 @@ pub(crate) unsafe fn read_mechanism(input: *const CK_MECHANISM) -> Result<(&'sta
     Ok((row, params))
 }
 
-/// Like [`mechanism()`], but writes the parameter into `params`, because moving a `Params` value costs as much as parsing
-/// it.
+/// Like [`read_mechanism`], but writes the parameter into `params`. This avoids moving a `Params` value, which costs as
+/// much as parsing it.
 ///
 /// # Safety
-/// As for [`mechanism()`].
+/// As for [`read_mechanism`].
 pub(crate) unsafe fn read_mechanism_into(
     params: &mut Params,
     input: *const CK_MECHANISM,
@@ -386,7 +386,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
     }
 }
 
-/// Reads the shared data of an ECDH key derivation function. CKD_NULL takes none, so the pointer is then not read.
+/// Reads the shared data for the KDF of an ECDH derivation. Without a KDF (CKD_NULL), the length must be 0.
 unsafe fn read_shared_data(
     kdf: Option<AgreementKdf>,
     pointer: *const u8,
@@ -457,23 +457,23 @@ unsafe fn read_oaep_params(input: CK_RSA_PKCS_OAEP_PARAMS) -> Result<(Hash, Hash
 /// Returns the pointer to the caller's AES-GCM IV.
 ///
 /// # Safety
-/// `input` is a mechanism that was read before, with a GCM parameter.
+/// `input` points to a CK_MECHANISM with a GCM parameter that `read_mechanism` has already parsed successfully.
 unsafe fn iv_pointer(input: *const CK_MECHANISM) -> Result<*mut CK_BYTE> {
     // SAFETY: the mechanism has a GCM parameter, and the IV pointer is the first field of both layouts.
     unsafe { read(read(input)?.pParameter.cast::<*mut CK_BYTE>().cast_const()) }
 }
 
-/// For a remote call, declares the caller's IV buffer as an output if the token will generate the IV, so that
-/// [`write_iv`] may write it.
+/// Marks the caller's AES-GCM IV buffer as an output of a call that is forwarded to a remote service, if the token may
+/// generate the IV. This allows [`write_iv`] to write it.
 ///
 /// # Safety
-/// `input` is a mechanism that was read before.
+/// `input` points to a CK_MECHANISM that `read_mechanism` has already parsed successfully.
 pub(crate) unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Params) -> Result<()> {
     if let Params::Gcm { iv, .. } = params
         && is_recording()
         && params.has_zero_iv()
     {
-        // SAFETY: the mechanism was read before, and has a GCM parameter.
+        // SAFETY: `input` was already parsed successfully, and its parameter is a GCM structure.
         declare_in_out(unsafe { iv_pointer(input)? }, iv.len());
     }
     Ok(())
@@ -482,7 +482,8 @@ pub(crate) unsafe fn declare_iv_output(input: *const CK_MECHANISM, params: &Para
 /// Writes the IV that the token generated into the caller's IV buffer.
 ///
 /// # Safety
-/// `input` is a mechanism that was read before, with a GCM parameter whose IV is as long as `generated`.
+/// `input` points to a CK_MECHANISM that was already parsed successfully, with a GCM parameter whose IV is as long as
+/// `generated`.
 pub(crate) unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> Result<()> {
     // SAFETY: the caller guarantees that the IV buffer has this length.
     unsafe { output_buffer(iv_pointer(input)?, generated.len() as CK_ULONG)?.copy_from_slice(generated) };

@@ -30,7 +30,8 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Runs a lookup that asks each name server once, and waits one second for it.
+/// Runs the DNS lookup `lookup` with this thread's resolver set to one attempt per name server and a timeout of one
+/// second.
 pub(crate) fn with_short_timeout(lookup: &mut dyn FnMut()) {
     load_resolv_conf();
     let state = __res_state();
@@ -42,9 +43,9 @@ pub(crate) fn with_short_timeout(lookup: &mut dyn FnMut()) {
     unsafe { state.write(before) };
 }
 
-/// Makes glibc load resolv.conf now if the file is unread or has changed, because glibc skips the reload once `_res`
-/// has been modified. Looking up a numeric address triggers the load without sending a DNS query. Unlike `res_init`,
-/// this keeps the program's own changes to `_res`.
+/// Makes glibc load resolv.conf now, if it has not yet or if the file has changed. This must happen before `_res` is
+/// modified, because glibc then skips the reload. Looking up a numeric address triggers the load without sending a DNS
+/// query. Unlike `res_init`, this keeps the program's own changes to `_res`.
 fn load_resolv_conf() {
     let (mut entry, mut buffer) = (MaybeUninit::uninit(), [0usize; 64]);
     let (name, length) = (c"127.0.0.1".as_ptr(), size_of_val(&buffer));

@@ -30,7 +30,8 @@ c_functions! {
         }
         let session = library.open_session(slotID, flags & CKF_RW_SESSION != 0)?;
         if library.needs_replication_thread(slotID) {
-            // New threads inherit the blocked signals of the thread that starts them.
+            // Block signals while starting the replication thread, so that it inherits the mask and never runs the
+            // program's signal handlers.
             let _quiet = SignalBlockGuard::new();
             library.start_replication_thread(slotID);
         }

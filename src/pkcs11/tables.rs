@@ -8,7 +8,7 @@ use super::{
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 
-/// Passes the names of the 2.40 functions, and further names, to a macro.
+/// Invokes the macro `$make` with the names of all PKCS#11 2.40 functions, followed by any names in `$more`.
 macro_rules! with_2_40 {
     ($make:ident $($more:ident)*) => {
         $make! {

@@ -1,10 +1,11 @@
 //! The call trace: one line for each C call, with its arguments, its result and its duration.
 //!
-//! The trace reads no memory that the call itself does not read. The code that reads the caller's memory (`params`,
-//! `attributes`, `memory`) leaves a [`note`], and the line shows the note at the argument with that address. Outputs
-//! are read only if the return value says that they were written. While tracing is off, it costs one load per call.
+//! The trace reads no memory that the call itself does not read. Instead, the code that reads the caller's memory
+//! (`params`, `attributes`, `memory`) describes each value with [`annotate_input`], and the trace line shows that
+//! description for the argument with the same address. Outputs are read only if the return value says that they were
+//! written. While tracing is off, it costs one load per call.
 //!
-//! A new function needs no change here. A new way of reading the caller's memory needs a note.
+//! A new function needs no change here. New code that reads the caller's memory must add an annotation.
 
 use super::catch_to_rv;
 use super::describe;
@@ -18,10 +19,10 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Reasons, with_reasons};
 use strongroom_token::session::tracer;
 
-/// Longer lines are truncated to this many bytes.
+/// The maximum length of a trace line, in bytes. Longer lines are truncated.
 const MAX_LINE_LENGTH: usize = 16 << 10;
 
-/// An argument: its name in the function's definition, and its value.
+/// An argument of a traced PKCS#11 call: its parameter name and its value.
 pub(crate) struct TracedArgument {
     name: &'static str,
     value: ArgumentValue,
@@ -183,7 +184,8 @@ fn format_line(
     text
 }
 
-/// Returns the trace annotations that were recorded for an address, if there are any.
+/// Returns the descriptions that were recorded for the value at `address`, or `None` if there are none. `result`
+/// selects outputs (true) or inputs (false).
 fn find_annotations(notes: &[TraceAnnotation], address: usize, result: bool) -> Option<String> {
     let here = |note: &&TraceAnnotation| note.address == address && note.result == result;
     let texts: Vec<&str> = notes.iter().filter(here).map(|note| note.text.as_str()).collect();
@@ -245,7 +247,7 @@ impl TracedArgument {
             return None;
         }
         let is_length = self.name.starts_with("pul");
-        // SAFETY: called only with return values that mean that the length or count was written.
+        // SAFETY: this closure is called only after return codes that guarantee that the call wrote the value.
         let number = |pointer| unsafe { read::<CK_ULONG>(pointer).ok() };
         match code {
             CKR_BUFFER_TOO_SMALL if is_length => number(pointer).map(|n| n.to_string()),

@@ -31,7 +31,8 @@ pub const MASTER_SECRET_MECHANISMS: &[u64] = &[
     CKM_TLS12_MAC,
 ];
 
-/// Whether a mechanism is one of the TLS 1.2 derivations, whose labels never collide with those of TLS's MACs.
+/// Returns whether a mechanism is one of the TLS 1.2 key derivations. They never use the PRF labels of Finished
+/// messages, so CKM_TLS_MAC cannot reveal the keys that they derive.
 pub fn is_tls_derivation(mechanism: &Mechanism) -> bool {
     mechanism.derive.is_some() && MECHANISMS.iter().any(|row| row.id == mechanism.id)
 }

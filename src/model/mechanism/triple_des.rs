@@ -1,4 +1,4 @@
-//! Triple DES (PKCS#11 3.2 §6.16), available only with the switch `triple_des`. It cannot wrap keys.
+//! Triple DES (PKCS#11 3.2 §6.16), available only if `triple_des` is enabled in `[slot.allow]`. It cannot wrap keys.
 
 use super::blocks::{BlockMode, BufferedBlockCipher};
 use super::operation::MacVerifier;

@@ -4,8 +4,8 @@ use super::key::{bit_length, rsa_public, strip_leading_zeros};
 use crate::object::Object;
 use cryptoki_sys::*;
 
-/// Modulo each of these primes, the moduli of Infineon's RSALib are powers of 65537 (CVE-2017-15361). One random
-/// modulus in 2^27 matches for all of them.
+/// The small primes used to detect ROCA keys (CVE-2017-15361). An RSA modulus from Infineon's RSALib is a power of
+/// 65537 modulo each of them. Only one random modulus in 2^27 has that property.
 const ROCA_PRIMES: [u32; 17] = [11, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157];
 
 /// Describes the weakness of an RSA key. Returns `None` if none is found, or if the object is not an RSA key.

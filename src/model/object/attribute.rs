@@ -38,15 +38,15 @@ pub enum Value {
     Template(Template),
 }
 
-/// NSS: links the public and private key of a pair.
+/// An NSS vendor attribute that links the public and private key of a pair.
 pub(crate) const CKA_NSS_DB: AttributeType = 0xd5a0_db00;
-/// NSS: the mail address of a certificate.
+/// An NSS vendor attribute: the email address in a certificate.
 pub(crate) const CKA_NSS_EMAIL: AttributeType = 0xce53_4352;
-/// Vendor attribute: the owner's name. Setting it transfers the object to another user. A public object stores the
-/// owner's ID; a private one has it in the record's header.
+/// Vendor attribute: the name of the object's owner. Setting it transfers the object to another user. A public object
+/// stores the owner's ID in this attribute; a private object stores it in the header of its database record.
 pub const CKA_STRONGROOM_OWNER: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0002;
-/// Vendor attribute: the names of the users a key is shared with, one per line. Not stored, but computed from the
-/// grantees of the object's data key.
+/// Vendor attribute: the names of the users that a key is shared with, one per line. It is not stored, but computed
+/// from the list of users who hold the object's encryption key.
 pub const CKA_STRONGROOM_SHARED_WITH: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0003;
 
 /// Vendor attribute: each cryptographic operation with the key is recorded in the audit log (`include/strongroom.h`).
@@ -56,7 +56,8 @@ pub const CKA_STRONGROOM_AUDIT_USE: AttributeType = CKA_VENDOR_DEFINED as Attrib
 pub const CKA_STRONGROOM_SUSPENDED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0010;
 /// Vendor attribute: the key's version number, starting at 1.
 pub const CKA_STRONGROOM_VERSION: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0011;
-/// Vendor attribute: the CKA_UNIQUE_ID of the first version; empty for a key that was never rotated.
+/// Vendor attribute: the ID that links all versions of a rotated key, which is the CKA_UNIQUE_ID of its first version.
+/// Empty for a key that was never rotated.
 pub const CKA_STRONGROOM_SERIES: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0012;
 /// Vendor attribute: a newer version replaced this key.
 pub const CKA_STRONGROOM_RETIRED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0013;
@@ -138,8 +139,9 @@ pub fn name(kind: AttributeType) -> Option<&'static str> {
     row(kind).map(|(name, _)| name)
 }
 
-/// Strips the leading zeros of big integer attributes, and returns other attributes unchanged. Numbers copied from a
-/// certificate have a sign byte, and some programs pad to whole words.
+/// Strips the leading zeros of big integer attributes such as CKA_MODULUS, and returns other attributes unchanged.
+/// Leading zeros occur as the sign byte of DER integers, and because some programs pad numbers to a multiple of the
+/// machine word size.
 pub(crate) fn normalize_big_integer(kind: AttributeType, bytes: &[u8]) -> &[u8] {
     let is_number = matches!(
         kind,
@@ -225,7 +227,8 @@ impl Value {
         }
     }
 
-    /// Whether both have the same value, no matter whether the bytes are held as a secret.
+    /// Returns whether two attribute values are equal, treating `Value::Bytes` and `Value::Secret` with the same bytes
+    /// as equal.
     pub fn has_same_value(&self, other: &Value) -> bool {
         match (self.bytes(), other.bytes()) {
             (Some(own_bytes), Some(other_bytes)) => own_bytes == other_bytes,

@@ -7,10 +7,12 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, UTC_TIME};
 
-/// Fills in CKA_SUBJECT, CKA_ISSUER, CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE from CKA_VALUE where
-/// they are absent or empty. An empty check value stays empty, because the caller declined it. If the value is not an
-/// X.509 certificate, only the check value is set. Returns `TemplateIncomplete` without a value, unless CKA_URL and
-/// both key hashes locate it (§4.6.3).
+/// Fills in a certificate object's omitted attributes from the DER in CKA_VALUE: CKA_SUBJECT, CKA_ISSUER,
+/// CKA_SERIAL_NUMBER, CKA_PUBLIC_KEY_INFO and CKA_CHECK_VALUE.
+///
+/// A check value that the caller set to empty stays empty. If CKA_VALUE is not X.509, only the check value is set. If
+/// CKA_VALUE is missing, CKA_URL and both public key hashes are required (PKCS#11 3.2 §4.6.3); otherwise the result is
+/// `TemplateIncomplete`.
 pub(crate) fn fill_attributes(object: &mut Object) -> Result<()> {
     let value = object.bytes(CKA_VALUE).to_vec();
     if value.is_empty() {
@@ -62,7 +64,7 @@ impl CertificateStatus {
     }
 }
 
-/// A certificate's label without [`CertificateStatus::label_suffix`].
+/// Returns a certificate's label without the suffix `.expired` or `.upcoming` ([`CertificateStatus::label_suffix`]).
 pub fn strip_validity_suffix(label: &str) -> &str {
     let mut suffixes = [CertificateStatus::NotYetValid, CertificateStatus::Expired]
         .into_iter()
@@ -125,7 +127,8 @@ pub fn parse_validity_period(der: &[u8]) -> Option<[Vec<u8>; 2]> {
     Some([next()?, next()?])
 }
 
-/// Parses a TBSCertificate (RFC 5280 §4.1) up to the public key.
+/// Parses a DER X.509 certificate (RFC 5280 §4.1), and returns the DER of its serial number, issuer, subject and public
+/// key, each with its attribute type.
 fn parse_attributes(der: &[u8]) -> Option<[(u64, &[u8]); 4]> {
     let mut certificate = Reader::new(der).sequence()?;
     let mut body = certificate.sequence()?;

@@ -12,7 +12,7 @@ use super::AttributeType;
 use crate::config::Defaults;
 use cryptoki_sys::*;
 
-/// How an object must be created for a row to apply.
+/// The way in which an object must have been created for a `DefaultsRow` to apply to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CreationMethod {
     Any,
@@ -24,7 +24,7 @@ enum CreationMethod {
 
 struct DefaultsRow {
     class: u64,
-    /// The key types that the row applies to. Empty if the class is not a key class.
+    /// The key types to which these defaults apply. Empty if the object class is not a key class.
     key_types: &'static [u64],
     creation: CreationMethod,
     defaults: &'static [(AttributeType, bool)],
@@ -157,14 +157,15 @@ fn rows(token: Defaults) -> &'static [DefaultsRow] {
     }
 }
 
-/// Whether the emulated token has this default for any kind of object.
+/// Returns whether the emulated product (CloudHSM or SoftHSM2) uses this (attribute, value) pair as a default for any
+/// kind of object.
 pub fn has_default(token: Defaults, default: (AttributeType, bool)) -> bool {
     rows(token).iter().any(|row| row.defaults.contains(&default))
 }
 
-/// Returns the emulated token's defaults for a new object of a class and key type. `generated` is true for
-/// C_GenerateKey and C_GenerateKeyPair. Protection attributes come first, followed by the usages, with the most
-/// commonly needed usage first.
+/// Returns the attribute defaults of the emulated product (CloudHSM or SoftHSM2) for a new object. `generated` is true
+/// for C_GenerateKey and C_GenerateKeyPair. Protection attributes such as CKA_SENSITIVE come first, then the usages,
+/// from most to least commonly needed.
 pub fn defaults_for_object(
     token: Defaults,
     class: u64,

@@ -25,11 +25,13 @@ struct DkmLengthFormat {
     ulWidthInBits: CK_ULONG,
 }
 
-/// Data parameter types that the KDF concatenates in the order in which the caller lists them.
+/// The first of CloudHSM's ordered data parameter types. The KDF concatenates parameters of these types in the order in
+/// which the caller lists them.
 const ITERATION_VARIABLE: CK_ULONG = 1;
 const DKM_LENGTH: CK_ULONG = 2;
 const BYTE_ARRAY: CK_ULONG = 3;
-/// Data parameter types that the caller may list in any order. Each must occur exactly once.
+/// The first of CloudHSM's four unordered data parameter types. The caller may list them in any order, but each must
+/// occur exactly once.
 const COUNTER_FORMAT: CK_ULONG = 4;
 const PRF_LABEL: CK_ULONG = 5;
 const PRF_CONTEXT: CK_ULONG = 6;

@@ -15,8 +15,8 @@ fn generic_secret_template() -> Template {
     vec![(CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET))]
 }
 
-/// Returns the default template for a derived key that will itself key the PRF `id`. Its key type is the one specific
-/// to that PRF.
+/// Returns the default template for a derived key that will be used as the key of the PRF mechanism `id`. It sets the
+/// key type that this PRF takes, such as CKK_SHA256_HMAC or CKK_AES.
 fn prf_key_template(id: CK_MECHANISM_TYPE) -> Result<Template> {
     let types = mechanism::find(id)?.keys;
     let own = types.iter().find(|kind| **kind != CKK_GENERIC_SECRET).ok_or(Error::MechanismParamInvalid)?;
@@ -27,12 +27,12 @@ fn prf_key_template(id: CK_MECHANISM_TYPE) -> Result<Template> {
     Ok(defaults)
 }
 
-/// Returns the key with this handle if its presence flag is set.
+/// Returns a list that contains the key handle if `is_present` is true, and is empty otherwise.
 fn optional_key(is_present: CK_BBOOL, handle: CK_OBJECT_HANDLE) -> Vec<BytesOrKey> {
     if is_present == CK_FALSE { Vec::new() } else { vec![BytesOrKey::Key(handle)] }
 }
 
-/// Concatenates two values that the IKE peers have exchanged. Neither may be empty.
+/// Concatenates the IKE initiator's and responder's nonces or cookies. Fails if either is empty.
 unsafe fn concat_peer_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG)) -> Result<Vec<u8>> {
     // SAFETY: the caller guarantees that both pointers are valid for their lengths.
     let both = unsafe { [copy_bytes(one.0, one.1)?, copy_bytes(other.0, other.1)?] };
@@ -42,7 +42,7 @@ unsafe fn concat_peer_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG
 /// Reads the IKE parameter structure that `shape` selects.
 ///
 /// # Safety
-/// As for [`super::mechanism()`].
+/// `pointer` is NULL or valid for `length` bytes, and the pointers in that structure are valid for their lengths.
 pub(crate) unsafe fn read_ike_params(
     shape: ParamShape,
     pointer: *const u8,

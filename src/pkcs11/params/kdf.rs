@@ -19,7 +19,7 @@ pub(crate) unsafe fn read_hkdf_params(input: CK_HKDF_PARAMS) -> Result<Params> {
     unsafe {
         let extract = input.bExtract != 0;
         let salt = match input.ulSaltType {
-            // Without extraction, the salt is ignored, as the standard says.
+            // PKCS#11 says that the salt is ignored if HKDF's extract step is not requested.
             _ if !extract => None,
             CKF_HKDF_SALT_NULL => None,
             CKF_HKDF_SALT_DATA => Some(BytesOrKey::Bytes(copy_bytes(input.pSalt, input.ulSaltLen)?)),
@@ -121,7 +121,8 @@ unsafe fn read_kdf_field(input: &CK_PRF_DATA_PARAM) -> Result<KdfField> {
     }
 }
 
-/// Whether the length field holds the length of all segments (true) or of the keys (false).
+/// Parses an SP 800-108 DKM length method. Returns true if the encoded length is the sum of all PRF output segments,
+/// and false if it is the sum of the derived keys' lengths.
 pub(crate) fn is_sum_of_segments(method: CK_SP800_108_DKM_LENGTH_METHOD) -> Result<bool> {
     match method {
         CK_SP800_108_DKM_LENGTH_SUM_OF_KEYS => Ok(false),
@@ -143,11 +144,12 @@ pub(crate) fn parse_integer_format(
     Err(Error::MechanismParamInvalid)
 }
 
-/// Writes the handles of the additional derived keys to the caller's pointers. Zero marks the key whose template caused
-/// an error.
+/// Writes the handles of the additional keys of an SP 800-108 derivation to the caller's CK_DERIVED_KEY entries.
+/// `handle_at` returns the handle for each index, or `None` to leave that entry unchanged. After a failure, a handle of
+/// 0 marks the key whose template was invalid.
 ///
 /// # Safety
-/// `input` is a mechanism that was read before.
+/// `input` points to a CK_MECHANISM that `read_mechanism` has already parsed successfully.
 pub(crate) unsafe fn write_additional_key_handles(
     input: *const CK_MECHANISM,
     handle_at: impl Fn(usize) -> Option<u64>,

@@ -56,8 +56,8 @@ unsafe fn read_buffers(
                     data_length: input.ulDataLen,
                 }
             }
-            // The structure has no field for a generator, so the caller supplies the nonce. Its length may be in bits
-            // or in bytes.
+            // The ChaCha20-Poly1305 structure cannot request a generated nonce, so the caller always supplies one. The
+            // nonce length may be given in bits or in bytes.
             MessageParamsType::ChaCha20Poly1305 => {
                 let input: CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS = read_struct(pointer, length)?;
                 read_chacha20_nonce(input.pNonce, input.ulNonceLen)?;
@@ -116,7 +116,7 @@ pub(crate) unsafe fn read_message_params(
 /// Reads a CK_MECHANISM with a per-message parameter. Returns `MechanismInvalid` if the mechanism is not message-based.
 ///
 /// # Safety
-/// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`message`].
+/// `input` is NULL or points to a mechanism whose parameter meets the requirements of [`read_message_params`].
 pub(crate) unsafe fn read_message_mechanism(
     input: *const CK_MECHANISM,
     encrypts: bool,
@@ -133,9 +133,9 @@ pub(crate) unsafe fn read_message_mechanism(
     }
 }
 
-/// Reads CK_GCM_WRAP_PARAMS or CK_CCM_WRAP_PARAMS, with which callers of C_WrapKey and C_UnwrapKey choose whether the
-/// token generates the nonce. Returns the mechanism, the message parameter for the key, and the AAD. Returns `None` if
-/// the mechanism is not message-based, or has another parameter.
+/// Reads a mechanism whose parameter is CK_GCM_WRAP_PARAMS or CK_CCM_WRAP_PARAMS. These structures let a caller of
+/// C_WrapKey ask the token to generate the nonce, and are also used with C_UnwrapKey. Returns (mechanism, nonce and tag
+/// settings, AAD), or `None` if the parameter is not one of these structures.
 ///
 /// # Safety
 /// `input` is NULL or points to a mechanism whose parameter is valid for its length.
@@ -212,8 +212,9 @@ pub(crate) unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_
     Ok(())
 }
 
-/// Returns the number of fixed nonce bits if the token generates the rest. The standard's counter-based generators
-/// restart at zero with each C_MessageEncryptInit. That would repeat nonces under one key, so they are rejected.
+/// Returns how many leading nonce bits the caller fixes if the token generates the rest, or `None` if the caller
+/// supplies the whole nonce. Counter-based generators are rejected: they restart at zero with each
+/// C_MessageEncryptInit, and so would repeat nonces under one key.
 fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
     match generator {
         CKG_NO_GENERATE => Ok(None),
@@ -237,10 +238,11 @@ pub(crate) unsafe fn write_wrap_nonce_and_tag(
     }
 }
 
-/// Writes the nonce if the token generated it, and the tag if the message has `ended`.
+/// Writes the nonce (if the token generated it) and the tag (if `ended` is true) into the caller's per-message
+/// parameter.
 ///
 /// # Safety
-/// As for [`message`], with the parameter that was read there.
+/// As for [`read_message_params`]. `pointer` must be the parameter from which `message` was read.
 pub(crate) unsafe fn write_nonce_and_tag(
     message: &MessageParams,
     pointer: *const u8,

@@ -32,11 +32,11 @@ unsafe fn read_client_and_server_random(input: &CK_SSL3_RANDOM_DATA) -> Result<[
     }
 }
 
-/// Reads the TLS parameter structure that `shape` selects, and builds the seed from labels and randoms as the RFCs
-/// specify.
+/// Reads the TLS parameter structure that `shape` selects, and builds the PRF seed from the label and the client and
+/// server randoms, as the TLS RFCs specify.
 ///
 /// # Safety
-/// As for [`super::mechanism()`].
+/// `pointer` is NULL or valid for `length` bytes, and the pointers in that structure are valid for their lengths.
 pub(crate) unsafe fn read_tls_params(
     shape: ParamShape,
     pointer: *const u8,
@@ -108,7 +108,8 @@ pub(crate) unsafe fn read_tls_params(
     }
 }
 
-/// Converts a length in bits to whole bytes. No cipher suite has more than 512 bits.
+/// Converts the size of a TLS key or IV from bits to bytes. Fails unless it is a multiple of 8 and at most 512 bits,
+/// which no cipher suite exceeds.
 fn bits_to_bytes(bits: CK_ULONG) -> Result<usize> {
     match bounded_usize(bits)? {
         bits @ 0..=512 if bits.is_multiple_of(8) => Ok(bits / 8),
@@ -145,10 +146,11 @@ unsafe fn read_key_block_params(input: CK_TLS12_KEY_MAT_PARAMS, returns_ivs: boo
     }
 }
 
-/// Writes a derivation's additional outputs: the version in a pre-master secret, or all handles and IVs of a key block.
+/// Writes the results of a TLS derivation into the caller's mechanism parameter: the protocol version from an RSA
+/// pre-master secret, or the key handles and IVs of a key block.
 ///
 /// # Safety
-/// `input` is a mechanism that was read before.
+/// `input` points to a CK_MECHANISM that `read_mechanism` has already parsed successfully.
 pub(crate) unsafe fn write_derivation_outputs(
     input: *const CK_MECHANISM,
     derived: &DerivedKeys,

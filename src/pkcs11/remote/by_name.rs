@@ -1,4 +1,5 @@
-//! Dispatches a client's request to the C function of that name, passing its arguments as 64-bit words.
+//! Dispatches a remote client's request to the PKCS#11 function of that name. Each argument arrives as a 64-bit integer
+//! (a "word").
 
 use super::Word;
 use crate::tables::{LIST_3_2, with_2_40, with_3_0, with_3_2};
@@ -7,10 +8,11 @@ use strongroom_client::pkcs11::function::{Class, Function};
 
 /// A C function of any number of arguments.
 trait Callable {
-    /// Calls the function. Returns `None` if the number of arguments is wrong.
+    /// Calls the C function with the 64-bit values in `words` as its arguments. Returns `None` if the number of
+    /// arguments is wrong.
     ///
     /// # Safety
-    /// The function must access only the memory that `space` provides for its pointers.
+    /// The function must access pointer arguments only through this thread's copy of the client's memory.
     unsafe fn call(self, words: &[u64]) -> Option<CK_RV>;
 }
 
@@ -20,7 +22,8 @@ macro_rules! callable {
             #[allow(non_snake_case)]
             unsafe fn call(self, words: &[u64]) -> Option<CK_RV> {
                 let [$($argument),*] = words else { return None };
-                // SAFETY: the caller guarantees that pointer arguments resolve only to this thread's `space`.
+                // SAFETY: the caller guarantees that pointer arguments resolve only to this thread's copy of the
+                // client's memory.
                 Some(unsafe { self($($argument::from_word(*$argument)),*) })
             }
         }
@@ -42,11 +45,11 @@ callable! {
 
 macro_rules! by_name {
     ($($name:ident)*) => {
-        /// Calls a C function. Returns `None` if a service does not execute this function, or the number of arguments
-        /// is wrong.
+        /// Calls a PKCS#11 function for a remote client. Returns `None` if the function cannot be called remotely, or
+        /// if the number of arguments is wrong.
         ///
         /// # Safety
-        /// This thread must have a `space`, so that pointer arguments resolve to copies of the client's memory.
+        /// This thread must hold a copy of the client's memory (`CLIENT_MEMORY`), to which pointer arguments resolve.
         pub(crate) unsafe fn call(function: Function, words: &[u64]) -> Option<CK_RV> {
             match function {
                 _ if function.class() == Class::Process => None,

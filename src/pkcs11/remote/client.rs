@@ -18,8 +18,8 @@ use strongroom_client::protocol::Request;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config::RemoteSlot;
 
-/// The highest byte of a remote session's handle is its slot's 1-based index; in-process handles have 0 there. The
-/// lower bits are a counter.
+/// The bit position of the highest byte of a session handle. For a remote session, that byte is the 1-based index of
+/// its remote slot, and the lower bits are a counter. For a local session, the byte is 0.
 const SLOT_INDEX_SHIFT: u32 = 56;
 
 /// The process's remote slots, from C_Initialize to C_Finalize. A forked child inherits its parent's sessions and
@@ -39,7 +39,8 @@ pub(crate) fn record_fork() {
     FORK_COUNT.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The current client. It is never freed, because a call in progress may still use it.
+/// The process's `RemoteClient`, or NULL if there are no remote slots. It is never freed, because a call in progress
+/// may still use it.
 static CLIENT: AtomicPtr<RemoteClient> = AtomicPtr::new(null_mut());
 
 impl RemoteClient {
@@ -72,8 +73,8 @@ impl RemoteClient {
     }
 }
 
-/// Installs `client` in place of `before`, and returns it. If another thread has already replaced `before`, returns
-/// that thread's client.
+/// Atomically replaces the process-wide client `before` with `client`, and returns the installed client. If another
+/// thread replaced `before` first, drops `client` and returns that thread's client.
 fn install_client(client: RemoteClient, before: *const RemoteClient) -> &'static RemoteClient {
     let pointer = Box::into_raw(Box::new(client));
     let put = CLIENT.compare_exchange(before.cast_mut(), pointer, Ordering::AcqRel, Ordering::Acquire);
@@ -90,8 +91,8 @@ fn install_client(client: RemoteClient, before: *const RemoteClient) -> &'static
 }
 
 thread_local! {
-    /// The locks that this thread holds during a fork. It has no destructor, because other libraries may fork while a
-    /// thread exits.
+    /// The remote slots' locks, which this thread holds from just before a fork until just after it. The variable has
+    /// no destructor, because other libraries may fork while a thread exits.
     static FORK_GUARDS: RefCell<ManuallyDrop<Vec<MutexGuard<'static, ClientSlotState>>>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
@@ -110,7 +111,7 @@ pub(crate) fn after_fork() {
 
 /// Sets up the configured remote slots, for C_Initialize.
 pub fn initialize(slots: Vec<RemoteSlot>) {
-    // A forked child may still have its parent's client.
+    // Discard any existing client, which a forked child may have inherited from its parent.
     CLIENT.store(null_mut(), Ordering::Release);
     if !slots.is_empty() {
         intercept_calls();
@@ -144,7 +145,8 @@ pub(crate) fn slot_presence_flags(slot: u64) -> Option<CK_FLAGS> {
     Some(present | if slot.is_removable() { CKF_REMOVABLE_DEVICE } else { 0 })
 }
 
-/// Handles a call if it is for a remote slot. Returns `None` if it is not, and the function's body must run locally.
+/// Forwards a PKCS#11 call if it is for a remote slot, and returns its return code. Returns `None` if the call must run
+/// locally instead.
 #[cold]
 #[inline(never)]
 pub(crate) fn forward_if_remote(
@@ -185,7 +187,8 @@ fn call(
     if let Some(result) = handle_locally((slot_index, slot), function, arguments) {
         return result.map(|()| CKR_OK);
     }
-    // The dry run does not log: the service reports the same errors, with their reasons.
+    // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
+    // reports the same errors with their reasons.
     let (dry_run, mut regions) = record::record_dry_run(|| without_error_logging(run_locally));
     let pointers = arguments.iter().filter(|argument| argument.pointee_size > 0 && argument.word != 0);
     regions.extend(pointers.map(|one| RecordedRegion {
@@ -202,8 +205,8 @@ fn call(
     call.uses_session_object = arguments[1..]
         .iter()
         .any(|argument| argument.name.starts_with('h') && is_session_object(argument.word));
-    // If the arguments are valid, the dry run can fail only at the lookup of its session or slot. Any other error is
-    // therefore an argument error.
+    // The dry run has no token, so a valid call succeeds or fails at the session or slot lookup. Any other error means
+    // that an argument is invalid.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
     let code = slot
@@ -220,8 +223,8 @@ fn call(
     Ok(code)
 }
 
-/// Handles the calls for sessions and searches, whose state the client owns. Returns `None` if the call must go to the
-/// service.
+/// Handles the session and search calls that the client can answer from its own state, without contacting the service.
+/// Returns `None` if the call must go to the service.
 fn handle_locally(
     (position, slot): (u64, &Slot),
     function: Function,
@@ -283,8 +286,9 @@ unsafe fn write_output<T>(address: u64, value: T) {
     unsafe { address.write_unaligned(value) }
 }
 
-/// Extracts the arguments of an Init call such as C_SignInit, so that an identical call can be deferred the next time.
-/// Returns `None` if the mechanism parameter contains pointers, such as a pointer to an IV.
+/// Extracts the function, mechanism and key of an Init call such as C_SignInit. The client remembers them, so that it
+/// can send an identical later Init call together with the following call. Returns `None` for other functions, and if
+/// the mechanism parameter contains pointers (to an IV, for example).
 fn extract_init_arguments(
     function: Function,
     arguments: &[Argument],
@@ -300,7 +304,8 @@ fn extract_init_arguments(
     if mechanism.address != address || regions.iter().any(RecordedRegion::is_output) {
         return None;
     }
-    // A parameter that follows its CK_MECHANISM in memory is part of the same region.
+    // If the parameter directly follows the CK_MECHANISM in memory, both were recorded as one region, so split that
+    // region.
     let (structure, adjacent) =
         mechanism.as_wire_region().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
     let parameter = parameter.and_then(|region| region.as_wire_region().content).unwrap_or_default();

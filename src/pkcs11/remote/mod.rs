@@ -40,7 +40,7 @@ pub(crate) enum MemoryAccess {
     /// The region is an output buffer that the function may fill only in part. The part that it fills is then accessed
     /// with [`MemoryAccess::Write`].
     Output,
-    /// Like [`MemoryAccess::Output`], for a part of the memory that the function also reads.
+    /// The region is an output, like [`MemoryAccess::Output`], but lies within memory that the function also reads.
     InOut,
 }
 
@@ -61,7 +61,8 @@ fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess
     space::translate_client_address(pointer, length, access)
 }
 
-/// Declares that the function may write to this region.
+/// Marks `length` bytes at `pointer` as an output of the current PKCS#11 call, so that a remote service's response may
+/// write to them.
 #[inline(always)]
 pub(crate) fn declare_output<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
@@ -77,9 +78,9 @@ pub(crate) fn declare_in_out<T>(pointer: *const T, length: usize) {
     }
 }
 
-/// Declares that `count` receives the number of items that the function returns in `list`. The list has space for
-/// `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the items
-/// actually sent. A `size` of 0 means that the items exist before the call, and may stay unchanged.
+/// Marks `count` as the location where the current PKCS#11 call reports how many items it wrote to `list`. The list has
+/// space for `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the
+/// items actually sent. A `size` of 0 skips that comparison, for items that may stay unchanged.
 #[inline(always)]
 pub(crate) fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
@@ -96,12 +97,13 @@ pub(crate) struct Argument {
 }
 
 impl Argument {
-    /// Infers from the argument's name in the standard what the function does with the value that it points to.
+    /// Infers from the argument's PKCS#11 name (such as `phKey` or `pulCount`) whether the value that it points to is
+    /// an output.
     fn role(&self) -> RegionRole {
         let names = ["ph", "pul", "pInfo", "pSlot", "pFlags"];
         match self.name {
-            // A successful call may leave these handle outputs unwritten, because it may create no key, return the
-            // handle elsewhere, or find no object.
+            // A successful call need not write `phKey` or `phObject`: it may create no key, return the handle in the
+            // mechanism parameter, or find no object.
             "phKey" | "phObject" => RegionRole::Output,
             name if names.iter().any(|result| name.starts_with(result)) => RegionRole::FullOutput,
             _ => RegionRole::Argument,
@@ -109,7 +111,8 @@ impl Argument {
     }
 }
 
-/// Converts the argument types of C functions to and from 64-bit words.
+/// Converts the argument types of PKCS#11 functions to and from the 64-bit integers ("words") in which a remote call
+/// carries them.
 pub(crate) trait Word: Copy {
     fn argument(self, name: &'static str) -> Argument;
     fn from_word(word: u64) -> Self;
@@ -139,7 +142,8 @@ impl<T: 'static> Word for *mut T {
         Argument { name, word: self as u64, pointee_size: if is_typed { size_of::<T>() } else { 0 } }
     }
     fn from_word(word: u64) -> Self {
-        // This is the client's address, not one in this process. `space` translates it.
+        // The value is an address in the client process. It is never dereferenced, but translated to the server's copy
+        // of that memory.
         std::ptr::without_provenance_mut(word as usize)
     }
 }

@@ -1,4 +1,5 @@
-//! Records which memory a function reads, and where it may write, during a dry run without a token.
+//! Records which memory a PKCS#11 function reads, and where it may write, so that the call can be forwarded to a
+//! service. The recording is made in a dry run: a local run of the function without a token.
 
 use super::MemoryAccess;
 use crate::calls_are_intercepted;
@@ -13,15 +14,15 @@ use strongroom_client::protocol::MemoryRegion;
 pub(crate) enum RegionRole {
     /// An input: the function reads the region, so its content is sent to the service.
     Read,
-    /// An output: the function may write here, and does not read it.
+    /// An output region: the PKCS#11 function may write to it, but does not read it.
     Output,
-    /// Like `Output`, but a successful call writes all of it.
+    /// An output region that a successful call must fill completely.
     FullOutput,
     /// An output that lies within memory that the function also reads.
     InOut,
-    /// A region that a pointer argument refers to, and that the function does not write.
+    /// A region that a pointer argument refers to, and that the PKCS#11 function does not write.
     Argument,
-    /// The function writes the number of items of an output list here.
+    /// The CK_ULONG in which the PKCS#11 function reports how many items it wrote to the given output list.
     Count(OutputList),
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct OutputList {
     pub address: u64,
     /// The maximum number of items.
     pub capacity: CK_ULONG,
-    /// The size of one item in bytes, or 0 if the items exist before the call and need not be written.
+    /// The size of one item in bytes, or 0 if a successful call may leave the items unchanged.
     pub size: usize,
 }
 
@@ -47,7 +48,8 @@ impl RecordedRegion {
         self.role == RegionRole::Read
     }
 
-    /// Returns the region as it is sent to the service: with its content if the function reads it.
+    /// Converts the region to the form that is sent to the service. Its content is included only if the PKCS#11
+    /// function reads the region.
     pub(crate) fn as_wire_region(&self) -> MemoryRegion<'_> {
         let content = self.is_read().then(|| {
             // SAFETY: the function has just read this memory, which its caller guarantees to be valid.
@@ -56,7 +58,7 @@ impl RecordedRegion {
         MemoryRegion { address: self.address, length: self.length, content }
     }
 
-    /// Whether the service's response may write here.
+    /// Returns whether the service's response is allowed to write to this memory region.
     pub(crate) fn is_output(&self) -> bool {
         matches!(self.role, RegionRole::Output | RegionRole::FullOutput | RegionRole::InOut)
     }
@@ -69,19 +71,20 @@ impl RecordedRegion {
 }
 
 thread_local! {
-    // The regions recorded in this thread's dry run. The variable has no destructor, because other libraries may still
-    // call into this library while a thread exits.
+    // The memory regions recorded while this thread dry-runs a call for a remote slot. The variable has no destructor,
+    // because other libraries may still call into this library while a thread exits.
     static REGIONS: RefCell<ManuallyDrop<Option<Vec<RecordedRegion>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-/// Whether this thread is in a dry run, which only records the memory that a function accesses.
+/// Returns whether this thread is in a dry run: running a call for a remote slot locally, only to record which memory
+/// it accesses.
 pub(crate) fn is_recording() -> bool {
     calls_are_intercepted() && REGIONS.with_borrow(|regions| regions.is_some())
 }
 
 /// Runs `f` as a dry run. Returns its result, and the memory regions that it reads and may write.
 pub(crate) fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
-    /// Few functions access more regions than this.
+    /// The initial capacity of the list of recorded memory regions. Few PKCS#11 functions access more.
     const INITIAL_CAPACITY: usize = 8;
     REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(INITIAL_CAPACITY)));
     let result = f();

@@ -51,14 +51,15 @@ fn writes_whole_range(response: &Response<'_>, start: u64, length: u64) -> bool 
     reached - start >= length
 }
 
-/// Whether programs read the outputs of a call with this return value.
+/// Returns whether the caller will read the call's outputs after this return code, so that they must be validated.
 fn has_valid_outputs(function: Function, code: CK_RV) -> bool {
     // With these errors, C_GetAttributeValue still returns the attributes that it could read (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
     code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
 }
 
-/// Whether the count at `address` fits the buffer, and the response has written that many items.
+/// Returns whether the item count that the response wrote at `address` fits the caller's buffer, and the response also
+/// contains that many items.
 fn is_count_valid(response: &Response<'_>, address: u64, items: OutputList) -> bool {
     // SAFETY: this is the caller's pointer to a count, which the function also accesses.
     let count = unsafe { with_exposed_provenance::<CK_ULONG>(address as usize).read_unaligned() };
@@ -98,7 +99,8 @@ mod tests {
         let take = |encoded_response: &[u8]| {
             copy_response_to_caller(Function::C_Sign, &Response::parse(encoded_response)?, &regions)
         };
-        // Rejected: a pointer in a structure that the function reads, and addresses just outside the output.
+        // These writes must be rejected: writes into the input structure, and writes that extend outside the output
+        // buffer.
         for (address, length) in [(read, 24), (read + 8, 8), (output - 1, 1), (output, 9), (u64::MAX, 2)] {
             assert_eq!(take(&encode_response(address, &vec![1; length])), Err(Error::DataInvalid));
         }

@@ -1,4 +1,5 @@
-//! The service's copy of a client's memory, on which a thread executes one call.
+//! Executes a remote client's PKCS#11 call in the service, on a per-thread copy of the client memory that the call
+//! accesses.
 
 use super::{MemoryAccess, by_name};
 use crate::calls_are_intercepted;
@@ -76,13 +77,14 @@ impl ClientMemory {
         if access == MemoryAccess::Write {
             self.written.push((address, start, length));
         }
-        // Create no reference to the bytes: the function still holds pointers into other parts of them.
+        // Use a raw pointer rather than a slice reference, because the running PKCS#11 function still holds pointers
+        // into other parts of this buffer.
         Some(self.bytes.as_mut_ptr().wrapping_add(start))
     }
 }
 
-/// Translates a client's address into its copy. On a thread that is not serving a client, returns the address
-/// unchanged.
+/// Translates an address in the client process to the matching address in the server's copy of its memory. On a thread
+/// that is not serving a client, returns the address unchanged.
 pub(crate) fn translate_client_address(
     pointer: *const u8,
     length: usize,

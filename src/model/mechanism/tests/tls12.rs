@@ -30,7 +30,8 @@ fn matches_sp800_135_vector() {
     let pre_master = secret_key(CKK_GENERIC_SECRET, &hex(PRE_MASTER_SECRET_HEX));
     let seed = build_tls_secret_params(&[b"master secret", &client, &server]);
     assert_eq!(derive(CKM_TLS12_MASTER_KEY_DERIVE_DH, &pre_master, seed.clone()), hex(MASTER_SECRET_HEX));
-    // The leading random bytes are not a protocol version, so none is returned.
+    // This pre-master secret does not begin with a valid TLS version, so two zero bytes are returned in place of the
+    // version.
     let returned = derive(CKM_TLS12_MASTER_KEY_DERIVE, &pre_master, seed);
     assert_eq!(returned, [&hex(MASTER_SECRET_HEX)[..], &[0, 0]].concat());
     let master = secret_key(CKK_GENERIC_SECRET, &hex(MASTER_SECRET_HEX));

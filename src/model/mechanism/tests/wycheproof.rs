@@ -73,7 +73,8 @@ fn ecdh_agreements() {
             for test in group.tests {
                 let point = match group.encoding {
                     ecdh::EcdhEncoding::EcPoint => &test.public_key[..],
-                    // SubjectPublicKeyInfo: the valid ones end with the point.
+                    // The peer's key is a SubjectPublicKeyInfo. In valid vectors, its last bytes are the uncompressed
+                    // point.
                     ecdh::EcdhEncoding::Asn1 if test.result == TestResult::Valid => {
                         &test.public_key[test.public_key.len() - 1 - 2 * curve.field_length()..]
                     }
@@ -322,7 +323,8 @@ fn macs_match_wycheproof_vectors() {
     assert!(seen > 1500, "{seen}");
 }
 
-/// The vectors list the tag separately, whereas these mechanisms append it to the ciphertext.
+/// Checks AES-CCM and ChaCha20-Poly1305 against Wycheproof. The vectors list the tag separately, so the test appends it
+/// to the ciphertext.
 #[test]
 fn ccm_and_chacha20_poly1305_match_wycheproof_vectors() {
     let (mut seen, mut refused) = (0, 0);
