@@ -127,7 +127,7 @@ fn build_backup_creation_error(error: Error) -> Failure {
     let next = match error {
         Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
         Error::DeviceError => {
-            "`strongroom verify` shows what is wrong with the token; no backup file was left behind."
+            "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind."
         }
         Error::UserNotLoggedIn => {
             "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key."
@@ -264,7 +264,7 @@ fn list_backups(context: &mut Context, folder: Option<&Path>) -> CommandResult {
 pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
         return Failure::new(format!("There is no backup {}.", file.display()))
-            .next("`strongroom backup list` shows the backups of this token.");
+            .next("run `strongroom backup list` to see the backups of this token.");
     }
     let next = match error {
         Error::PinIncorrect => {
@@ -280,7 +280,7 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
             "use another backup: `strongroom backup list` shows which are intact."
         }
         Error::ArgumentsBad => {
-            "`strongroom backup list --folder FOLDER` shows which files are backups, and of which token."
+            "run `strongroom backup list --folder FOLDER` to see which files are backups, and of which token."
         }
         Error::ActionProhibited => {
             "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."

@@ -202,7 +202,7 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 /// Redeems the single-use invitation at one of the hosts, and returns this client's new TLS identity.
 fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
     let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
-    let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " It may also have a typo." } else { "" };
+    let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " The enrolment line may also have a typo." } else { "" };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|cause| match cause {
         ConnectError::Refused(Error::PinIncorrect) => {
@@ -210,7 +210,8 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
         }
         ConnectError::Refused(Error::PinExpired) => Failure::new("This enrolment line has expired.").next(another),
         ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => build_connection_error(&slot, &cause)
-            .next(format!("include the address of the host that printed the line. If its key was renewed, {another}{or_typo}")),
+            .next(format!("include the address of the host that printed the enrolment line. If its key was renewed, \
+             {another}{or_typo}")),
         cause => build_connection_error(&slot, &cause),
     })
 }
@@ -260,7 +261,8 @@ fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> C
             "No host at {} both has one of these keys and accepts this client. Nothing was changed.",
             slot.display_addresses()
         ))
-        .next("check the line and --slot. If the host is down, or another machine responds at its address, add --force."));
+        .next("check the value of --trust, and --slot. If the host is down, or another machine responds at its address, \
+         add --force."));
     }
     let (count, added, removed) = replace_pinned_hosts(path, hosts)?;
     let sentence = format!(
@@ -313,7 +315,7 @@ fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
         return Ok(arguments.join(" "));
     }
     if std::io::stdin().is_terminal() {
-        print_stderr(format_args!("Paste the line, then press Enter and {END_OF_INPUT}.\n"));
+        print_stderr(format_args!("Paste the line that the host printed, then press Enter and {END_OF_INPUT}.\n"));
     }
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
@@ -328,5 +330,5 @@ fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
         }
     };
     Err(Failure::usage(format!("Standard input {problem}."))
-        .next("pass the line on standard input, or as an argument."))
+        .next("pass the line that the host printed on standard input, or as an argument."))
 }

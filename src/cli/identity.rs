@@ -121,7 +121,7 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
     role.map(|role| Some(role.into())).ok_or_else(|| {
         Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role."))
-            .next("set it to CU or CO.")
+            .next("set STRONGROOM_ROLE to CU or CO.")
     })
 }
 
@@ -470,7 +470,7 @@ fn resolve_actor(
     let user = session.user(&*name)?.ok_or_else(|| match (wrong_role_user, needed) {
         (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
         _ => Failure::new(format!("There is no user {name}."))
-            .next("`strongroom user list` shows the users; specify one with --user NAME."),
+            .next("run `strongroom user list` to see the users, and specify one with --user NAME."),
     })?;
     if let Some(needed) = needed.or(identity.role.map(Role::from)).filter(|needed| *needed != user.role) {
         return Err(wrong_role(&name, user.role, needed));

@@ -129,7 +129,7 @@ fn open_user_view(context: &mut Context) -> Result<UserView, Failure> {
 fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
         Failure::new(format!("You have no key store named {name}."))
-            .next("`strongroom kms list` shows your key stores; `strongroom kms create-store` creates one.")
+            .next("list your key stores with `strongroom kms list`, or create one with `strongroom kms create-store`.")
     })
 }
 
@@ -263,7 +263,7 @@ fn check_key_suitability(
     }
     let dates = || {
         format!(
-            "`strongroom key set-validity {} --from DATE --until DATE` changes its dates.",
+            "change the key's dates with `strongroom key set-validity {} --from DATE --until DATE`.",
             names::argument(name)
         )
     };
@@ -358,7 +358,7 @@ impl Run for Command {
                 if !view.remove_key(&store, key_id)? {
                     let name = &store.name;
                     return Err(Failure::new(format!("The key store {name} has no key {key_id}."))
-                        .next("`strongroom kms list` shows its keys."));
+                        .next("run `strongroom kms list` to see the key store's keys."));
                 }
                 let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
                 Ok(Output::message(sentence, json!({ "store": store.name, "key_id": key_id })))

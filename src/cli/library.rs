@@ -55,6 +55,6 @@ fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
         std::fs::set_permissions(path, Permissions::from_mode(0o644))
     };
     written().map_err(|error| {
-        Failure::new(format!("{}: {error}.", path.display())).next("--prefix selects another directory.")
+        Failure::new(format!("{}: {error}.", path.display())).next("select another directory with --prefix.")
     })
 }

@@ -118,7 +118,7 @@ pub(crate) fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> 
     let found = all().find(|row| normalize(row.name) == normalize(name) || Some(row.id) == number);
     found.ok_or_else(|| {
         Failure::new(format!("There is no mechanism {name}."))
-            .next("`strongroom mechanism list` shows the supported mechanisms.")
+            .next("run `strongroom mechanism list` to see the supported mechanisms.")
     })
 }
 

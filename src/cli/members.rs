@@ -176,7 +176,7 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
     }
     token.create_cluster(officer.access(), &name).map_err(|error| match error {
         Error::ActionProhibited => Failure::new("This token is already a member of a cluster.")
-            .next("`strongroom cluster list` shows the members."),
+            .next("run `strongroom cluster list` to see the members."),
         other => map_invalid_name_error(other),
     })?;
     let sentence = format!(

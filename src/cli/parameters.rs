@@ -194,7 +194,7 @@ impl Parameters {
             },
             _ => {
                 return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))
-                    .next("`strongroom mechanism list` shows the other mechanisms and what they support."));
+                    .next("run `strongroom mechanism list` to see the other mechanisms and what they support."));
             }
         })
     }

@@ -139,7 +139,7 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
         let failure = map_user_change_error(context, error, "No seal was added");
         match error {
             Error::ActionProhibited | Error::ArgumentsBad => {
-                failure.next("`strongroom seal status` shows the existing seals.")
+                failure.next("run `strongroom seal status` to see the existing seals.")
             }
             // The token has already been unlocked, so `TokenNotRecognized` here refers to the file or credential being
             // added.
@@ -163,7 +163,7 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
             Error::ActionProhibited => failure.next(
                 "add another seal first; --force removes the seal in use, but never the last intact one.",
             ),
-            Error::ArgumentsBad => failure.next("`strongroom seal status` shows the existing seals."),
+            Error::ArgumentsBad => failure.next("run `strongroom seal status` to see the existing seals."),
             _ => failure,
         }
     })?;

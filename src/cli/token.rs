@@ -100,7 +100,8 @@ impl Run for Verify {
             ));
         }
         let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}.")).next(
-            "restore it from a backup; the items listed above are unavailable, everything else still works.",
+            "restore the token from a backup; the items listed above are unavailable, everything else still \
+             works.",
         );
         Err(report.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
     }

@@ -68,7 +68,7 @@ pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, 
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
-                "`strongroom backup recovery-key generate` creates a recovery key and prints its public key.",
+                "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
             )
         })
     };

@@ -56,11 +56,11 @@ pub(crate) fn read_document(
     let bytes = std::fs::read(path)
         .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
     let incomplete =
-        |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again.");
+        |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again from its source.");
     let unexpected = |found: &str| {
         let nouns = wanted.iter().map(|kind| kind.display_name()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
-            [DocumentKind::Request] => "`strongroom certificate request` creates a certificate request.",
+            [DocumentKind::Request] => "create a certificate request with `strongroom certificate request`.",
             _ => "specify a file in PEM or DER format.",
         };
         Failure::new(format!("{name} contains {found}, not a {nouns}.")).next(next)

@@ -100,7 +100,7 @@ fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Fai
     match find_by_name(session, name, &[CKO_CERTIFICATE])?[..] {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
-            .next("`strongroom certificate list` shows the available certificates.")),
+            .next("run `strongroom certificate list` to see the available certificates.")),
         ref found => Err(Failure::new(format!("{} certificates are named {name}.", found.len()))
             .next("select one certificate by its ID: `strongroom certificate list`.")),
     }

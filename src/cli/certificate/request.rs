@@ -86,7 +86,7 @@ impl Request {
         )? {
             true => Ok(()),
             false => Err(Failure::new("The request's signature is invalid.")
-                .next("ask for a new request: this one was altered after it was signed.")),
+                .next("ask the sender for a new certificate request: this one was altered after it was signed.")),
         }
     }
 }

@@ -170,7 +170,7 @@ pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     let der = bytes(&session, found, CKA_VALUE)?;
     describe_certificate(&der).map(Output::record).ok_or_else(|| {
         Failure::new(format!("The certificate {name} cannot be read."))
-            .next("`strongroom certificate export` writes it as it is.")
+            .next("run `strongroom certificate export` to write the certificate without parsing it.")
     })
 }
 

@@ -43,7 +43,7 @@ impl Signer {
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
             return Err(Failure::new(format!("{name} is not a key pair."))
-                .next("`strongroom key list` shows the available keys."));
+                .next("run `strongroom key list` to see the available keys."));
         }
         if !algorithm::can_sign(&info) {
             return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));

@@ -88,7 +88,7 @@ impl Context {
         let found = config.slots.iter().find(|slot| slot.id == id).cloned();
         found.ok_or_else(|| {
             Failure::new(format!("There is no slot {id} in the configuration."))
-                .next("`strongroom slot list` shows the configured slots.")
+                .next("run `strongroom slot list` to see the configured slots.")
         })
     }
 

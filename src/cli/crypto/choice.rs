@@ -90,8 +90,8 @@ impl KeyChoice {
         match matching[..] {
             [key] => Ok(key),
             [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), operation_verb(purpose)))
-                .next("`strongroom key list` shows the keys that you own or that are shared with you; an officer (CO) \
-                 cannot see private keys.")),
+                .next("run `strongroom key list` to see the keys that you own or that are shared with you; an officer \
+                 (CO) cannot see private keys.")),
             _ => Err(find::build_ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
         }
     }

@@ -22,7 +22,7 @@ fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
 
 fn check_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
-    let status = "`strongroom cluster status` shows all members.";
+    let status = "Run `strongroom cluster status` to see the state of all members.";
     Some(match sync_lock::read_status(token.path()) {
         _ if token.was_removed_from_cluster().unwrap_or(false) => Finding::warning(
             check,

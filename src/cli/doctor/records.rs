@@ -65,7 +65,7 @@ fn check_keys_usable_without_login(check: String, token: &Token) -> Option<Findi
     let count: usize = [CKO_SECRET_KEY, CKO_PRIVATE_KEY].into_iter().map(of_class).sum();
     let found =
         format!("secret or private keys that anyone can use without a login (CKA_PRIVATE is false): {count}");
-    let next = "`strongroom key info` shows this for each key; recreate the keys that should require a login (pkcs11-tool \
+    let next = "run `strongroom key info` to check each key, and recreate the keys that should require a login (pkcs11-tool \
      --private).";
     (count > 0).then(|| Finding::warning(check, found, next))
 }

@@ -243,7 +243,7 @@ impl Run for SetAttribute {
         session.modify(key, vec![wanted]).map_err(|error| match error {
             Error::ActionProhibited => {
                 Failure::new(format!("{} may not be changed by {}.", self.key, user.name))
-                    .next("`strongroom key info` shows its owner, and whether it is modifiable.")
+                    .next("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
             }
             Error::AttributeReadOnly => Failure::new(format!(
                 "The attribute {} of {} was not changed.",
@@ -251,7 +251,7 @@ impl Run for SetAttribute {
             ))
             .because("the attribute is read-only, can change in one direction only, or can be set only by an officer")
             .next(
-                "`strongroom key info` shows the current value; to get a different value, create a new key.",
+                "run `strongroom key info` to see the current value; to get a different value, create a new key.",
             ),
             other => other.into(),
         })?;

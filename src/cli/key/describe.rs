@@ -195,7 +195,7 @@ pub(crate) fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<
     match &mut found[..] {
         [one] => Ok(std::mem::take(one)),
         [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
-            .next("`strongroom key list` shows the available keys.")),
+            .next("run `strongroom key list` to see the available keys.")),
         _ => Err(build_ambiguous_name_error(session, "key pairs", name, &keys)),
     }
 }

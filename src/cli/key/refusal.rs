@@ -12,7 +12,7 @@ pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     match error {
         Error::ActionProhibited => {
             Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
-                .next("`strongroom key list` shows its owner.")
+                .next("run `strongroom key list` to see the key's owner.")
         }
         Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
             .next("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
@@ -29,7 +29,7 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
         Error::ActionProhibited if is_own() => Failure::new(format!(
             "The attributes of {key} forbid this change, even for its owner; nothing was changed."
         ))
-        .next(format!("`strongroom key info {}` shows what it allows.", argument(key))),
+        .next(format!("run `strongroom key info {}` to see what the key allows.", argument(key))),
         other => build_key_change_error(other, key),
     }
 }

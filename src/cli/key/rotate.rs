@@ -60,7 +60,7 @@ impl Rotate {
             }
             RotationOutcome::KeyIsKmsCredential { store } => (
                 format!("AWS KMS uses this key to sign its requests to the key store {store}"),
-                format!("`strongroom kms rotate-credentials {store}` creates new credentials."),
+                format!("create new credentials with `strongroom kms rotate-credentials {store}`."),
             ),
             RotationOutcome::KeyIsRetired => (
                 format!("{key} is a retired version"),
@@ -75,7 +75,7 @@ impl Rotate {
             ),
             RotationOutcome::NoPendingVersion => (
                 format!("{key} has no pending version"),
-                format!("`strongroom key rotate {key_argument}` creates one."),
+                format!("create a new version with `strongroom key rotate {key_argument}`."),
             ),
             RotationOutcome::HasPendingVersion { pending } => (
                 format!("{key} has a pending version already, {pending}"),
@@ -127,7 +127,7 @@ fn format_report(report: &RotationReport) -> Output {
     }
     if report.is_suspended {
         output = output.append_line(format!(
-            "It is suspended, as the key was: `strongroom key resume {}`.",
+            "The new version is suspended, like the old one. To resume it, run `strongroom key resume {}`.",
             argument(&new.display_name)
         ));
     }

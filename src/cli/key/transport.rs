@@ -108,7 +108,7 @@ impl WrapFor {
         let found = read::keys(&self.transport, &mut self.password.password_source())?;
         let [KeyFileItem { kind: KeyFileContent::Public(info), .. }] = &found[..] else {
             return Err(Failure::new(format!("{path}: expected exactly one public key."))
-                .next("`strongroom key transport export` writes the right file."));
+                .next("use the file that `strongroom key transport export` writes."));
         };
         let Some(PublicKey::Rsa(rsa)) = pkcs8::decode_public(info) else {
             return Err(Failure::new(format!("{path}: a transport key must be an RSA key.")));

@@ -25,7 +25,7 @@ fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
             let removed = token.last_removed_member()?.filter(is_wanted);
             removed.ok_or_else(|| {
                 Failure::new(format!("No member is called {wanted}."))
-                    .next("`strongroom cluster list` shows the members.")
+                    .next("run `strongroom cluster list` to see the members.")
             })
         }
         Err(_) => Err(Failure::new(format!("Several members are called {wanted}."))

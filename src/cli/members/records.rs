@@ -163,7 +163,7 @@ impl Run for Resync {
         if done.pending > 0 {
             sentence += &format!(" etcd still lacks {} records.", done.pending);
             return Err(Failure::new(sentence)
-                .next("`strongroom cluster status` shows the reason as this host's last error.")
+                .next("run `strongroom cluster status`, and read this host's last error.")
                 .with_output(Output::bytes(Vec::new(), data)));
         }
         Ok(Output::message(sentence, data))

@@ -144,7 +144,7 @@ pub(crate) fn revoke_client(context: &mut Context, name: &str) -> CommandResult 
     let officer = context.log_in_officer(false)?;
     token.revoke_client(officer.access(), name).map_err(|error| match error {
         Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
-            .next("`strongroom serve clients` lists the clients."),
+            .next("run `strongroom serve clients` to list the clients."),
         other => other.into(),
     })?;
     let sentence = format!(

@@ -55,7 +55,7 @@ impl Logout {
             code => Failure::new(format!(
                 "The logins ended on this host, but remote clients can still resume them ({code})."
             ))
-            .next("`strongroom doctor` shows why the token cannot be written."),
+            .next("run `strongroom doctor` to find out why the token cannot be written."),
         })?;
         // Idle programs cache their session state for `IDLE_CHECK_INTERVAL`. Wait that long, so that C_GetSessionInfo
         // reports the logout once this command has ended.

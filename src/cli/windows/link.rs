@@ -103,7 +103,8 @@ impl Link {
             ))
             .next("name the one that belongs to it, or the key's version: `strongroom key versions` lists them."),
             None => Failure::new(format!("The token has no certificate of the key {key}."))
-                .next("name its file, or import it with `strongroom certificate import FILE`."),
+                .next("specify the certificate's file, or import the certificate with `strongroom certificate import \
+                 FILE`."),
         }
     }
 }

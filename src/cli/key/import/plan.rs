@@ -326,7 +326,7 @@ impl<'a> ImportPlanner<'a> {
     /// Plans the import of a certificate. `file` holds all certificates from the same source.
     fn plan_certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let certificate =
-            Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in it is damaged."))?;
+            Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in the file is damaged."))?;
         let validated_key = validate_public_key(&certificate.public_key_info).ok();
         let matching_key = validated_key
             .as_ref()
@@ -388,7 +388,8 @@ impl<'a> ImportPlanner<'a> {
 
 fn already_exists_error(label: &str) -> Failure {
     Failure::new(format!("It is there already, as {label}."))
-        .next("--skip-existing treats that as success; `strongroom key list` shows it.")
+        .next("add --skip-existing to treat an existing object as success, or run `strongroom key list` to see the \
+         object.")
 }
 
 /// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key. A weak
@@ -403,7 +404,7 @@ fn creation_failure(error: Error) -> ImportError {
     let next = format!(
         "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again."
     );
-    Failure::new("Its RSA key is weak; nothing was imported.").next(next).into()
+    Failure::new("The RSA key is weak; nothing was imported.").next(next).into()
 }
 
 fn format_labels(labels: &[String]) -> String {
@@ -463,7 +464,7 @@ impl ImportPlanner<'_> {
         ignored::warn_unless_used(
             has_key || has_lone_public_key,
             "--attributes",
-            "no key was imported that it applies to",
+            "the import created no key to which the attributes could apply",
         );
         Ok(())
     }
