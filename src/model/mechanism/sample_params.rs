@@ -1,4 +1,5 @@
-//! Valid sample parameters for every mechanism, used by the tests of this crate and of the key rules.
+//! Valid sample parameters for every mechanism, used by this crate's tests and by the tests of the key management
+//! rules.
 
 use super::params::{BytesOrKey, Ike, Kdf, KdfField, Prf, TlsKeys, TlsSecretParams};
 use super::{Mechanism, ParamShape, Params};

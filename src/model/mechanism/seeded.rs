@@ -1,5 +1,5 @@
-//! Code shared by ML-DSA and ML-KEM, whose keys are expanded from a seed: object attributes and import validation. The
-//! seed, expanded key and public key of an import must be consistent, as far as they are present.
+//! Object attributes and import validation shared by ML-DSA and ML-KEM, whose keys are expanded from a seed. If an
+//! import supplies several of the seed, the expanded key and the public key, they must be consistent.
 
 use super::KeyMaterial;
 use crate::object::{Object, Value};
@@ -92,7 +92,7 @@ pub(super) fn build_private_key_attributes(
     material
 }
 
-/// The seed and the expanded key in an object.
+/// Returns the seed (CKA_SEED) and the expanded key (CKA_VALUE) of an ML-DSA or ML-KEM private key object.
 pub(super) fn parts(object: &Object) -> SeedAndValue {
     SeedAndValue::of(object.bytes(CKA_SEED), object.bytes(CKA_VALUE))
 }

@@ -16,7 +16,7 @@ fn bits(params: &Params) -> Result<usize> {
     Ok(*bits)
 }
 
-/// A digest or MAC whose state is consumed when it finishes.
+/// A running SHA-512/t digest or HMAC operation. Finishing it consumes the hash state.
 struct SingleUseHash<S> {
     /// The hash state, or `None` once the operation has finished.
     state: Option<S>,

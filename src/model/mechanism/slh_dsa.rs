@@ -76,7 +76,8 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
     Ok((public_material, build_private_key_attributes(&key)))
 }
 
-/// Signs `prefix` followed by the data. If the data is a digest, `digest` is its required length.
+/// Starts an SLH-DSA signature over `prefix` (the encoded context string) followed by the input. If the input must be a
+/// digest, `digest` is its required length.
 fn sign_with_prefix(
     key: Arc<Key>,
     prefix: Vec<u8>,

@@ -24,12 +24,13 @@ pub fn secret_key_strength(size: u64) -> u64 {
     (8 * size).min(MAX_STRENGTH)
 }
 
-/// The strength of a key. An unknown type counts as the strongest, so that wrapping it is refused rather than allowed.
+/// Returns a key's security strength in bits. An unknown key type gets the maximum strength, so that no weaker key is
+/// allowed to wrap it.
 pub fn key_strength(key: &Key) -> u64 {
     strength_for_type_and_size(key.class(), key.key_type(), key.size())
 }
 
-/// Like `bits`, but for an `Object` that has not been made into a `Key` yet.
+/// Returns the security strength in bits of the key in `object`, like `key_strength`.
 pub(crate) fn object_strength(object: &Object) -> u64 {
     strength_for_type_and_size(object.class(), object.key_type(), size(object))
 }

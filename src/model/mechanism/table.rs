@@ -5,15 +5,15 @@ use cryptoki_sys::*;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// The mechanisms of other products, for comparison; `ci/mechanisms` writes these files. A line is `CKM_NAME:
-/// operations`, or `CKM_THEIRS = CKM_OURS: …` where the product uses a vendor-defined number.
+/// The mechanism lists of other PKCS#11 products, as (product name, file contents). `ci/mechanisms` generates the
+/// files. Each line is `CKM_NAME: operations`, or `CKM_THEIRS = CKM_OURS: operations` for a vendor-defined mechanism.
 const OTHER_PRODUCTS: [(&str, &str); 3] = [
     ("SoftHSM2", include_str!("../../../pkcs11-tests/peers/softhsm2.txt")),
     ("Kryoptic", include_str!("../../../pkcs11-tests/peers/kryoptic.txt")),
     ("CloudHSM", include_str!("../../../pkcs11-tests/peers/cloudhsm.txt")),
 ];
 
-/// Why Strongroom lacks a mechanism that another product has, by the beginning of the mechanism's name.
+/// The reasons why Strongroom omits mechanisms that other products support, as (mechanism name prefix, reason).
 const UNSUPPORTED_REASONS: [(&str, &str); 9] = [
     ("CKM_AES_MAC", "easy to forge if messages differ in length: use CKM_AES_CMAC instead"),
     ("CKM_DES2_", "two-key triple DES has been disallowed since 2015 (SP 800-131A)"),
@@ -72,7 +72,7 @@ pub fn format_operations(row: &Mechanism) -> String {
     words.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, word)| *word).collect::<Vec<_>>().join(", ")
 }
 
-/// The key sizes, in the standard's unit for the mechanism.
+/// Formats a mechanism's range of key sizes, in the unit (bits or bytes) that PKCS#11 specifies for it.
 pub fn format_key_sizes(row: &Mechanism) -> String {
     let steps = match row.id {
         CKM_RSA_PKCS_KEY_PAIR_GEN => " in steps of 128",
@@ -98,7 +98,7 @@ pub fn format_required_switch(row: &Mechanism) -> String {
     needed.map_or_else(String::new, |(switch, what)| format!("{}{what}", switch.name()))
 }
 
-/// Adds `name` to the row with these cells, or a new row.
+/// Adds the mechanism `name` to the table row whose cells equal `cells`, or appends a new row if there is none.
 fn add_to_matching_row<'a, Cells: PartialEq>(
     rows: &mut Vec<(Vec<&'a str>, Cells)>,
     name: &'a str,

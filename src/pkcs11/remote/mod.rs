@@ -1,17 +1,18 @@
 //! Remote calls: forwards C calls for a slot whose token is at a service (`strongroom serve`), and executes them there.
 //!
 //! The client has no per-function marshalling code. It does a dry run of the function without a token, during which
-//! `record` notes which memory the function reads, and where it would write. The function's name, its arguments and
-//! that memory are sent to the service (by `strongroom-client`). The service runs the same function on the copies
-//! (`space`), with the same checks as for a local program, and returns what it writes. So every function and mechanism
-//! works remotely without extra code.
+//! `memory_recording` notes which memory the function reads, and where it would write. The function's name, its
+//! arguments and that memory are sent to the service (by `strongroom-client`). The service runs the same function on
+//! the copies (`client_memory`), with the same checks as for a local program, and returns what it writes. So every
+//! function and mechanism works remotely without extra code.
 //!
 //! The function bodies access the caller's memory through `memory`, which has this module translate each address if
-//! [`calls_are_intercepted`]. `client`, `record` and `results` also access the caller's memory, directly.
+//! [`calls_are_intercepted`]. `client`, `memory_recording` and `response_validation` also access the caller's memory,
+//! directly.
 //!
 //! A function declares its outputs with [`declare_output`], except for output arguments and the buffers of
-//! `memory::with_output`. A response may write nowhere else in the caller's memory. With [`declare_count`] a function
-//! declares where it reports an output's length, so that a response cannot claim more than it contains.
+//! `memory::with_output`. A response may write nowhere else in the caller's memory. With [`declare_output_count`] a
+//! function declares where it reports an output's length, so that a response cannot claim more than it contains.
 
 mod by_name;
 mod client;

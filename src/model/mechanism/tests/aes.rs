@@ -264,7 +264,7 @@ fn encrypt_data_derives_key_from_ciphertext() {
     }
 }
 
-/// PKCS#7 padding adds 1 to 8 bytes before the plain key wrap.
+/// CKM_AES_KEY_WRAP_PKCS7 must equal CKM_AES_KEY_WRAP applied to the input plus 1 to 8 bytes of PKCS#7 padding.
 #[test]
 fn pkcs7_key_wrap_equals_plain_wrap_of_padded_key() {
     let key = aes_key(&seeded_bytes(32, 1));

@@ -20,7 +20,8 @@ fn derive_shared_secret(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> R
 
 #[test]
 fn both_parties_derive_the_same_secret() {
-    // The larger groups are slow without optimisation; `crypto/dh/tests.rs` has them all.
+    // Test only the first three groups, because larger ones are slow in unoptimised builds. `crypto/dh/tests.rs` covers
+    // all groups.
     for prime in &groups::all()[..3] {
         let make = || generate_pair(CKM_DH_PKCS_KEY_PAIR_GEN, build_dh_template(prime, &[0, 2])).unwrap();
         let ((our_public, our_private), (their_public, their_private)) = (make(), make());
@@ -32,7 +33,7 @@ fn both_parties_derive_the_same_secret() {
         let secret = derive_shared_secret(&our_private, their_public.value(), None).unwrap();
         assert_eq!(secret.len(), prime.len());
         assert_eq!(derive_shared_secret(&their_private, our_public.value(), None), Ok(secret.clone()));
-        // A shorter key is the secret without its leading bytes.
+        // Deriving a shorter key drops the leading bytes of the shared secret.
         assert_eq!(
             derive_shared_secret(&their_private, our_public.value(), Some(32)).unwrap()[..],
             secret[secret.len() - 32..]
@@ -83,7 +84,8 @@ fn unknown_groups_and_invalid_values_are_rejected() {
         number[255] -= by;
         number
     };
-    // -2 is not a quadratic residue, so it is outside the subgroup that 2 generates.
+    // All these public values are invalid. Among them, p - 2 is not a quadratic residue, so it lies outside the
+    // subgroup that 2 generates.
     for bad in [vec![], vec![0], vec![0, 1], less(0), less(1), less(2), [&[1], &less(9)[..]].concat()] {
         assert_eq!(
             derive_shared_secret(&private, &bad, None).err(),

@@ -187,7 +187,7 @@ fn ed25519ctx_and_ed25519ph_match_rfc8032() {
         let (message, signature) = (hex(message), hex(signature));
         let signed = sign(CKM_EDDSA, &private, params.clone(), &message);
         if !strongroom_crypto::HAS_AWS_LC && params == with_context {
-            // The portable implementation has no Ed25519ctx.
+            // The build without AWS-LC does not support Ed25519ctx.
             assert_eq!(signed.err(), Some(Error::MechanismParamInvalid));
             continue;
         }

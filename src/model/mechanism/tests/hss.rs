@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// RFC 8554, appendix F: public key, message, signature.
+/// Returns the test vectors of RFC 8554, appendix F, each as (public key, message, signature).
 fn published_vectors() -> Vec<[Vec<u8>; 3]> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../pkcs11-tests/vectors/hss.json");
     let file: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -44,7 +44,7 @@ fn verifies_rfc_8554_signatures() {
     assert_eq!(parsed_attributes, [Some(2), Some(5), Some(4)]);
 }
 
-/// A single tree is an HSS key of one level (§6).
+/// Checks that a single LMS tree verifies as an HSS key with one level (RFC 8554 §6).
 #[test]
 fn verifies_single_level_signature() {
     let [[public, _, signature], _] = &published_vectors()[..] else { panic!() };

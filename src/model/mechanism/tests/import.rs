@@ -91,7 +91,7 @@ fn inconsistent_rsa_components_are_rejected() {
     assert_eq!(refused.err(), Some(Error::AttributeValueInvalid));
 }
 
-/// The standard asks only for the modulus and the private exponent.
+/// PKCS#11 requires only the modulus and the private exponent to import an RSA private key.
 #[test]
 fn rsa_keys_need_no_public_exponent() {
     let own = RSA_TEST_KEY_PAIR.1.object();
@@ -168,7 +168,7 @@ fn ec_points_import_as_der_raw_or_compressed() {
         for bad in [&off_curve[..], &raw[1..], &standard[..standard.len() - 1], &[], &[0], &[4, 1, 0]] {
             assert_eq!(import(bad).err(), Some(Error::AttributeValueInvalid), "{curve:?} {bad:?}");
         }
-        // A point given with a private key must be the key's own.
+        // A CKA_EC_POINT that is supplied with a private key must match that key.
         let (other, _) = generate_ec_pair(curve);
         for (point, taken) in [(raw, true), (other.object().bytes(CKA_EC_POINT), false)] {
             let parts = [params, (CKA_VALUE, private.value()), (CKA_EC_POINT, point)];
@@ -185,7 +185,7 @@ fn ec_points_import_as_der_raw_or_compressed() {
 fn raw_edwards_point_with_der_like_prefix_is_accepted() {
     let params = (CKA_EC_PARAMS, strongroom_crypto::Edwards::Ed25519.oid_der());
     let import = |point: &[u8]| import_key(CKO_PUBLIC_KEY, CKK_EC_EDWARDS, &[params, (CKA_EC_POINT, point)]);
-    // A raw point may begin with the octets of an OCTET STRING of 30 bytes.
+    // A raw 32-byte point may begin with 04 1e, which looks like the header of a 30-byte DER OCTET STRING.
     let mut raw = vec![4, 30];
     raw.resize(32, 0);
     let on_curve = (0..=255).find(|byte| {

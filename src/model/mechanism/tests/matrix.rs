@@ -21,7 +21,7 @@ fn keys(row: &Mechanism) -> Vec<(Arc<Key>, Arc<Key>)> {
         CKK_ML_DSA => {
             [CKP_ML_DSA_44, CKP_ML_DSA_65, CKP_ML_DSA_87].map(super::ml_dsa::generate_ml_dsa_pair).into()
         }
-        // One set is enough for the matrix; `slh_dsa.rs` in pkcs11-tests has all of them.
+        // Test only one SLH-DSA parameter set here. `slh_dsa.rs` in pkcs11-tests covers all of them.
         CKK_SLH_DSA => vec![super::slh_dsa::generate_slh_dsa_pair(CKP_SLH_DSA_SHA2_128F)],
         CKK_AES => {
             [16, 24, 32].map(|length| aes_key(&seeded_bytes(length, 5))).map(|k| (k.clone(), k)).into()
@@ -66,7 +66,7 @@ fn sample_input_lengths(row: &Mechanism) -> &'static [usize] {
     }
 }
 
-/// Whether the same input gives the same output.
+/// Returns whether the mechanism is deterministic: the same input always gives the same output.
 fn is_deterministic(row: &Mechanism, direction: Direction) -> bool {
     let random_cipher = matches!(row.id, CKM_RSA_PKCS | CKM_RSA_PKCS_OAEP) && row.cipher.is_some();
     let random_signature = row.keys == [CKK_EC] || row.params == ParamShape::Pss;
@@ -93,7 +93,7 @@ fn ciphers_round_trip_single_and_multi_part() {
                 for sealed in [sealed, parts] {
                     let opened = run_single_part(decryption(), &sealed).unwrap();
                     assert_eq!(opened, run_multi_part(decryption(), &sealed, seed).unwrap(), "{}", row.name);
-                    // A raw RSA block comes back with its leading zeros.
+                    // Raw RSA decryption returns the data left-padded with zeros to the length of the modulus.
                     let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
                     assert_eq!(opened[zeros..], data, "{} of {length} bytes", row.name);
                     assert!(opened[..zeros].iter().all(|byte| *byte == 0));
@@ -141,7 +141,8 @@ fn signatures_verify_single_and_multi_part() {
     }
 }
 
-/// A good signature is accepted, in one call and in parts; a changed or shortened one, or other data, is not.
+/// Checks that a valid signature verifies, both single-part and multi-part. Also checks that verification fails for a
+/// modified or truncated signature, and for different data.
 fn check_verification(
     row: &Mechanism,
     verify: StartVerify,
@@ -188,7 +189,7 @@ fn verify_recover_returns_the_signed_data() {
                 let data = seeded_bytes(*length, seed);
                 let signature = run_single_part(sign(Arc::clone(&private), params(row)), &data).unwrap();
                 let opened = recovered(&signature).unwrap();
-                // A raw RSA block comes back with its leading zeros.
+                // Raw RSA verify-recover returns the data left-padded with zeros to the length of the modulus.
                 let zeros = if row.id == CKM_RSA_X_509 { opened.len() - length } else { 0 };
                 assert_eq!(opened[zeros..], data, "{} of {length} bytes", row.name);
                 assert!(opened[..zeros].iter().all(|byte| *byte == 0));
@@ -275,7 +276,7 @@ fn generated_secrets_are_random_and_have_the_requested_length() {
             continue;
         }
         let mut template = object(CKO_SECRET_KEY, row.keys[0], &[]);
-        // The template may leave out ChaCha20's length.
+        // ChaCha20 keys have a fixed length, so the template may omit CKA_VALUE_LEN.
         let incomplete = (row.id != CKM_CHACHA20_KEY_GEN).then_some(Error::TemplateIncomplete);
         assert_eq!(generate(params(row), &template).err(), incomplete, "{}", row.name);
         for wrong in [0, u64::MAX, (1 << 20) + 1] {

@@ -22,7 +22,7 @@ use super::*;
 use crate::object::{AttributeShape, attribute};
 use std::sync::LazyLock;
 
-/// Bytes from hexadecimal digits; white space is skipped.
+/// Decodes a hexadecimal string, ignoring white space.
 fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|b| !b.is_ascii_whitespace()).collect();
     base16ct::mixed::decode_vec(digits).unwrap()
@@ -53,7 +53,7 @@ fn split_into_random_chunks(data: &[u8], seed: u64) -> Vec<&[u8]> {
     out
 }
 
-/// An object with these attributes, given as bytes. Secret attributes get a secret value.
+/// Builds a key object from attributes given as bytes. Key material attributes are stored as `Value::Secret`.
 fn object(class: u64, key_type: u64, parts: &[(u64, &[u8])]) -> Object {
     let mut object =
         Object::new(vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))]);
@@ -116,7 +116,7 @@ fn rsa_template(bits: u64, exponent: &[u8]) -> Object {
     template
 }
 
-/// One RSA pair of 2048 bits for all tests: making one is slow.
+/// Returns a 2048-bit RSA key pair that all tests share, because generating one is slow.
 static RSA_TEST_KEY_PAIR: LazyLock<(Arc<Key>, Arc<Key>)> =
     LazyLock::new(|| generate_pair(CKM_RSA_PKCS_KEY_PAIR_GEN, rsa_template(2048, &[])).unwrap());
 
