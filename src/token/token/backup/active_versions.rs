@@ -48,7 +48,7 @@ impl RotationLog {
         Ok(log)
     }
 
-    /// The first versions of the keys that were rotated.
+    /// Returns the id of version 1 of each key that the audit log shows as rotated.
     fn first_versions(&self) -> impl Iterator<Item = Id> {
         self.rotated.iter().copied().filter(|id| !self.version_numbers.contains_key(id))
     }
@@ -101,7 +101,8 @@ impl<'a> RotationStateComparison<'a> {
         (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
     }
 
-    /// Infers the backup's active version when its restrictions record names none. Returns `None` if that is ambiguous.
+    /// Infers which key version was active in the backup, for a key whose restrictions record (its unencrypted rotation
+    /// state) names none. Returns `None` if that is ambiguous.
     fn infer_active_version(&self) -> Option<ActiveVersion> {
         let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.version_number(id), id)).collect();
         let (number, id) = match all[..] {
@@ -114,8 +115,8 @@ impl<'a> RotationStateComparison<'a> {
         Some(ActiveVersion { number, id: id.0 })
     }
 
-    /// Returns whether version `id` is newer than `active`, and so would be pending. An unknown version number counts
-    /// as newer.
+    /// Returns whether key version `id` is newer than the version `active`, and so would be pending (created but not
+    /// yet activated). An unknown version number counts as newer.
     fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
         self.version_number(id).zip(active).is_none_or(|(number, active)| number > active.number)
     }
@@ -127,8 +128,8 @@ impl<'a> RotationStateComparison<'a> {
             && (state.is_active(id) || self.is_newer(id, state.active))
     }
 
-    /// Returns whether the key must return to its state in the backup. `exists` reports whether a version exists after
-    /// the restore.
+    /// Returns whether the key's active version must be reset to the one that was active in the backup. `restored`
+    /// holds the ids of the restored versions. `exists` reports whether a version exists after the restore.
     fn should_revert_to_backup(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
         match self.before.active {
             Some(now) if restored.contains(&Id(now.id)) => true,
@@ -143,11 +144,12 @@ impl<'a> RotationStateComparison<'a> {
 
 /// A key whose active version was changed by the restore.
 pub(super) struct ChangedKey {
-    /// The key's index in the `keys` of the restore's notices.
+    /// The index of this key's entry in `RestoreNotices::keys`.
     pub(crate) notice_index: usize,
-    /// The active version and then the pending ones, with their numbers if known.
+    /// The id of the active key version, followed by the ids of the pending ones, each with its version number if
+    /// known.
     pub current: Vec<(Id, Option<u64>)>,
-    /// The number of the version that was active before.
+    /// The number of the key version that was active before the restore.
     pub(crate) previous_number: u64,
 }
 
@@ -156,13 +158,13 @@ pub(super) struct ActiveVersions<'a> {
     log: &'a RotationLog,
     before: BTreeMap<Id, KeyRotationState>,
     in_backup: BTreeMap<Id, Restrictions>,
-    /// For each key that may be only partly restored, all its versions in the backup, and whether each is retired.
+    /// For each key that may be only partly restored: the ids of all its versions in the backup, each mapped to whether
+    /// that version is retired.
     backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
 }
 
 impl<'a> ActiveVersions<'a> {
-    /// Reads the current rotation state. Call this before anything is restored. If `only` is set, only that key is
-    /// read.
+    /// Reads the current rotation state of all keys, or only of the key `only`. Call this before anything is restored.
     pub(crate) fn read(
         change: &WriteTransaction<'_>,
         log: &'a RotationLog,
@@ -188,8 +190,8 @@ impl<'a> ActiveVersions<'a> {
                 versions: load_version_states(change, &scopes, series)?,
                 active: None,
             };
-            // Older Strongroom versions wrote no restrictions records. For keys that they rotated, only the audit log
-            // distinguishes an active version from a pending one.
+            // Older Strongroom versions did not record which version of a key is active. For keys that they rotated,
+            // only the audit log distinguishes an active version from a pending one.
             let activated = key.unretired_versions().filter(|id| log.activated.contains(id));
             let (number, id) = activated
                 .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
@@ -201,7 +203,7 @@ impl<'a> ActiveVersions<'a> {
         Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
     }
 
-    /// Loads the backup's restrictions records for comparison.
+    /// Loads the backup's restrictions records, which name each key's active version, for comparison with the token's.
     pub(crate) fn load_backup_restrictions(
         &mut self,
         change: &WriteTransaction<'_>,
@@ -217,8 +219,8 @@ impl<'a> ActiveVersions<'a> {
         self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
     }
 
-    /// Returns the other versions that must be restored along with `restored`, because they become active or pending
-    /// again. Call [`Self::set_backup_versions`] first.
+    /// Returns the other versions of the key that must be restored along with the versions in `restored`, because they
+    /// become active or pending again. Call [`Self::set_backup_versions`] first.
     pub(crate) fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
         let Some(before) = self.before.get(&series) else { return Vec::new() };
         let key = self.build_comparison(
@@ -253,8 +255,10 @@ impl<'a> ActiveVersions<'a> {
         )
     }
 
-    /// Records the active version of each restored key. Call this after the key's records are stored and the
-    /// restrictions are merged. `is_restored` reports whether an object was restored from the backup.
+    /// Records which version of each restored key is active. Returns the keys whose active version changed.
+    /// `is_restored` reports whether an object was restored from the backup.
+    ///
+    /// Call this after the keys' records are stored and their restrictions records are merged.
     pub(crate) fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -292,9 +296,8 @@ impl<'a> ActiveVersions<'a> {
         Ok(changed)
     }
 
-    /// Flags restored objects whose owner changed the key's restrictions after the backup was made. The restored
-    /// attributes of these objects are older than the restrictions record, regardless of which Strongroom version wrote
-    /// them.
+    /// Flags restored objects whose owner changed the key's restrictions (such as a suspension) after the backup was
+    /// made. The flag tells later readers that the object's attributes are older than the key's restrictions record.
     fn mark_outdated_attributes(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -319,7 +322,9 @@ impl<'a> ActiveVersions<'a> {
 }
 
 impl RotationStateComparison<'_> {
-    /// Records this key's active, pending and retired versions. `after` holds its versions after the restore.
+    /// Writes this key's active, pending and retired versions to its restrictions record. `after` maps the id of each
+    /// version that exists after the restore to whether it is retired. Returns `None` unless the active version
+    /// changed.
     fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -409,7 +414,7 @@ fn format_ids<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
     ids.into_iter().map(Id::to_string).collect()
 }
 
-/// The scopes of the blind index in which keys are found: each user's, and that of public objects.
+/// Returns all scopes (partitions) of the blind search index: one for each user, and `Id::NONE` for public objects.
 pub(super) fn list_index_scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
     Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
 }

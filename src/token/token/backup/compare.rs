@@ -11,7 +11,7 @@ use strongroom_base::format::hex;
 /// Number of entries of the current log to read at a time.
 const LOG_BATCH_SIZE: usize = 1000;
 
-/// Events that change nothing that a restore would overwrite.
+/// Audit events that do not modify any data that a restore would overwrite.
 const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::Login,
     Event::LoginFailed,
@@ -30,19 +30,19 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::ClientInvited,
     Event::ClientEnrolled,
     Event::ClientRevoked,
-    // Seals belong to the token file, and survive a restore.
+    // Seals (the ways to unlock the token file) belong to the file itself, so a restore does not overwrite them.
     Event::SealAdded,
     Event::SealRemoved,
     Event::SealRotated,
 ];
 
-/// Events that may be lost when the backup's log replaces the current one. None of them records a key use, a failed
-/// attempt or an export.
+/// Audit events that may be lost when the backup's audit log replaces the current one. None of them records a key use,
+/// a failed attempt or an export.
 const EVENTS_DISCARDABLE_ON_RESTORE: &[Event] = &[
     Event::Login,
     Event::Logout,
     Event::LoginsRepeated,
-    // A restore on a new host writes this entry.
+    // This event records the creation of a host identity, which every restore on a new host does.
     Event::ApplianceMade,
     Event::Checkpoint,
     // Losing a restore entry is acceptable, because the backup file that was restored still exists.
@@ -52,7 +52,7 @@ const EVENTS_DISCARDABLE_ON_RESTORE: &[Event] = &[
 /// Compares a backup's audit log with the current one, row by row.
 pub(crate) struct LogComparator<'a> {
     store: &'a Store,
-    /// The tip of the current log when the comparison began.
+    /// The tip (last sequence number and hash) of the current audit log when the comparison began.
     current_tip: AuditTip,
     read_ahead: VecDeque<AuditLine>,
     /// Sequence number of the last entry common to both logs.
@@ -62,7 +62,7 @@ pub(crate) struct LogComparator<'a> {
 /// How the current token differs from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogComparison {
-    /// The tip of the current log.
+    /// The tip (last sequence number and hash) of the current token's audit log.
     pub(crate) current_tip: AuditTip,
     /// Whether the current log contains the backup's entire log.
     contains_backup_log: bool,
@@ -102,7 +102,7 @@ impl<'a> LogComparator<'a> {
         Ok(())
     }
 
-    /// Finishes the comparison. `backup` is the tip of the backup's log.
+    /// Finishes comparing the two audit logs. `backup` is the last sequence number and hash of the backup's log.
     pub(crate) fn finish(self, backup: AuditTip) -> Result<LogComparison> {
         let mut comparison = LogComparison {
             current_tip: self.current_tip,
@@ -163,8 +163,8 @@ impl LogComparison {
         !self.contains_backup_log && self.is_discardable
     }
 
-    /// Returns whether the comparison is still valid in this transaction. Logins and key uses in the meantime do not
-    /// invalidate it.
+    /// Returns whether this comparison of the audit logs is still up to date in the transaction `change`. Logins and
+    /// key uses since the comparison do not invalidate it.
     pub(crate) fn is_still_valid(&self, change: &WriteTransaction<'_>) -> Result<bool> {
         let tip = change.audit_tip();
         if self.should_use_backup_log() || tip.sequence <= self.current_tip.sequence {
@@ -181,7 +181,8 @@ impl LogComparison {
         Ok(true)
     }
 
-    /// Returns the reason why the restore needs `force`, if it does.
+    /// Returns a message that explains which changes the restore would discard, so that it needs `force`. Returns
+    /// `None` if nothing would be lost.
     pub(crate) fn reason_to_require_force(&self) -> Option<String> {
         let (sequence, event) = self.first_change.as_ref()?;
         let what = match self.contains_backup_log {

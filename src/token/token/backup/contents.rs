@@ -51,7 +51,7 @@ impl BackupCounts {
 
     fn count_object(&mut self, check: &ExportVerifier, row: &RecordRow) {
         let is = |class: CK_OBJECT_CLASS| check.has_term(row, &(CKA_CLASS, class.to_le_bytes().to_vec()));
-        // Private objects stay encrypted, but the seal key is enough to test for their class in the blind index.
+        // Private objects stay encrypted, but their class can be tested in the blind index, which needs no user's keys.
         let count = match () {
             () if is(CKO_PRIVATE_KEY) => &mut self.private_keys,
             () if is(CKO_PUBLIC_KEY) => &mut self.public_keys,
@@ -74,12 +74,12 @@ pub struct BackupContents {
     /// The Ed25519 key that verifies the backup's audit log. `None` if the token record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
     pub(super) accounts: BTreeMap<Id, User>,
-    /// The logout counter of each user, including deleted users.
+    /// The logout counter (incremented to invalidate all of a user's logins) of each user, including deleted users.
     pub(super) logout_counters: Vec<(Id, u64)>,
 }
 
 impl BackupContents {
-    /// Checks that this pass read the same backup as the earlier pass, `before`.
+    /// Checks that the backup file did not change between two reads. `before` is the result of the first read.
     pub(super) fn check_unchanged(&self, before: &BackupContents) -> Result<()> {
         let same = self.header == before.header && self.identity.state == before.identity.state;
         if same {

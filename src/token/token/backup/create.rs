@@ -71,7 +71,7 @@ impl TempBackupFile {
         Ok((TempBackupFile(temp_file), file))
     }
 
-    /// Renames the file to `path`. Fails if that already exists.
+    /// Renames the temporary file to `path`. Fails if `path` already exists.
     fn persist(self, path: &Path) -> Result<()> {
         let failed = |e: std::io::Error| file_error(path, &e);
         check_path_does_not_exist(path)?;
@@ -119,8 +119,9 @@ fn check_path_does_not_exist(path: &Path) -> Result<()> {
 }
 
 impl Token {
-    /// Checks that the caller may create a backup for these recipients. An officer may choose any recipient. Without an
-    /// officer, only the recovery keys that an officer registered in the schedule are allowed.
+    /// Checks that the caller may create a backup for these recipients. An officer may choose any recipient. A
+    /// scheduled backup runs without an officer, and may only use the recovery keys that an officer registered in the
+    /// schedule.
     fn authorize_backup(
         &self,
         access: Access<'_>,
@@ -166,7 +167,8 @@ impl Token {
         let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
         let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
         self.authorize_backup(access, &recipients, Some(&schedule))?;
-        // The audit log records the host's appliance user (AU) as the actor.
+        // A scheduled backup has no logged-in user, so the audit log names the host's own identity (the appliance user)
+        // as the actor.
         let host = Login::for_appliance_user(&*self.store()?)?;
         let access = Access { login: Some(&host), ..access };
         self.write_backup(
@@ -178,8 +180,8 @@ impl Token {
         )
     }
 
-    /// Rechecks the officer against the token file, since another process may have deleted the account. Fails with
-    /// `UserNotLoggedIn`.
+    /// Checks that the logged-in officer's account is still valid in the token file, since another process may have
+    /// deleted it. Fails with `UserNotLoggedIn` otherwise.
     fn recheck_officer(&self, store: &Store, access: Access<'_>) -> Result<()> {
         let Some(officer) = logged_in_officer(access) else { return Ok(()) };
         let now = store.user(officer.user)?;
@@ -263,7 +265,8 @@ impl Token {
             .detail("sequence", header.sequence);
         let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
         let audit_entry = audit_entry.detail("hash", &header.hash).detail("records", records);
-        // Write the audit entry before the rename, so that no backup exists without one.
+        // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
+        // audit entry.
         self.audit_backup_event(
             &store,
             access,

@@ -41,8 +41,9 @@ pub struct RestoreDetails {
 }
 
 impl RestoreDetails {
-    /// Adds a restored object. `users` lists the grantees whose access was restored; `None` means all of them.
-    /// `key_restrictions` are the restrictions that its owner set.
+    /// Adds a restored object to the report. `users` lists the users whose shared access was restored; `None` means all
+    /// users with whom the object is shared. `key_restrictions` holds the limits that the owner set, such as a
+    /// suspension.
     pub(super) fn add_object(
         &mut self,
         change: &mut WriteTransaction<'_>,
@@ -79,7 +80,7 @@ impl RestoreDetails {
         Ok(())
     }
 
-    /// Adds a restored user.
+    /// Updates the report for a restored user: notes whether officers are unable to reset that user's password.
     pub(super) fn add_user(
         &mut self,
         change: &mut WriteTransaction<'_>,

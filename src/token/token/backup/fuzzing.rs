@@ -24,13 +24,14 @@ use strongroom_model::config::KdfCost;
 use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
 
-/// A whole backup file.
+/// First byte of a fuzz input whose remainder is a whole backup file.
 const FILE: u8 = 0;
-/// The plaintext of the stream, which is encrypted behind a matching header.
+/// First byte of a fuzz input whose remainder is a backup's plaintext rows. The fuzz target encrypts them and adds a
+/// matching header.
 const ROWS: u8 = 1;
-/// A record's header, and the plaintext of its body.
+/// First byte of a fuzz input whose remainder is a record's header and the plaintext of its body.
 const RECORD: u8 = 2;
-/// The plaintext of audit entries, one on each line.
+/// First byte of a fuzz input whose remainder is plaintext audit entries, one on each line.
 const AUDIT_LOG: u8 = 3;
 
 /// A fixed recovery key, so that the corpus stays valid. No passphrase is tried, so Argon2id never runs.
@@ -39,7 +40,7 @@ static RECOVERY_KEY: LazyLock<(Recipient, BackupSecret)> = LazyLock::new(|| {
     (Recipient::Recovery(RecoveryKey(public)), BackupSecret::Recovery(private))
 });
 
-/// Runs one input. The file at `path` is overwritten.
+/// Runs the backup parsers on one fuzz input. The file at `path` is used as scratch space and is overwritten.
 pub fn run(path: &Path, input: &[u8]) {
     match input.split_first() {
         Some((&FILE, file)) => {
@@ -67,7 +68,7 @@ pub fn run(path: &Path, input: &[u8]) {
     }
 }
 
-/// Backs the token up, and returns inputs for each layer of that backup.
+/// Creates a backup of the token, and returns a seed corpus with fuzz inputs for each layer of that backup.
 pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
     let (destination, recipients) = (BackupDestination::File(path.to_owned()), [RECOVERY_KEY.0.clone()]);
     token.back_up(officer, &destination, &recipients, SystemTime::now(), &mut |_, _| {}).unwrap();
@@ -107,7 +108,7 @@ fn is_valid(path: &Path) -> bool {
     contents::read_and_verify_backup(path, &RECOVERY_KEY.1, &mut |_, _| {}, &mut check_round_trip).is_ok()
 }
 
-/// Returns the token's identity, if it is the first of these rows.
+/// Parses the token's identity from the first of a backup's plaintext rows. Returns `None` if that row is malformed.
 fn identity(rows: &[u8]) -> Option<TokenIdentity> {
     let (length, rest) = rows.get(1..)?.split_first_chunk()?;
     match rows::decode_identity(rest.get(..u32::from_le_bytes(*length) as usize)?)? {
@@ -138,7 +139,7 @@ fn write_backup(path: &Path, rows: &[u8]) {
     stream.finish().unwrap();
 }
 
-/// Passes a body to each decoder that a restore could choose for it.
+/// Passes a record's body to each decoder that a restore could choose for it.
 fn decode_record(record: &[u8]) -> Option<()> {
     let (header, body) = record.split_first_chunk()?;
     let _ = (User::decode(RecordHeader::from_bytes(header).ok()?, &body.into()), Restrictions::decode(body));

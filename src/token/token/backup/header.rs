@@ -60,7 +60,7 @@ impl BackupHeader {
         self.sequence == tip.sequence && self.hash == strongroom_base::format::hex(&tip.hash)
     }
 
-    /// Encodes everything that precedes the encrypted stream.
+    /// Encodes the plaintext start of a backup file: the magic line, the header length, and the header as JSON.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(e))?;
         let length = u32::try_from(json.len()).map_err(|_| Error::ArgumentsBad)?;
@@ -135,7 +135,8 @@ impl BackupFile {
         Ok(BackupFile { header, path: path.to_owned(), bytes, file, hash, remaining: rest - CHECKSUM_LENGTH })
     }
 
-    /// Returns whether the file matches its checksum. Nothing more can be checked without a secret.
+    /// Returns whether the backup file matches its checksum. Nothing more can be checked without the passphrase or a
+    /// recovery key.
     pub fn is_intact(self) -> bool {
         let (mut hash, mut file, mut remaining) = (self.hash, self.file, self.remaining);
         let mut piece = vec![0; 1 << 16];

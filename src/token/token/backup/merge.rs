@@ -34,10 +34,11 @@ use strongroom_model::token::Role;
 /// How many records one transaction stores.
 const RECORDS_PER_TRANSACTION: usize = 500;
 
-/// The result of the first pass: which records to restore, and counts of those skipped.
+/// The plan for merging a backup into a cluster, built in a first pass over the backup: which records to restore, and
+/// counts of those skipped.
 struct MergePlan<'a> {
     store: &'a Store,
-    /// All present and former members.
+    /// The ids of all present and former cluster members.
     members: BTreeSet<Id>,
     /// Whether to also restore records that were not written by any present or former member of this cluster.
     include_unknown: bool,
@@ -70,7 +71,8 @@ impl<'a> MergePlan<'a> {
     fn process_row(&mut self, read_state: &BackupReadState, row: &ExportedRow) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
-        // Membership, epochs and clients are never restored: the running cluster is authoritative for them.
+        // Cluster members, epochs (cluster key generations) and enrolled clients are never restored: the running
+        // cluster is authoritative for them.
         let is_or_was = |kind: &RecordKind| header.kind == *kind || header.is_tombstone_of(*kind);
         if [RecordKind::Member, RecordKind::Epoch].iter().any(is_or_was) || client::is_client_record(&header)
         {
@@ -121,14 +123,15 @@ impl<'a> MergePlan<'a> {
                     None => user.role == Role::User,
                 })
             }
-            // A token record from another cluster would bring in that cluster's reset key and schedule.
+            // Restore the token's metadata record only if a member of this cluster wrote it. Another cluster's record
+            // would bring in that cluster's password reset key and backup schedule.
             RecordKind::Token => Ok(written_by_member),
             RecordKind::Object | RecordKind::Gone | RecordKind::Member | RecordKind::Epoch => Ok(true),
         }
     }
 }
 
-/// The second pass, which stores the selected records.
+/// Stores the selected records of a backup, in the second pass of a merge into a cluster.
 struct MergeWriter<'a> {
     token: &'a Token,
     store: &'a Store,
@@ -235,8 +238,8 @@ impl MergeWriter<'_> {
         Ok(())
     }
 
-    /// Stores one record. Returns false if it was skipped, for example because of a concurrent change since the first
-    /// pass.
+    /// Stores one record from the backup. Returns false if it was skipped, for example because the cluster's copy
+    /// changed after the merge was planned.
     fn write_record(
         change: &mut WriteTransaction<'_>,
         importer: &mut RecordImporter<'_>,

@@ -19,7 +19,7 @@ pub struct RestoreNotices {
     pub dropped: Vec<String>,
     /// Restored users whom an officer has locked.
     pub locked: Vec<String>,
-    /// Restored objects from which an officer has withdrawn trust.
+    /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
     pub untrusted: Vec<String>,
 }
 
@@ -29,15 +29,15 @@ pub struct RestoredKeyNotice {
     pub key: String,
     /// The label of the active version's public key or certificate, if the token has one.
     pub label: Option<String>,
-    /// The active version, or `None` if only retired versions are left.
+    /// The id of the key's active version, or `None` if only retired versions are left.
     pub active: Option<String>,
-    /// The version that was active before the restore.
+    /// The id of the key version that was active before the restore.
     pub previous: Option<String>,
     /// Versions that the restore suspended, because they had been retired as compromised.
     pub suspended: Vec<String>,
 }
 
-/// The ids of all objects in the file, private ones first.
+/// Returns the ids of all objects in the token, private objects first.
 pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
     let mut headers = records.list(RecordKind::Object)?;
     headers.retain(|header| {

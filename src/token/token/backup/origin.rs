@@ -1,9 +1,9 @@
-//! Determines which host created a backup. The token id is not enough: clones of a token share it, and may write their
-//! backups to the same directory.
+//! Determines which host created a backup. The token id is not enough: clones (independent copies) of a token share it,
+//! and may write their backups to the same directory.
 //!
-//! The header names the creating host by its appliance user (AU) identity, which clones do not share. Members of a
-//! cluster have the same contents, so each treats the others' backups as its own. Older versions did not name the host;
-//! for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
+//! The backup's header names the creating host by its host identity, which clones do not share. Members of a cluster
+//! have the same contents, so each treats the others' backups as its own. Older Strongroom versions did not name the
+//! host; for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
 //! pruned.
 
 use super::header::BackupHeader;
@@ -26,7 +26,8 @@ pub enum BackupOrigin {
     /// The backup was created by another host, but is a past state of this token: this token was restored from that
     /// backup or a later one. Also used for backups from older Strongroom versions whose host cannot be determined.
     Ancestor,
-    /// The backup was created by a clone of this token that has since diverged.
+    /// The backup was created by a clone (an independent copy with the same token id) that has since diverged from this
+    /// token.
     Clone,
     /// The backup belongs to a different token.
     OtherToken,
@@ -43,7 +44,7 @@ impl BackupOrigin {
 pub(super) struct BackupOriginClassifier<'a> {
     store: &'a Store,
     own: Option<HostIdentity>,
-    /// This host and the other members of its cluster.
+    /// The ids of this host and of the other members of its cluster.
     hosts: BTreeSet<String>,
     is_member: bool,
     /// Cached sequence number of the audit entry that created this host's identity.
@@ -77,8 +78,8 @@ impl<'a> BackupOriginClassifier<'a> {
                 BackupOrigin::Own
             }
             (_, Some(true)) => BackupOrigin::Ancestor,
-            // Each cluster member has a separate audit log, so on a member a mismatch does not prove that a clone made
-            // the backup.
+            // Each cluster member has a separate audit log. So on a member, a backup whose log does not match may still
+            // come from this cluster, and not from a diverged copy of the token.
             (None, same) if self.is_member || same.is_none() => BackupOrigin::Ancestor,
             _ => BackupOrigin::Clone,
         })

@@ -46,7 +46,7 @@ struct UserRecords {
     objects: Vec<RecordRow>,
     /// Other users' objects that are shared with the user.
     shared: Vec<RecordRow>,
-    /// The restrictions records of all keys.
+    /// The backup's restrictions records, which hold each key's suspensions and active version.
     restriction_rows: Vec<RecordRow>,
     distrusted: DistrustedObjects,
 }
@@ -167,9 +167,11 @@ impl Token {
         Ok(restored)
     }
 
-    /// Creates a token from a backup on a host that has no token. Restores the whole backup, or the officers plus one
-    /// user, or the officers plus one object and its owner. If `name` is given, this host becomes the first member of a
-    /// new cluster, with that member name.
+    /// Creates a token from a backup on a host that has no token. If `name` is given, this host becomes the first
+    /// member of a new cluster, with that member name.
+    ///
+    /// `scope` selects what is restored: the whole backup, one user, or one key and its owner. The officers are always
+    /// restored.
     pub(super) fn restore_to_new_token(
         &self,
         (path, secrets): (&Path, &BackupSecret),
@@ -187,8 +189,8 @@ impl Token {
             Ok(())
         })?;
         check_cluster_mode(cluster, false, contents.counts.members > 0)?;
-        // The audit key need not be checked again in the second pass. That pass must find the same state digest, which
-        // implies the same audit key.
+        // The audit log's signing key need not be checked again when the backup is read a second time. That read must
+        // find the same state digest, which implies the same key.
         if audit_key.is_some() && contents.audit_key != audit_key {
             return Err(build_audit_key_mismatch_error());
         }
@@ -233,8 +235,8 @@ impl Token {
             change.append_audit_entry(audit_entry)?;
             clone::leave_cluster(change)?;
             raise_logout_counters(change, &contents.logout_counters)?;
-            // On a new token no active version can change. This step is needed to report keys that have no active
-            // version.
+            // In a newly created token, no key's active version can change. The rotation state is read only to report
+            // keys that have no active version.
             let log = RotationLog::default();
             let mut keys = ActiveVersions::read(change, &log, None)?;
             keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
@@ -359,8 +361,9 @@ impl UserRecords {
             match wrapped(user_id).filter(|_| same_key && !importer.is_access_revoked(change, row, user_id)) {
                 Some(key) => {
                     change.put_key(id, user_id, &key)?;
-                    // The backup's index terms would be stale if the owner has changed the object since. Until the
-                    // owner next writes it, the grantee can find it by listing shared objects, but not by attribute.
+                    // Restore the backup's search index terms only if the object is unchanged since the backup.
+                    // Otherwise they are stale: until the owner next writes the object, this user can find it by
+                    // listing shared objects, but not by attribute.
                     if now.as_ref() == Some(&row.record) {
                         change.restore_terms(id, &row.terms)?;
                     } else {

@@ -1,9 +1,9 @@
 //! Updates public keys and certificates after a restore has changed the active version of their key pair.
 //!
-//! Restoring one user or one key does not restore public objects, and applications match those to the private key by
-//! label and CKA_ID. So the objects of the active and pending versions get back their names from the backup, and those
-//! of the previously active version are retired. An officer cannot decrypt the private key, but can test its search
-//! terms.
+//! Restoring one user or one key does not restore public objects. Applications match those objects to the private key
+//! by label and CKA_ID. So the public objects of the active and pending versions get back their names from the backup,
+//! and those of the previously active version are retired. An officer cannot decrypt the private key, but can test its
+//! attributes in the blind index.
 
 use super::active_versions::ChangedKey;
 use super::contents::{self, BackupContents};
@@ -55,8 +55,8 @@ impl KeyPairVersion {
         change.has_term(self.private.id, self.private.owner, &term)
     }
 
-    /// Returns whether the public key or certificate `object` belongs to this private key. Assumes that no rotation has
-    /// renamed only one of the two.
+    /// Returns whether the public key or certificate `object` belongs to this private key. Assumes that a key rotation
+    /// renamed either both of them or neither.
     fn matches(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
         let value = version::pair_identifying_attribute(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
@@ -69,8 +69,9 @@ impl KeyPairVersion {
         self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
     }
 
-    /// Returns whether an object in the current token belongs to this version. For the active version CKA_ID is not
-    /// enough, because each rotation reassigns it.
+    /// Returns whether a public key or certificate in the current token belongs to this version of the key pair. A
+    /// matching CKA_ID does not identify the active version, because each rotation moves that CKA_ID to the new
+    /// version.
     fn contains_object(
         &self,
         change: &WriteTransaction<'_>,
@@ -162,7 +163,7 @@ impl ChangedKeyPair {
         }))
     }
 
-    /// Returns whether `public` is the public key of another version, and is not yet retired.
+    /// Returns whether `public` is the public key of another version of this key pair, and still has to be retired.
     fn is_superseded(&self, change: &WriteTransaction<'_>, public: &Object) -> Result<bool> {
         let owner = self.active.private.owner;
         if version::is_retired(public) || owner != Id::NONE && public.bytes(CKA_STRONGROOM_OWNER) != owner.0 {
@@ -281,7 +282,8 @@ pub(super) fn update_for_restored_keys(
     pairs.iter().try_for_each(|pair| pair.rename_public_objects(change, &mut objects))
 }
 
-/// Adds key labels to the notices, where a public key or certificate reveals them.
+/// Adds each key's label to the restore's warnings. An officer cannot read a private key's label, so it is taken from
+/// the matching public key or certificate, if there is one.
 pub(super) fn add_labels_to_notices(
     change: &WriteTransaction<'_>,
     keys: &[ChangedKey],

@@ -94,7 +94,7 @@ impl Recipient {
     }
 }
 
-/// A secret that opens a backup.
+/// A secret that decrypts a backup: its passphrase, or a recovery private key.
 #[derive(Clone)]
 pub enum BackupSecret {
     Passphrase(Secret),

@@ -46,7 +46,7 @@ pub enum RestoreScope<'a> {
 /// How a restore treats cluster membership. The caller must choose if the token or the backup belongs to a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClusterRestoreMode {
-    /// No choice was made.
+    /// The caller did not choose between merging the backup into the cluster and starting a new cluster.
     #[default]
     Unspecified,
     /// The token stays a member, and the restored records replicate to the other members.
@@ -58,13 +58,14 @@ pub enum ClusterRestoreMode {
 /// Options for a restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
-    /// Overwrite newer data too.
+    /// Whether to restore even if that overwrites data that is newer than the backup.
     pub force: bool,
-    /// The public key with which the backup's audit log must be signed. A restore over an existing token needs no
-    /// separate check of the backup, because it already requires the backup to have the same token secrets.
+    /// The public key with which the backup's audit log must be signed, or `None` to accept any key. For a restore over
+    /// an existing token, it is compared with that token's key: the backup must have the same token secrets anyway.
     pub audit_key: Option<[u8; 32]>,
     pub cluster: ClusterRestoreMode,
-    /// In a full merge, also restore records that may have been destroyed before the cluster was founded.
+    /// Whether a merge into a cluster also restores records that no member of the cluster wrote. Such records may have
+    /// been destroyed before the cluster was founded.
     pub include_unknown: bool,
 }
 
@@ -125,8 +126,9 @@ impl Token {
     ///
     /// The restore is atomic, except for a full merge, which runs in batches and can be repeated.
     ///
-    /// Fails as [`contents::read`] does; with `ActionProhibited` if `force` is needed or the audit key differs; and
-    /// with `ArgumentsBad` if the existing token is a different one, or the backup has no such user or object.
+    /// Fails as [`contents::read_and_verify_backup`] does. Also fails with `ActionProhibited` if `force` is needed or
+    /// the audit key differs, and with `ArgumentsBad` if the existing token is a different one, or the backup has no
+    /// such user or object.
     pub fn restore_backup(
         &self,
         access: Access<'_>,
@@ -196,7 +198,8 @@ impl Token {
     ) -> Result<Option<RestoreOutcome>> {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let store = self.store()?;
-        // Flush aggregated audit events now, so that this process appends nothing after the comparison.
+        // Write the pending login counts now, so that this process adds no audit entry after its log has been compared
+        // with the backup's.
         self.flush_login_counts();
         let mut comparator = LogComparator::new(&store)?;
         let (mut distrusted, log) = (DistrustedObjects::read(&store)?, RotationLog::read(&store)?);
@@ -298,7 +301,8 @@ impl<'a> PreRestoreState<'a> {
         })
     }
 
-    /// Reapplies the preserved state. Call this when the file holds exactly the backup's records.
+    /// Reapplies the state that must survive a full restore: key restrictions, user locks, enrolled clients and logout
+    /// counters. Call this when the token file holds exactly the backup's records.
     fn reapply(
         mut self,
         change: &mut WriteTransaction<'_>,
@@ -328,8 +332,9 @@ pub(super) fn build_audit_key_mismatch_error() -> Error {
     Error::ActionProhibited.because("the audit log is signed with a different key than the one required")
 }
 
-/// Checks that the cluster mode is valid, and was chosen if a cluster is involved: the token's (`member`), or the one
-/// in which the backup was made. Fails with `ActionProhibited` and a message that lists the choices.
+/// Checks the caller's choice between `--merge` and `--new-cluster`. A choice is required if the token is a cluster
+/// member (`member`) or the backup was made in a cluster. Fails with `ActionProhibited` and a message that lists the
+/// choices.
 pub(super) fn check_cluster_mode(
     cluster: ClusterRestoreMode,
     member: bool,
@@ -353,8 +358,8 @@ pub(super) fn check_cluster_mode(
     }
 }
 
-/// Drops officers' requests that were pending at the time of the backup. They may have been withdrawn since, or come
-/// from a deleted officer.
+/// Drops the password reset requests that were pending at the time of the backup. They may have been withdrawn since,
+/// or come from a deleted officer.
 pub(super) fn drop_pending_requests(change: &mut WriteTransaction<'_>) -> Result<()> {
     for header in change.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
         if let Some(user) = change.user(header.id)? {
@@ -368,7 +373,7 @@ pub(super) fn drop_pending_requests(change: &mut WriteTransaction<'_>) -> Result
 const INSERT_BATCH_SIZE: usize = 4096;
 
 /// Stores all of a backup's records in an empty token, and its audit log if `with_log` is set. `before` is the result
-/// of the first pass.
+/// of an earlier read of the backup, which must not have changed since.
 pub(super) fn restore_all_records(
     change: &mut WriteTransaction<'_>,
     (path, secrets): (&Path, &BackupSecret),
@@ -378,8 +383,8 @@ pub(super) fn restore_all_records(
 ) -> Result<RestoreOutcome> {
     let mut objects: Vec<RecordRow> = Vec::new();
     let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| match row {
-        // Restore the backup's epochs, so that data encrypted under them can be decrypted even if a new epoch has begun
-        // since.
+        // Restore the backup's epochs (generations of the cluster key), so that data encrypted under them can be
+        // decrypted even if the key has been rotated since.
         ExportedRow::TokenIdentity(identity) => change.replace_epochs(&identity.ring.epochs),
         ExportedRow::Record(row) if row.record.header.kind == RecordKind::Object => {
             objects.push(row.clone());

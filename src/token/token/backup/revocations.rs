@@ -16,7 +16,7 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
-/// The objects from which an officer has withdrawn trust.
+/// The ids of the objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
 pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 
 impl DistrustedObjects {
@@ -36,7 +36,8 @@ impl DistrustedObjects {
         Ok(DistrustedObjects(ids))
     }
 
-    /// Processes the backup's next row. For a public object, the current record decides whether it is still trusted.
+    /// Updates the set of distrusted objects from the backup's next row. A public object that is trusted in the backup
+    /// counts as distrusted if the token's current copy is not trusted.
     pub(crate) fn process_row(
         &mut self,
         store: &Store,
@@ -117,9 +118,9 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
     }
 }
 
-/// The crypto users whom an officer locked after the backup was made, and never explicitly unlocked. A password reset
-/// or a deletion may have ended the lock since. These users must be locked again after a restore, because the restore
-/// brings back the password that the officer wanted to block.
+/// The crypto users whom an officer locked after the backup was made, and never explicitly unlocked. A restore brings
+/// back the password that the officer wanted to block. So these users must be locked again, even if a password reset or
+/// a deletion has ended the lock since.
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
@@ -158,7 +159,7 @@ impl UsersLockedSinceBackup {
     }
 }
 
-/// Raises users' logout counters to at least these values.
+/// Raises users' logout counters to at least these values, so that logins that were ended stay invalid after a restore.
 pub(super) fn raise_logout_counters(change: &mut WriteTransaction<'_>, counters: &[(Id, u64)]) -> Result<()> {
     for (user, count) in counters {
         for _ in client::logout_count(change, *user)?..*count {

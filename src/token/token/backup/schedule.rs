@@ -83,7 +83,8 @@ pub struct ListedBackup {
     pub bytes: u64,
     /// `None` if the file is not a backup, or its header is damaged.
     pub header: Option<BackupHeader>,
-    /// Whether the file matches its checksum. Only `verify`, with the secret, can show that it decrypts.
+    /// Whether the file matches its checksum. This does not prove that it decrypts; only verifying it with the
+    /// passphrase or a recovery key does.
     pub intact: bool,
     /// The backup's origin. `None` if the file has no header, or this host has no token.
     pub origin: Option<BackupOrigin>,
@@ -106,7 +107,7 @@ fn is_future_dated(created_at: SystemTime, now: SystemTime) -> bool {
 }
 
 impl Token {
-    /// The schedule, if there is one. Anyone may read it.
+    /// Returns the backup schedule, or `None` if none is set. Requires no login.
     pub fn backup_schedule(&self) -> Result<Option<BackupSchedule>> {
         let text = self.store()?.token_field(BACKUP_SCHEDULE_FIELD_TAG)?;
         if text.is_empty() {
@@ -117,7 +118,7 @@ impl Token {
             .map_err(|_| Error::DeviceError.because("the backup schedule cannot be decoded"))
     }
 
-    /// Sets or removes the schedule; needs an officer.
+    /// Sets the backup schedule, or removes it if `schedule` is `None`. Requires an officer.
     pub fn set_backup_schedule(&self, access: Access<'_>, schedule: Option<&BackupSchedule>) -> Result<()> {
         let officer = Self::require_officer(access, Operation::Backup)?;
         let value = match schedule {
@@ -259,8 +260,9 @@ impl Token {
 /// Returns the backups that are older than `keep`, never including the newest intact one. `backups` is sorted newest
 /// first.
 ///
-/// If the schedule's `interval` is given, a gap between two backups adds at most that much to their age. A clock
-/// jump or a long shutdown then expires nothing until new backups cover the whole retention period.
+/// A backup's age is the sum of the gaps between the newer backups. If the schedule's `interval` is given, each gap
+/// counts as at most that long. So after a clock jump or a long shutdown, nothing expires until new backups cover the
+/// whole retention period.
 fn select_expired_backups(
     backups: &[ListedBackup],
     keep: Duration,

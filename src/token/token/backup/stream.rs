@@ -44,7 +44,7 @@ pub(crate) struct HashingFile {
 }
 
 impl HashingFile {
-    /// `path` is used only in error messages.
+    /// Wraps `file`, so that everything written to it is hashed. `path` is used only in error messages.
     pub(crate) fn new(file: File, path: &Path) -> HashingFile {
         HashingFile { file, path: path.to_owned(), hash: Context::new(Hash::Sha256), unsynced: 0, written: 0 }
     }
@@ -152,7 +152,8 @@ pub(crate) struct StreamDecryptor {
 }
 
 impl StreamDecryptor {
-    /// `hash` must cover the header, which was just read. `remaining` is the number of bytes up to the checksum.
+    /// Creates a decryptor for `file`, whose header has just been read. `hash` must already cover that header.
+    /// `remaining` is the number of ciphertext bytes before the final checksum.
     pub(crate) fn new(
         file: File,
         path: &Path,

@@ -160,12 +160,12 @@ impl Token {
 struct KeyRestore<'a> {
     contents: &'a BackupContents,
     rows: Vec<RecordRow>,
-    /// All restrictions records in the backup.
+    /// All restrictions records (each key's suspensions and active version) in the backup.
     restriction_rows: Vec<RecordRow>,
     wanted: ObjectSelector,
     /// The id of the object that the caller asked to restore.
     id: Id,
-    /// The id of the first version.
+    /// The id of the key's first version, which identifies the key across rotations.
     series: Id,
     distrusted: DistrustedObjects,
     log: RotationLog,
@@ -270,8 +270,8 @@ impl KeyRestore<'_> {
             let then = record_owner(&row.record, |record| change.decrypt_body(record, BodyKey::Seal))?;
             others.extend((now != then).then_some((present.header.id, now)));
         }
-        // Versions created after the backup are indexed in their owner's scope, and the owner may have changed. So
-        // search the scopes of all users.
+        // The search index is partitioned by owner, and key versions created after the backup may have a different
+        // owner. So search the partitions of all users.
         if let (ObjectSelector::Versions(first), true) = (self.wanted, owner != Id::NONE) {
             let users: Vec<Id> = change.list(RecordKind::User)?.into_iter().map(|user| user.id).collect();
             let later = change.find(RecordKind::Object, &users, &[series_term(first)])?;

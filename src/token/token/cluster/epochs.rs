@@ -30,7 +30,7 @@ const LAST_REMOVED_MEMBER_ROW_NAME: &str = "left";
 /// The length of the HPKE ciphertext of a 32-byte secret.
 const SEALED_SECRET_LENGTH: usize = 80;
 
-/// The content of an epoch's record.
+/// The content of the record that distributes the secret of one epoch (cluster key generation) to the members.
 struct EpochRecord {
     number: u32,
     secrets: BTreeMap<Id, [u8; SEALED_SECRET_LENGTH]>,
@@ -61,7 +61,7 @@ impl EpochRecord {
     }
 }
 
-/// The id of an epoch's record.
+/// Derives the id of the record for epoch (cluster key generation) `number`.
 fn epoch_record_id(token: Id, number: u32) -> Id {
     let mut id = Id::NONE;
     let hash = Hash::Sha256.digest(&[EPOCH_HPKE_INFO, &token.0, &number.to_le_bytes()].concat());
@@ -73,22 +73,23 @@ fn build_associated_data(token: Id, number: u32, member: Id) -> Vec<u8> {
     [&token.0[..], &number.to_le_bytes(), &member.0].concat()
 }
 
-/// A proposed epoch, whose record has not been sent to any other host yet.
+/// A proposed epoch (cluster key generation), whose record has not been sent to any other host yet.
 pub struct ProposedEpoch {
     pub number: u32,
     pub row: RecordRow,
 }
 
-/// The result of scanning the epoch records for new secrets.
+/// The result of importing new cluster key secrets from the epoch (key generation) records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EpochImportResult {
-    /// The highest epoch whose secret this host has just obtained.
+    /// The highest epoch (cluster key generation) whose secret this host has just obtained. `None` if it obtained none.
     pub new: Option<u32>,
-    /// The highest epoch later than `new` whose record contains no secret for this host, if any.
+    /// The highest epoch (cluster key generation) whose record contains no secret for this host. `None` unless that
+    /// epoch is later than the one in the field `new`.
     pub missing: Option<u32>,
 }
 
-/// Decrypts and stores the epoch secrets that this host does not have yet.
+/// Decrypts and stores the secret of each epoch (cluster key generation) that this host does not have yet.
 pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochImportResult> {
     let (mut scan, mut found) = (EpochImportResult::default(), BTreeMap::new());
     let (token, present) = (change.token_id(), change.current_epoch());
@@ -123,7 +124,8 @@ pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochIm
     Ok(scan)
 }
 
-/// Returns the member that started the current epoch, or `None` in the first epoch.
+/// Returns the member that started the current epoch (cluster key generation), or `None` if the cluster key was never
+/// rotated.
 pub fn current_epoch_author(store: &Store) -> Result<Option<Id>> {
     let id = epoch_record_id(store.token_id(), store.ring().current_epoch());
     Ok(store.load(RecordKind::Epoch, id)?.map(|record| record.header.author))
@@ -131,7 +133,7 @@ pub fn current_epoch_author(store: &Store) -> Result<Option<Id>> {
 
 impl Token {
     /// Removes a member from the cluster, so that its messages are rejected. The secrets that the member already has
-    /// remain in use until a new epoch starts. Removing a member twice succeeds.
+    /// remain in use until the cluster key is rotated (a new epoch starts). Removing a member twice succeeds.
     ///
     /// Fails with `ActionProhibited` if `id` is this host or the token is not in a cluster, and with `ArgumentsBad` if
     /// there is no such member.
@@ -144,8 +146,8 @@ impl Token {
         let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
         let last_removal =
             store.encrypt_for_members((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &last_removal)?;
-        // Commit locally only. The caller sends this change to the other members itself, so removal works without a
-        // running agent.
+        // Commit locally only. The caller sends this change to the other members itself, so removal works even if this
+        // host's replication agent is not running.
         let removed = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             if change.member_id().is_none_or(|member| member == id) {
@@ -163,7 +165,8 @@ impl Token {
         removed.map(drop)
     }
 
-    /// Returns the epoch at the most recent member removal on this host, and that member's id and name.
+    /// Returns the most recent member removal performed on this host: the epoch (cluster key generation) at that time,
+    /// and the member's id and name. Returns `None` if there was none.
     fn load_last_member_removal(&self) -> Result<Option<(u32, Id, String)>> {
         let store = self.store()?;
         let row = store
@@ -182,8 +185,8 @@ impl Token {
         Ok(self.load_last_member_removal()?.map(|(_, id, name)| (id, name)))
     }
 
-    /// Returns whether a new epoch has started since `member` was removed on this host, and that epoch's secret was
-    /// withheld from `member`.
+    /// Returns whether the cluster key has been rotated (a new epoch has started) since `member` was removed on this
+    /// host, and the new key was withheld from `member`.
     pub fn is_excluded_from_epoch(&self, member: Id) -> Result<bool> {
         let store = self.store()?;
         let present = store.ring().current_epoch();
@@ -197,8 +200,8 @@ impl Token {
         Ok(epoch_record.is_some_and(|epoch_record| !epoch_record.secrets.contains_key(&member)))
     }
 
-    /// Generates a new epoch secret and encrypts it for each member. Fails with `ActionProhibited` if this host is not
-    /// a member.
+    /// Generates the secret for the next epoch (cluster key generation) and encrypts it for each member. Fails with
+    /// `ActionProhibited` if this host is not a member.
     pub fn propose_epoch(&self, access: Access<'_>) -> Result<ProposedEpoch> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -228,7 +231,7 @@ impl Token {
         Ok(ProposedEpoch { number, row: RecordRow { record, keys: Vec::new(), terms: Vec::new() } })
     }
 
-    /// Stores a new epoch locally, after its record has been written to etcd.
+    /// Stores a new epoch (cluster key generation) locally, after its record has been written to etcd.
     pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &ProposedEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
         self.write_replicated_changes((store, member), |change| {
@@ -248,7 +251,8 @@ impl Token {
         store.member_id()?.map_or(Ok(false), |member| store.has_tombstone(member))
     }
 
-    /// Returns the current epoch, and the number of records still encrypted under an earlier one.
+    /// Returns the current epoch (cluster key generation), and the number of records still encrypted under an earlier
+    /// one.
     pub fn epoch_and_stale_record_count(&self) -> Result<(u32, u64)> {
         let store = self.store()?;
         Ok((store.ring().current_epoch(), store.stale_records()?))

@@ -1,8 +1,9 @@
 //! Quorum writes. A replicated change normally completes once this host has stored it; with `durability = "quorum"` it
 //! completes only when a majority of the cluster has it.
 //!
-//! This module does no networking. The agent picks the change up from the token file's outbox. If no agent is running,
-//! a [`MajorityWriter`] supplied by a higher layer replicates the change on the caller's thread.
+//! This module does no networking. The host's replication agent reads the change from the outbox (the queue of unsent
+//! changes in the token file). If no agent is running, a [`MajorityWriter`] supplied by a higher layer replicates the
+//! change on the caller's thread.
 
 use crate::store::{RecordHeader, ReplicationOutcome, Store, sync_lock};
 use crate::token::Token;
@@ -34,20 +35,20 @@ pub trait PendingWrite {
     ) -> Result<ReplicationOutcome>;
 }
 
-/// Whether this host can reach the majority, as its agent reports.
+/// Whether this host can reach a majority of the cluster, as reported by its replication agent.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QuorumReachability {
     Reachable,
     /// The majority is unreachable, for the given reason.
     Unreachable(String),
-    /// The agent is about to connect.
+    /// This host's replication agent is running, but has not connected to the cluster yet.
     Connecting,
-    /// No agent runs on this host.
+    /// No replication agent runs on this host.
     NoAgent,
 }
 
-/// Returns whether a majority is reachable, according to the agent's status file. Reading the file takes about 20
-/// microseconds.
+/// Returns whether a majority of the cluster is reachable, according to the replication agent's status file. Reading
+/// the file takes about 20 microseconds.
 pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
     match sync_lock::read_status(path) {
         Some(now) if now.connected => QuorumReachability::Reachable,
@@ -71,7 +72,7 @@ pub(crate) fn poll_interval(waited: Duration) -> Duration {
     (waited / 20).clamp(Duration::from_millis(1), Duration::from_millis(20))
 }
 
-/// A [`MajorityWriter`] that sends nothing and relies on this host's agent.
+/// A [`MajorityWriter`] that sends nothing itself, and waits for this host's replication agent to send the change.
 pub(crate) struct AgentOnlyWriter;
 
 impl MajorityWriter for AgentOnlyWriter {
@@ -102,8 +103,8 @@ impl PendingWrite for AgentOnlyWriter {
     }
 }
 
-/// Waits until the change is settled, the deadline `until` passes, or `should_stop` returns true. `should_stop` is
-/// called about every 50 ms.
+/// Waits until the replication outcome of the `changed` records is known. Returns `Pending` if the deadline `until`
+/// passes or `should_stop` returns true first. `should_stop` is called about every 50 ms.
 pub fn wait_for_replication_outcome(
     store: &Store,
     changed: &[RecordHeader],

@@ -1,10 +1,9 @@
 //! Cluster membership: the member records, and the protocol by which a host joins.
 //!
-//! A member is a host whose identity key (the appliance user, AU, in `records::host`) signs its replication messages. A
-//! new host sends a [`JoinRequest`]. An officer on an existing member checks the request's fingerprint and approves it.
-//! The response is an HPKE ciphertext that only the new host can decrypt; it holds the token's secrets, its id and the
-//! current members. HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from
-//! these secrets.
+//! A member is a host whose identity key (see `records::host`) signs its replication messages. A new host sends a
+//! [`JoinRequest`]. An officer on an existing member checks the request's fingerprint and approves it. The response is
+//! an HPKE ciphertext that only the new host can decrypt; it holds the token's secrets, its id and the current members.
+//! HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from these secrets.
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
@@ -29,7 +28,7 @@ use strongroom_model::object::{Object, Value};
 const MEMBER_NAME_FIELD_TAG: u64 = 1;
 /// The field tag of the member's Ed25519 public key. The record's id is the first 16 bytes of that key's SHA-256 hash.
 const SIGNING_KEY_FIELD_TAG: u64 = 30;
-/// The field tag of the member's X25519 public key, to which the secrets of new epochs are encrypted.
+/// The field tag of the member's X25519 public key, to which each new cluster key (epoch secret) is encrypted.
 const ENCRYPTION_KEY_FIELD_TAG: u64 = 31;
 
 const JOIN_APPROVAL_HPKE_INFO: &[u8] = b"strongroom cluster welcome 2";
@@ -43,7 +42,7 @@ pub struct Member {
     pub name: String,
     /// The Ed25519 public key that verifies the member's signatures.
     pub signing_key: [u8; 32],
-    /// The X25519 public key to which new epoch secrets are encrypted.
+    /// The X25519 public key to which each new cluster key (epoch secret) is encrypted.
     pub encryption_key: [u8; 32],
 }
 
@@ -90,7 +89,8 @@ pub fn signing_key(fields: &Object) -> Option<[u8; 32]> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     pub member: Member,
-    /// The X25519 public key to which the response, and later each new epoch secret, is encrypted.
+    /// The X25519 public key to which the response to the join request is encrypted. Later, each new cluster key is
+    /// encrypted to it too.
     pub(crate) response_key: [u8; 32],
 }
 
@@ -102,7 +102,7 @@ pub struct PendingJoin {
 }
 
 impl JoinRequest {
-    /// Encodes the format version (1), both public keys, then the host's name.
+    /// Encodes the request: the format version (1), the host's Ed25519 and X25519 public keys, then the host's name.
     pub fn encode(&self) -> Vec<u8> {
         let Member { name, signing_key, .. } = &self.member;
         [&[1][..], signing_key, &self.response_key, name.as_bytes()].concat()
@@ -171,7 +171,8 @@ impl PendingJoin {
         Ok(PendingJoin { request: JoinRequest { member, response_key }, seed, private })
     }
 
-    /// Decrypts the response. Fails with `EncryptedDataInvalid` if it belongs to another request.
+    /// Decrypts an officer's approval of this join request. Fails with `EncryptedDataInvalid` if the approval belongs
+    /// to another request.
     pub fn decrypt_approval(&self, sealed: &[u8]) -> Result<ApprovedJoin<'_>> {
         let fingerprint = self.request.fingerprint();
         let plain = hpke::open(&self.private, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), sealed)?;
@@ -211,13 +212,14 @@ impl ApprovedJoin<'_> {
         self.token
     }
 
-    /// Returns true if the officer approved this host as a member, and false if as a clone.
+    /// Returns true if the officer approved this host as a cluster member. Returns false if it was approved only to
+    /// copy the token into a separate cluster (a clone).
     pub fn is_member(&self) -> bool {
         self.members.iter().any(|member| member.record.header.id == self.joining.request.member.id)
     }
 
-    /// Creates the token file on this host, with a new seal. At first it contains only the member records. Fails with
-    /// `ActionProhibited` if a token already exists.
+    /// Creates the token file on this host, protected by a new seal (the key that unlocks the file). At first the file
+    /// contains only the member records. Fails with `ActionProhibited` if a token already exists.
     pub fn create_token(self, config: &SlotConfig) -> Result<()> {
         if Store::exists(config) {
             return Err(Error::ActionProhibited.because("a token already exists in this slot"));
@@ -352,8 +354,8 @@ impl Token {
     }
 }
 
-/// Removes the members of a former cluster, and the records of its epochs. The secrets of these epochs stay in the key
-/// ring.
+/// Removes the member records and the epoch (cluster key generation) records of a former cluster. The secrets of these
+/// epochs stay in the key ring.
 pub(in crate::token) fn remove_former_cluster_records(change: &mut WriteTransaction<'_>) -> Result<()> {
     for kind in [RecordKind::Member, RecordKind::Epoch] {
         change.list(kind)?.into_iter().try_for_each(|old| change.remove(kind, old.id))?;
@@ -371,7 +373,7 @@ pub(in crate::token) fn add_first_member(
     Member { id, name: name.to_owned(), signing_key: public, encryption_key }.write(change, 1)
 }
 
-/// The public keys that verify the members' signatures.
+/// Maps each member's id to the Ed25519 public key that verifies its signatures.
 pub fn signing_keys(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
     members.into_iter().map(|member| (member.id, member.signing_key)).collect()
 }
