@@ -56,7 +56,7 @@ impl Config {
         }
         slots.sort_by_key(|slot: &SlotConfig| slot.id);
         if slots.windows(2).any(|pair| pair[0].id == pair[1].id || pair[0].path == pair[1].path) {
-            return Err("two slots have the same id or path".into());
+            return Err("two [[slot]] tables have the same `id` or the same `path`".into());
         }
         let ids: BTreeSet<u64> = remote.iter().map(|slot: &RemoteSlot| slot.id).collect();
         if ids.len() < remote.len() || slots.iter().any(|slot| ids.contains(&slot.id)) {
@@ -154,12 +154,12 @@ impl RawClusterConfig {
     fn validate(self, directory: &Path) -> ConfigResult<ClusterConfig> {
         let wrong = |reason: &str| format!("cluster: {reason}");
         if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
-            return Err(wrong("endpoints must begin with https://"));
+            return Err(wrong("each etcd address in `endpoints` must begin with https://"));
         }
         let user = match (self.user, self.password_file) {
             (Some(user), Some(file)) => Some((user, resolve_path(directory, &file))),
             (None, None) => None,
-            _ => return Err(wrong("user and password_file must be set together")),
+            _ => return Err(wrong("the etcd options `user` and `password_file` must be set together")),
         };
         Ok(ClusterConfig {
             endpoints: self.endpoints,
@@ -247,7 +247,7 @@ impl RawSealConfig {
                 Ok(SealConfig::Passphrase(PassphraseSource::Environment))
             }
             (None, None, None) => Ok(SealConfig::KeyFile(token.with_extension("seal"))),
-            _ => Err("a slot takes only one of key_file, credential and passphrase_file".into()),
+            _ => Err("[slot.seal] accepts only one of key_file, credential and passphrase_file".into()),
         }
     }
 }

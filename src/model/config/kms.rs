@@ -132,7 +132,7 @@ impl RawKmsConfig {
             ClientNames::Several(names) => names,
         };
         if !client_names.is_empty() && self.client_ca.is_none() {
-            return Err("kms: client_name needs client_ca".into());
+            return Err("[kms]: the option client_name requires the option client_ca".into());
         }
         let resolve = |path: Option<PathBuf>| path.map(|path| resolve_path(directory, &path));
         let user = |user: KmsUser| KmsUser { password_file: resolve(user.password_file), ..user };

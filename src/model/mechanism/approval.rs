@@ -73,7 +73,7 @@ impl FipsService<'_> {
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
         if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
         {
-            return Err(ApprovalFailure(Error::KeySizeRange, "the hash is weaker than the key"));
+            return Err(ApprovalFailure(Error::KeySizeRange, "the mechanism's hash function is weaker than the signing key"));
         }
         let refused = |reason| Err(ApprovalFailure(Error::MechanismParamInvalid, reason));
         match self.params {
@@ -109,7 +109,7 @@ pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
     let outside = row.derive_public_key.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
     if strongroom_crypto::IS_FIPS_BUILD && outside {
-        return Err(ApprovalFailure(Error::MechanismInvalid, "the FIPS module has no such mechanism"));
+        return Err(ApprovalFailure(Error::MechanismInvalid, "the FIPS cryptographic module does not implement this mechanism"));
     }
     Ok(())
 }
@@ -145,7 +145,7 @@ fn check_params(params: &Params, usage: u64) -> ApprovalResult {
             (false, "signatures must use SHA-2 or SHA-3")
         }
         Params::Pss { hash, salt_length, .. } => {
-            (*salt_length <= hash.length(), "the salt is longer than the hash")
+            (*salt_length <= hash.length(), "the RSA-PSS salt must not be longer than the hash output")
         }
         Params::Oaep { hash, mgf, .. } | Params::RsaAes { hash, mgf, .. } => {
             (is_approved_kdf_hash(*hash) && is_approved_kdf_hash(*mgf), "this hash is not approved")

@@ -356,7 +356,7 @@ impl Mechanism {
         match off(self.needs).or_else(|| off(of_flag)) {
             None => Ok(()),
             Some(switch) => Err(Error::MechanismInvalid.because(format_args!(
-                "{} needs `{} = true` in [slot.allow]. Its risk: {}",
+                "{} is disabled; to enable it, set `{} = true` in [slot.allow]. The risk of enabling it: {}",
                 self.name,
                 switch.name(),
                 switch.attack(),

@@ -30,7 +30,7 @@ impl Key {
         // Reset the counter to the limit, so that repeated attempts cannot make it overflow.
         generated.store(MAX_NONCES_PER_KEY, Ordering::Relaxed);
         Err(Error::KeyFunctionNotPermitted
-            .because(format_args!("key {} has reached its limit of 2^32 nonces: rotate it", self.id())))
+            .because(format_args!("key {} has reached its limit of 2^32 generated nonces; rotate the key", self.id())))
     }
 
     /// Records that this key is used with an all-zero IV, which is allowed only once. Returns `MechanismParamInvalid`
@@ -40,8 +40,8 @@ impl Key {
             return Ok(());
         }
         Err(Error::MechanismParamInvalid.because(format_args!(
-            "key {} would reuse an all-zero IV; with `token_ivs = true` the token replaces it with a new IV, as \
-             AWS CloudHSM does",
+            "key {} would reuse an all-zero IV; pass a unique IV, or set `token_ivs = true` so that the token \
+             generates one, as AWS CloudHSM does",
             self.id()
         )))
     }
