@@ -74,7 +74,8 @@ pub struct UserInfo {
     /// Whether the password is temporary, because someone other than the user set it or may know the keys that it
     /// protects.
     pub has_temporary_password: bool,
-    /// An officer's status as a shareholder under reset policy `quorum`. `None` in all other cases.
+    /// Whether this officer holds Shamir shares for resetting users' passwords. `None` unless the user is an officer
+    /// and the reset policy is `quorum`.
     pub part: Option<ShareholderStatus>,
 }
 
@@ -87,8 +88,11 @@ const READER_WAIT_TIMEOUT_ON_CLOSE: Duration = Duration::from_secs(1);
 /// The maximum password length in bytes.
 pub const MAX_PIN_LENGTH: usize = 255;
 
-/// The token in a slot, whether or not its file exists yet. All applications in a process share the open file and the
-/// password cache ([`Token::for_new_application`]). Handles, session objects and decrypted keys are per application.
+/// The token in a slot, whether or not its file exists yet.
+///
+/// The service has one `Token` value for each application (connected client program). All of them share the open file
+/// and the password cache ([`Token::for_new_application`]). Handles, session objects and decrypted keys are per
+/// application.
 pub struct Token {
     config: Arc<SlotConfig>,
     majority_writer: &'static dyn MajorityWriter,
@@ -104,8 +108,8 @@ pub struct Token {
     info: Arc<RwLock<Option<CachedTokenInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
     last_poll_ms: AtomicU64,
-    /// The instance id of the token file whose audit log is known to record this process's current rules. See
-    /// [`Token::audit_rule_changes`].
+    /// The instance id of the token file whose audit log already records which key-protection rules this process
+    /// relaxes. See [`Token::audit_rule_changes`].
     rules_logged_for: AtomicU64,
     /// Incremented by every event that may invalidate a previously looked-up key.
     generation: AtomicU64,
@@ -113,7 +117,7 @@ pub struct Token {
 
 /// The cached result of [`Token::info`], shared by all applications in the process.
 struct CachedTokenInfo {
-    /// The file's data version when this was read.
+    /// The token file's data version at the time when this information was read.
     version: i64,
     /// The token information, without the officer's PIN status flags, which depend on the caller.
     info: TokenDetails,
@@ -194,7 +198,8 @@ impl Token {
         })
     }
 
-    /// Clears all per-application state, so that another application can reuse this value. The file stays open.
+    /// Clears the handles, session objects and login allowlist, so that the service can reuse this `Token` for another
+    /// client. The token file stays open.
     pub(crate) fn reset_application_state(&self) {
         self.flush_login_counts();
         self.set_allowed_users(&[]);
@@ -251,7 +256,7 @@ impl Token {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Write-locks the index for a change that may invalidate a key.
+    /// Write-locks the handle table, and marks all keys that sessions have already looked up as possibly stale.
     fn lock_handles_for_change(&self) -> WriteGuard<'_, HandleTable> {
         let index = self.index.write();
         self.generation.fetch_add(1, Ordering::AcqRel);
@@ -351,8 +356,8 @@ impl Token {
         *self.lock_handles_for_change() = HandleTable::empty();
     }
 
-    /// Verifies all records and the audit log against the token's digests. Runs as the appliance user (AU), regardless
-    /// of any login. `progress` receives the number of records checked so far and the total.
+    /// Verifies all records and the audit log against the token's digests. Runs under the host's own identity (the
+    /// appliance user), so it needs no login. `progress` receives the number of records checked so far and the total.
     pub fn verify(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
         let store = self.store()?;
         let host = Login::for_appliance_user(&store)?;

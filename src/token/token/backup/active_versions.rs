@@ -101,8 +101,8 @@ impl<'a> RotationStateComparison<'a> {
         (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
     }
 
-    /// Infers which key version was active in the backup, for a key whose restrictions record (its unencrypted rotation
-    /// state) names none. Returns `None` if that is ambiguous.
+    /// Infers which version of a key was active in the backup, if the backup does not record that. Returns `None` if
+    /// the answer is ambiguous.
     fn infer_active_version(&self) -> Option<ActiveVersion> {
         let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.version_number(id), id)).collect();
         let (number, id) = match all[..] {

@@ -47,7 +47,8 @@ impl Login {
 }
 
 impl User {
-    /// Returns the keys to preserve when this record loses a conflict. Returns `None` for officers, who own no objects.
+    /// Returns the user's encrypted keys, to be preserved when this version of the user record loses a replication
+    /// conflict. Returns `None` for officers, who own no objects.
     pub(in crate::token) fn keys_to_preserve(&self) -> Option<UnlinkedKeys> {
         (self.role == Role::User).then(|| UnlinkedKeys {
             public: self.public,
@@ -69,8 +70,9 @@ impl User {
         let discarded = if same { None } else { other.keys_to_preserve() };
         self.earlier_keys.merge(&self.public, &other.earlier_keys, discarded);
         if self.role == Role::Officer {
-            // Inherit the other version's reset keys only if the officer's current keys can decrypt them, which
-            // requires a link to that version's keys.
+            // Copy the reset keys (escrow keys for password resets) from the discarded record only if the officer can
+            // still decrypt them. That requires the officer's current keys to give access to the keys in the discarded
+            // record.
             if self.earlier_keys.has_link_path(&self.public, &other.public) {
                 self.merge_reset_keys(other);
             }
@@ -96,7 +98,8 @@ impl User {
     }
 }
 
-/// Returns whether a discarded version may hold data that no other version has: a user's keys, or a key's restrictions.
+/// Returns whether a record version that lost a replication conflict may hold data that no other version has: a user's
+/// keys, or a key's restrictions.
 pub fn may_hold_unique_data(discarded: &RecordRow) -> bool {
     let RecordHeader { kind, id, .. } = discarded.record.header;
     matches!(kind, RecordKind::User | RecordKind::Token)
@@ -160,7 +163,8 @@ impl Token {
 
     fn repair_key_escrow(&self, store: &Store, officer: &Arc<Login>) -> Result<()> {
         let Some(record) = store.user(officer.user)? else { return Ok(()) };
-        // Officers have a reset key only under reset policy `keeps`. Under any other policy there is nothing to repair.
+        // Officers have a reset key (the escrow key for password resets) only under the reset policy `keeps`. Under any
+        // other policy there is nothing to repair.
         if record.reset_key.is_empty() {
             return Ok(());
         }
@@ -197,8 +201,8 @@ impl Token {
         repaired.map(drop)
     }
 
-    /// Re-encrypts data from a user's earlier keys to the current ones. Checks only the objects that changed on this
-    /// host since the last checkpoint.
+    /// Re-encrypts objects from a user's earlier keys to the current ones. Checks only the objects that changed on this
+    /// host since the position saved by the previous scan.
     fn reencrypt_for_current_keys(&self, store: &Store, login: &Arc<Login>) -> Result<()> {
         let earlier = login.earlier_keys();
         if earlier.is_empty() {
@@ -244,8 +248,8 @@ impl Token {
     }
 }
 
-/// The number of file changes after which the checkpoint is saved even if nothing was re-encrypted. Until then, each
-/// login rescans these changes.
+/// The number of changes to the token file after which the re-encryption scan saves its position, even if it
+/// re-encrypted nothing. Until then, each login rescans these changes.
 const CHANGES_PER_REPAIR_CHECKPOINT: u64 = 1_000;
 
 /// A position in the file's change log. No object changed before this position is still encrypted for the user's

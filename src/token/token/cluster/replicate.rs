@@ -74,7 +74,7 @@ struct CloneTransfer<'a> {
 /// An object prepared for the destination, in the form in which it will be stored.
 struct PreparedCopy {
     row: RecordRow,
-    /// The object's grantees, as recorded at the destination.
+    /// The destination token's records of the users who have access to the object.
     grantees: Vec<User>,
     result: ImportOutcome,
 }
@@ -293,8 +293,9 @@ impl Token {
         })
     }
 
-    /// Returns the destination's records of the object's grantees, or of the owner of a public object. All of them must
-    /// exist there. Rewraps the data key for those whose keys differ at the destination.
+    /// Returns the destination token's records of the users who have access to a private object, or of the owner of a
+    /// public object. All of them must exist there. Rewraps the object's data key for each user whose keys differ at
+    /// the destination.
     fn resolve_grantees_at_destination(
         &self,
         transfer: &CloneTransfer<'_>,
@@ -433,7 +434,8 @@ impl CloneTransfer<'_> {
         }
     }
 
-    /// Re-encrypts the record under the destination's epoch secret. Each cluster has separate epochs.
+    /// Re-encrypts the record under the destination's current cluster key (epoch secret). Each cluster has its own
+    /// keys.
     fn reencrypt_for_destination(&self, row: &RecordRow) -> Result<RecordRow> {
         self.destination
             .0

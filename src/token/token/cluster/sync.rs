@@ -7,7 +7,7 @@ use std::any::Any;
 use std::sync::OnceLock;
 use strongroom_model::config::SlotConfig;
 
-/// Replicates the tokens that this process uses, while no agent is running.
+/// Replicates the tokens that this process uses, if no replication agent (a separate process) is running on this host.
 pub trait ClusterSync: MajorityWriter {
     /// Starts a replication thread for a slot. Does no file access and does not block.
     fn start(&self, _: &SlotConfig) {}

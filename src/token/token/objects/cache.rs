@@ -54,8 +54,8 @@ impl Token {
         let was_stale = !self.is_cache_fresh();
         self.invalidate_changed_records(store, version)?;
         if was_stale {
-            // Purging may block while other processes use the file. The next refresh picks up any changes that they
-            // make in the meantime.
+            // Purging deleted data from SQLite's write-ahead log may block while other processes use the token file.
+            // The next cache refresh picks up any changes that they make in the meantime.
             store.purge_deleted_data(Duration::ZERO);
         }
         Ok(())
@@ -219,8 +219,8 @@ impl Token {
         }
     }
 
-    /// Like [`Token::resolve`], but also checks that the caller may perform `operation`. Fails with policy errors, or
-    /// `SessionReadOnly`.
+    /// Like [`Token::resolve`], but also checks that the caller may perform `operation`. Fails with the errors of
+    /// `policy::check_object_permission`, including `SessionReadOnly`.
     pub(in crate::token) fn resolve_and_authorize(
         &self,
         access: Access<'_>,
@@ -232,7 +232,8 @@ impl Token {
         Ok((found, key))
     }
 
-    /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or policy errors.
+    /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or with the
+    /// errors of `policy::check_object_permission`.
     pub(crate) fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
         self.resolve_and_authorize(access, operation, handle).map(drop)
     }
@@ -287,7 +288,8 @@ impl Token {
         Ok(())
     }
 
-    /// Links a session copy to its original. A copy that is a token object is an independent key, and is not linked.
+    /// Records that the session object `copy` was copied from the token key `original`, so that later restrictions on
+    /// the original apply to it too. A copy that is a token object is an independent key, and is not linked.
     pub(crate) fn link_copy(&self, original: Handle, copy: Handle) {
         self.index.write().link_copy_to_original(original, copy);
     }

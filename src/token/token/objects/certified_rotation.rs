@@ -88,9 +88,9 @@ impl KeyPairObjects {
         self.key.key.object().bytes(CKA_LABEL)
     }
 
-    /// Returns the label that `object`, which belongs to the new version, takes over from this pair's object of the
-    /// same class. Returns `None` if `object` keeps its current label. `pending_label` is the label that the new key
-    /// had while it was pending.
+    /// Returns the label that `object`, part of the new key version, inherits from the object of the same class in this
+    /// (old) version. Returns `None` if `object` keeps its current label. `pending_label` is the new key's temporary
+    /// label from before its activation.
     fn inherited_label(&self, object: &Object, pending_label: &[u8]) -> Option<Vec<u8>> {
         let plain_label = |object: &Object| {
             let label = object.bytes(CKA_LABEL);
@@ -118,8 +118,9 @@ impl Token {
         self.new_version(access, key, Activation::Pending)
     }
 
-    /// Activates a key's pending version, which takes over the labels and grantees. The old version can sign until the
-    /// end of the next day. Fails with `ActionProhibited` if the caller does not own the key, or no version is pending.
+    /// Activates a key's pending version, which takes over the old version's labels and is shared with the same users.
+    /// The old version can sign until the end of the next day. Fails with `ActionProhibited` if the caller does not own
+    /// the key, or no version is pending.
     pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             match self.try_finish_rotation(access, key) {

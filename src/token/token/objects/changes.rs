@@ -72,7 +72,7 @@ struct ChangeRequest<'a> {
 }
 
 impl ChangeRequest<'_> {
-    /// Returns those requested attribute changes that are restrictions, including suspension.
+    /// Returns the requested attribute changes that restrict how the key may be used, including suspension.
     fn restrictions(&self) -> Template {
         let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
         self.changes.iter().filter(|(kind, _)| is_restriction(*kind)).cloned().chain(suspended).collect()
@@ -141,7 +141,8 @@ fn is_retired_version(object: &Object) -> bool {
     version::is_versioned(object) && version::is_retired(object)
 }
 
-/// Returns the object as stored in its record, without applying the restrictions record.
+/// Returns the object's attributes exactly as stored, without applying the key-wide restrictions (such as a suspension)
+/// that are kept in a separate record.
 fn load_stored_object(
     change: &WriteTransaction<'_>,
     login: &Login,
@@ -317,9 +318,9 @@ impl Token {
                     .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
                 change.audit(access.login, audit_entry)?;
             }
-            // Rewrite a key's record even if nothing seems to change. An older Strongroom version may have lifted the
-            // key's suspension only in the key's attributes, and not in the restrictions record, so the two may
-            // disagree.
+            // Rewrite a key's record even if its attributes seem unchanged. Suspension is stored twice: in the key's
+            // attributes and in a separate restrictions record. An older Strongroom version updates only the
+            // attributes, so the two may disagree.
             let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
             if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
                 let mut object = object;

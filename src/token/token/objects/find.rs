@@ -137,7 +137,8 @@ impl Token {
             &sharing::shared_object_term(),
         )?;
         if !others.is_empty() && !self.restriction_record_ids(&store)?.is_empty() {
-            // The owner may have revoked a share on another host, which only shows once the record is decrypted.
+            // The owner may have stopped sharing an object on another host. That only shows once the record is
+            // decrypted, so decrypt the shared objects.
             let shared =
                 store.find_ids(RecordKind::Object, &[login.user], &[sharing::shared_object_term()])?;
             let mut ended = HashSet::new();
@@ -322,7 +323,8 @@ fn sort_matches(mut matches: Vec<SearchMatch>) -> Result<SearchResults> {
     Ok(SearchResults { ids, own_count: matches.partition_point(|one| one.group == SearchResultGroup::Own) })
 }
 
-/// Sorts the selected objects by rank, within the positions that they occupy. All other objects keep their positions.
+/// Sorts the search results for which `is_selected` is true, within the positions that they occupy. All other results
+/// keep their positions.
 fn sort_subset_in_place(matches: &mut [SearchMatch], is_selected: impl Fn(&SortKey) -> bool) -> Result<()> {
     fn ordering_key(one: &SearchMatch) -> (SearchResultGroup, &SortKey, RowId) {
         (one.group, &one.sort_key, one.row)

@@ -47,8 +47,8 @@ pub(crate) const BUILT_IN_OBJECTS_SESSION: u64 = 0;
 pub(crate) struct CachedRecord {
     pub opened: DecryptedObject,
     pub row: RowId,
-    /// Whether the data key was wrapped by the user who decrypted the record. If so, that user created the object, and
-    /// no other user can have planted it. False for a public object.
+    /// Whether the object's data key was wrapped by the user who is reading it. If so, that user created the object,
+    /// and it cannot have been given to them by another user. False for a public object.
     pub(crate) has_own_data_key: bool,
 }
 
@@ -65,12 +65,13 @@ pub(crate) enum HandleTarget {
 enum HandleScheme {
     /// Handles are assigned sequentially, in the order in which this process first sees the records.
     Sequential,
-    /// Derived from the record's id and a token secret, so that a handle is the same in every process and on every
-    /// host. `None` until the token is open.
+    /// Handles are derived from the record's id and a token secret, so that they are the same in every process and on
+    /// every host. Holds the HMAC key for the derivation, or `None` until the token is open.
     Stable(Option<Box<KeyedHmac>>),
 }
 
-/// The bit that marks a stable record handle. Sequential handles stay far below it.
+/// The bit that marks a handle as derived from a record's id, and so identical in all processes. Sequential handles
+/// stay far below it.
 const STABLE_HANDLE_BIT: Handle = 1 << 62;
 /// The bit that marks a session object's handle as derived from an idempotency key.
 pub(super) const IDEMPOTENT_HANDLE_BIT: Handle = 1 << 61;
@@ -100,7 +101,7 @@ pub(crate) struct HandleTable {
     pub version: Option<i64>,
     /// The instance id of the token file that this table belongs to. See [`crate::store::Store::instance_id`].
     pub file: Option<u32>,
-    /// The file version and user for which all visible records already have handles.
+    /// The token file's data version and the user id for which all visible records have already been assigned handles.
     handles_assigned_for: Option<(i64, Id)>,
 }
 
@@ -130,8 +131,9 @@ impl HandleTable {
         HandleTable::empty().with_built_in_objects()
     }
 
-    /// Creates a table with stable handles. Handles of in-memory objects start after `last`, so that a handle from a
-    /// finished application is invalid in the next one. Built-in objects have the same handles in every table.
+    /// Creates a table in which a stored object's handle is derived from its id. Handles of in-memory objects start
+    /// after `last`, so that a handle from a previous client is invalid for the next one. Built-in objects have the
+    /// same handles in every table.
     pub(crate) fn with_stable_handles(last: Handle) -> HandleTable {
         let index = HandleTable::new();
         HandleTable { last: last.max(index.last), scheme: HandleScheme::Stable(None), ..index }
@@ -298,7 +300,8 @@ impl HandleTable {
         self.restrict_copy(handle, new);
     }
 
-    /// Replaces a session copy with a more restricted key. The saved state of the copy as first created is not changed.
+    /// Replaces the session copy of a token key with `new`, which carries the original key's current restrictions. The
+    /// snapshot of the copy as it was first created is not changed.
     pub(crate) fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some(HandleTarget::Session { key, .. }) = self.entries.get_mut(&handle) {
             *key = new;
@@ -422,7 +425,8 @@ impl HandleTable {
         self.evict_if(|opened| !private_only || opened.grantee != Id::NONE);
     }
 
-    /// Clears the cache after a restrictions record changed, because cached keys may carry outdated restrictions.
+    /// Clears the cache of decrypted objects after a key's restrictions (such as a suspension) changed, because cached
+    /// keys may carry outdated ones.
     pub(crate) fn invalidate_restrictions(&mut self) {
         self.restriction_ids = None;
         self.evict_all(false);

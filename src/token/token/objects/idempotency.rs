@@ -64,12 +64,14 @@ pub(crate) fn derive_next_record_id(user: Id) -> Option<Id> {
     Some(Id(id))
 }
 
-/// Finalises the ids that [`derive_next_record_id`] derived for a request's new objects, in the transaction that stores them.
+/// Finalises the ids that [`derive_next_record_id`] derived for a request's new objects, in the transaction that stores
+/// them.
 ///
-/// In a cluster the ids are left unchanged: tombstones prevent a reused idempotency key from creating anything, and
-/// other hosts need the exact id to wait for. A standalone host keeps no tombstones, so a reused idempotency key would
-/// give a new key the `CKA_UNIQUE_ID` and handle of a destroyed one. On a standalone host the end of each id is
-/// therefore random, and a retry finds its records by id prefix.
+/// On a standalone host, the end of each id is made random, and a retry finds its records by id prefix. Such a host
+/// keeps no tombstones, so a fully derived id could give a new key the `CKA_UNIQUE_ID` and handle of a destroyed one.
+///
+/// In a cluster the ids are left unchanged. Tombstones prevent a reused idempotency key from creating anything, and
+/// other hosts need the exact id to wait for.
 pub(crate) fn finalize_record_ids<T>(
     change: &WriteTransaction<'_>,
     objects: &mut [(Id, Object, T)],

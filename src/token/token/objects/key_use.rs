@@ -24,8 +24,8 @@ pub(crate) struct KeyUse<'a> {
     /// The usage attribute, such as `CKA_SIGN`, that must be true on the key. 0 means that only the key's public part
     /// is used, in which case neither a usage attribute nor the validity dates are checked.
     pub usage: u64,
-    /// Whether the token generates the nonce when wrapping. A caller-supplied nonce must be enabled in the
-    /// configuration.
+    /// Whether the token generates the nonce when wrapping a key. Wrapping with a caller-supplied nonce must be enabled
+    /// in the configuration.
     pub(crate) generates_nonce: bool,
 }
 
@@ -177,7 +177,8 @@ impl Token {
     }
 
     /// Looks up a key and checks that the caller may use it as requested. Fails with `KeyHandleInvalid`, with
-    /// `UserNotLoggedIn` if the login has ended, with policy errors, or as [`Token::check_key_use`] does.
+    /// `UserNotLoggedIn` if the login has ended, with the errors of `policy::check_object_permission`, or as
+    /// [`Token::check_key_use`] does.
     pub(crate) fn key_for_use<'a>(
         &'a self,
         access: Access<'a>,

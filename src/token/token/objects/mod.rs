@@ -272,7 +272,7 @@ impl Token {
         })
     }
 
-    /// Returns whether the caller created the object, which rules out that another user planted it.
+    /// Returns whether the caller created the object, as opposed to receiving it from another user.
     pub fn is_created_by_caller(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };

@@ -15,8 +15,8 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
     (CKP_PUBLIC_CERTIFICATES_TOKEN, "public certificates token"),
 ];
 
-/// The value of `CKA_VALIDATION_FLAG` in the [`validation`] object. `C_GetSessionValidationFlags` returns it after a
-/// FIPS-approved operation.
+/// The value of `CKA_VALIDATION_FLAG` in the token's `CKO_VALIDATION` object. `C_GetSessionValidationFlags` returns it
+/// after a FIPS-approved operation.
 pub(crate) const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.

@@ -29,8 +29,8 @@ use strongroom_model::object::{Object, version};
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
 const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);
 
-/// The derivation label for the key that encrypts these records. The key is derived from the root secret, so it is
-/// independent of epochs.
+/// The derivation label for the key that encrypts restrictions records. The key is derived from the token's root
+/// secret, so it does not change when the cluster key is rotated.
 const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
 
 /// The number of leading bytes that a restrictions record's id shares with its key's id.
@@ -54,16 +54,19 @@ fn restrictions_record_id(series: Id) -> Id {
     id
 }
 
-/// Returns the index term that marks a key as restored from a backup, in each grantee's scope. The version may have
-/// been retired, and so renamed, after the backup, and its restored record does not show this. Every search therefore
-/// examines keys with this mark. The owner's next change to the key removes the mark.
+/// Returns the search index term that marks a key as restored from a backup.
+///
+/// Such a key version may have been retired and renamed after the backup, while its restored record is still indexed
+/// under the old name. Every search therefore examines keys with this mark. The mark is stored for each user who has
+/// access, and the owner's next change to the key removes it.
 pub(crate) fn restored_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
 }
 
-/// Returns the index term that marks a key as reconciled: the restrictions record already accounts for every
-/// restriction in the key's attributes, and so is authoritative. Each write replaces a key's index terms, so the mark
-/// disappears when an older Strongroom version changes the key.
+/// Returns the search index term that marks a key as reconciled. A key's restrictions are stored both in its attributes
+/// and in a separate restrictions record. The mark means that the record is up to date and takes precedence.
+///
+/// Each write replaces a key's index terms, so the mark disappears when an older Strongroom version changes the key.
 pub(crate) fn reconciled_marker_term() -> IndexTerm {
     (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
 }
@@ -86,7 +89,8 @@ pub(crate) fn is_reconciled(
     Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_marker_term())?)
 }
 
-/// Returns whether `id` is that of a restrictions record.
+/// Returns whether `id` identifies a restrictions record, which stores the limits that an owner placed on all versions
+/// of a key.
 pub(crate) fn is_restrictions_record(id: Id) -> bool {
     id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
 }
@@ -263,8 +267,8 @@ impl AllRestrictions {
         Ok(AllRestrictions(all))
     }
 
-    /// Returns a key's restrictions. `is_series` tests whether the key belongs to the series with the given
-    /// first-version id.
+    /// Returns a key's restrictions, or `None` if it has none. `is_series` receives the id of a key's first version,
+    /// and returns whether that is the wanted key.
     pub(crate) fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
         self.0.iter().find(|entry| is_series(entry.series)).map(|entry| &entry.restrictions)
     }

@@ -43,7 +43,8 @@ pub(in crate::token) enum Activation {
     /// The new version is active, and the old one is retired immediately. `compromised` means that the old key may have
     /// leaked, so a restore must not put it back into use.
     Immediate { compromised: bool },
-    /// The new version is pending, under a separate label.
+    /// The new key version is pending: it has a temporary label, and the old version stays in use until the new one is
+    /// activated.
     Pending,
 }
 
@@ -177,7 +178,8 @@ fn generate_next_key_pair(
     let id = Hash::Sha1.digest(new_public.bytes(value));
     version::make_successor(public.unwrap_or(private), &mut new_public, &id);
     version::make_successor(private, &mut new_private, &id);
-    // Both keys of a pair have the same version number. A public key without a predecessor starts a new series.
+    // Both keys of a pair have the same version number. If the old version had no public key object, the new public key
+    // is not linked to any earlier version.
     new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
     if public.is_none() {
         new_public.take(CKA_STRONGROOM_SERIES);
@@ -272,8 +274,8 @@ impl Token {
         let (mut rotations, mut replaced) = self.generate_next_version(access, login, found, &key)?;
         if activation != Activation::Pending {
             replaced.extend(self.find_certificates(access, &key)?);
-            // Also retire pending versions and versions in their grace period, because anyone who could use the current
-            // version could use those too.
+            // Also retire pending versions, and replaced versions that may still sign for a short grace period. Anyone
+            // who could use the current version could use those too.
             let is_usable = |other: &DecryptedObject| {
                 !version::is_retired(other.key.object()) || version::is_in_grace_period(other.key.object())
             };

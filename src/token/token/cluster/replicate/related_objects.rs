@@ -21,19 +21,19 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value, certificate, version};
 
-/// What happened to a public key or a certificate at the clone.
+/// The result of copying a public key or a certificate to a clone (an independent copy of this token).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelatedObjectOutcome {
     Copied,
     Unchanged,
-    /// The object was not copied, because the clone has since changed, renewed or destroyed its own copy.
+    /// The object was not copied, because the destination token has since changed, renewed or destroyed its own copy.
     NewerAtClone,
-    /// The object was not copied, because the caller is not allowed to copy it or its owner does not exist at the
-    /// clone.
+    /// The object was not copied, because the caller is not allowed to copy it or its owner does not exist in the
+    /// destination token.
     Refused,
-    /// The clone's certificate was destroyed, because a renewed one was copied.
+    /// The destination token's certificate was destroyed, because a renewed one was copied.
     Replaced,
-    /// The clone's object was given the label and CKA_ID of the retired version to which it belongs.
+    /// The destination token's object was given the label and CKA_ID of the retired key version to which it belongs.
     Renamed,
 }
 
@@ -53,8 +53,8 @@ impl RelatedObject {
 }
 
 impl Token {
-    /// Copies the public keys and certificates of replicated keys. `replicated` lists the records that are now
-    /// identical at the clone; only the private keys among them are considered.
+    /// Copies the public keys and certificates of replicated keys to the token `to`. `replicated` lists the records
+    /// that are now identical in both tokens; only the private keys among them are considered.
     pub fn replicate_related_objects(
         &self,
         access: Access<'_>,
@@ -70,7 +70,8 @@ impl Token {
         let mut report = Vec::new();
         for key in &keys {
             let at_clone = to.find_public_keys_and_certificates(destination, key)?;
-            // Objects that only the clone has: one side renewed them after the tokens diverged.
+            // Collect the objects that only the destination token has. They exist if either token renewed a certificate
+            // after the two diverged.
             let mut unknown = Vec::new();
             for clone_object in at_clone {
                 if store.load(RecordKind::Object, clone_object.header.id)?.is_none() {

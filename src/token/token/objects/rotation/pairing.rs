@@ -67,7 +67,8 @@ impl Token {
         resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
     }
 
-    /// Returns whether a search for `name`, a label or `CKA_ID`, finds keys but no active one that `certificate` certifies.
+    /// Returns whether `name` (the certificate's label or `CKA_ID`) leads to the wrong key: some keys have that name,
+    /// but `certificate` certifies no active one among them.
     fn name_belongs_to_other_key(
         &self,
         store: &Store,

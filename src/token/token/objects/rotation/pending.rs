@@ -24,7 +24,7 @@ pub struct PendingVersion {
     pub owner: String,
     /// The label of its public key. Empty for a secret key, whose label is encrypted.
     pub label: String,
-    /// When it was added to this token (RFC 3339). `None` if that predates the oldest audit entry.
+    /// When the pending key version was added to this token (RFC 3339). `None` if that predates the oldest audit entry.
     pub since: Option<String>,
 }
 
@@ -65,7 +65,8 @@ impl Token {
                 Some(LoggedVersionState::Pending { since, public_key }) => (Some(since), public_key),
                 Some(LoggedVersionState::Activated) => continue,
                 None if self.config().cluster.is_some() => continue,
-                // A restored version may be an old one that is retired only by the restrictions record.
+                // Skip a key version that was restored from a backup. It may be an old, retired version, even though
+                // its own record does not say so.
                 None if store.has_term(id, owner, &restored_marker_term())? => continue,
                 None => (None, None),
             };
