@@ -32,7 +32,7 @@ pub(crate) enum Principal {
     /// A crypto user acting on a public object that another user owns.
     OtherUser,
     Officer,
-    /// The appliance user (AU), which is the host itself.
+    /// The host itself, acting without a login (the appliance user).
     Appliance,
 }
 
@@ -60,7 +60,7 @@ pub(crate) enum Operation {
     Share,
     /// Transfer the object to another owner.
     Transfer,
-    /// Copy the object to a clone of the token, or import that copy into the clone.
+    /// Copy the object to a clone (an independent copy) of the token, or import it there.
     Replicate,
     /// Mark a key as trusted without seeing it, so that it can wrap keys that have CKA_WRAP_WITH_TRUSTED.
     Trust,
@@ -74,9 +74,9 @@ pub(crate) enum Operation {
     Backup,
     /// Remove old entries of the audit log that were exported.
     PruneLog,
-    /// Verify the records against the state digest.
+    /// Verify the token's records against the digest that covers all of them.
     CheckState,
-    /// Add, rotate and remove the seals that protect the token file.
+    /// Add, rotate and remove seals: the keys and passphrases that unlock the token file.
     ManageSeal,
 }
 
@@ -125,9 +125,9 @@ const NO_WRAP: Verdict = Err(Error::KeyNotWrappable);
 const PUBLIC: &[PolicyTarget] = &[SessionPublic, TokenPublic];
 const PRIVATE: &[PolicyTarget] = &[SessionPrivate, TokenPrivate];
 
-/// The policy. Ownership and sharing follow AWS CloudHSM: officers manage accounts and cannot use keys. In addition,
-/// grantees may derive from a shared key, but a derivation that copies its base key counts as `Copy`
-/// (`session/derive.rs`).
+/// The access control table. Ownership and sharing follow AWS CloudHSM: officers manage accounts and cannot use keys.
+/// In addition, a user with whom a key is shared may derive from it, but a derivation that copies its base key counts
+/// as `Copy` (`session/derive.rs`).
 #[rustfmt::skip]
 const POLICY_TABLE: &[PolicyRow] = &[
     //                                                  nobody  user  sharer     stranger   officer  appliance
@@ -275,8 +275,8 @@ pub(crate) fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     check_session_writable(access, Make, target)
 }
 
-/// Checks that the caller may perform `operation` on an object. Fails with the table's error, or `SessionReadOnly`.
-/// `found` is `None` for an in-memory object.
+/// Checks that the caller may perform `operation` on an object. Fails with the error that `POLICY_TABLE` specifies, or
+/// with `SessionReadOnly`. `found` is the object's stored record, or `None` for an in-memory object.
 pub(crate) fn check_object_permission(
     access: Access<'_>,
     operation: Operation,
@@ -362,7 +362,8 @@ mod tests {
         for operation in [UseSecret, Reveal, Export, Suspend, Rotate] {
             assert!(look_up_verdict(Principal::Officer, operation, TokenPublic).is_err(), "{operation:?}");
         }
-        // The appliance user only reads basic information and checks digests. It cannot use keys or manage users.
+        // The appliance user (the host itself) only reads basic information and checks digests. It cannot use keys or
+        // manage users.
         for target in [SessionPublic, SessionPrivate, TokenPublic, TokenPrivate] {
             let all = [
                 UseSecret, UsePublic, Reveal, Export, Make, Change, Copy, Destroy, Suspend, Rotate, Share,

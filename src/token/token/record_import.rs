@@ -74,7 +74,8 @@ pub(crate) fn reason_to_skip(local: Option<&RecordRow>, incoming: &RecordRow) ->
 /// The source of imported records, with the users as recorded at that source.
 pub(crate) enum ImportSource<'a> {
     Backup(&'a BTreeMap<Id, User>),
-    /// A clone of this token, with the clone's reset key if it is known.
+    /// A clone (an independent copy) of this token, with the clone's reset key (its escrow key for password resets) if
+    /// that is known.
     Clone(&'a BTreeMap<Id, User>, Option<ResetKey>),
 }
 
@@ -189,8 +190,8 @@ impl<'a> RecordImporter<'a> {
         Ok(ImportOutcome::Imported)
     }
 
-    /// Imports a user record. The record is re-encrypted for the current reset key, and any pending reset request from
-    /// the source is dropped.
+    /// Imports a user record. Its escrowed keys are re-encrypted for this token's current reset key (the escrow key for
+    /// password resets). Any pending reset request from the source is dropped.
     fn import_user(
         &mut self,
         change: &mut WriteTransaction<'_>,
@@ -225,7 +226,8 @@ impl<'a> RecordImporter<'a> {
         let is_shareholder = matches!(self.policy, ResetPolicy::Quorum { .. })
             && user.shareholder_status != ShareholderStatus::TemporaryPassword;
         if !self.from_backup && user.role == Role::Officer && is_shareholder {
-            // An officer copied from a clone has not yet received any Shamir shares from this cluster's officers.
+            // An officer copied from another cluster does not yet hold any of this cluster's Shamir shares for password
+            // resets.
             user.shareholder_status = ShareholderStatus::TemporaryPassword;
             is_changed = true;
         }
@@ -264,7 +266,8 @@ impl<'a> RecordImporter<'a> {
         self.link_source_keys(change, id, true)
     }
 
-    /// Links a user's current keys to their keys at the source, so that they can decrypt imported objects.
+    /// Encrypts the keys that a user had on the source token for the user's current keys, so that the user can decrypt
+    /// imported objects.
     fn link_source_keys(
         &mut self,
         change: &mut WriteTransaction<'_>,

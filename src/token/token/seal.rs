@@ -12,7 +12,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
 
-/// The result of a seal rotation.
+/// The result of rotating a seal (a key or passphrase that unlocks the token file).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealRotationResult {
     /// The number of the seal that is now in use.
@@ -33,15 +33,16 @@ fn format_seal_numbers(numbers: &[u32]) -> String {
 }
 
 impl Token {
-    /// Lists all seals. No login is needed, because anyone who can open the file can read this information.
+    /// Lists the seals (the keys and passphrases that unlock the token file), without their secrets. No login is
+    /// needed, because anyone who can open the file can read this information.
     pub fn seals(&self) -> Result<Vec<SealInfo>> {
         let store = self.store()?;
         let in_use = store.unlock_key_slot(&self.config.seal).unwrap_or_default();
         store.list_seals(in_use.as_ref())
     }
 
-    /// Checks that the caller may manage seals and that the token file is writable. Call this before creating any key
-    /// file.
+    /// Checks that the caller may manage seals (the keys that unlock the token file) and that the file is writable.
+    /// Call this before creating any key file.
     fn authorize_seal_change<'a>(&self, access: Access<'a>) -> Result<(&'a Arc<Login>, Arc<Store>)> {
         let officer = Self::require_officer(access, Operation::ManageSeal)?;
         let store = self.store()?;
@@ -53,8 +54,8 @@ impl Token {
         Ok((officer, store))
     }
 
-    /// Adds a seal and returns its number. Creates the key file if it is missing. Fails with `ArgumentsBad` if `seal`
-    /// already unlocks the token.
+    /// Adds a seal (another key or passphrase that unlocks the token file) and returns its number. Creates the key file
+    /// if it is missing. Fails with `ArgumentsBad` if `seal` already unlocks the token.
     pub fn add_seal(&self, access: Access<'_>, seal: &SealConfig) -> Result<u32> {
         let (officer, store) = self.authorize_seal_change(access)?;
         let wrapping = KeySlotKey::from_config(seal)?;
@@ -73,11 +74,13 @@ impl Token {
         })
     }
 
-    /// Removes a seal permanently. Fails with `ArgumentsBad` if no seal has this number. Fails with `ActionProhibited`
-    /// for the last valid seal and, unless `force` is set, for the configured one.
+    /// Permanently removes a seal (a key or passphrase that unlocks the token file). Fails with `ArgumentsBad` if no
+    /// seal has this number. Fails with `ActionProhibited` for the last valid seal and, unless `force` is set, for the
+    /// configured one.
     pub fn remove_seal(&self, access: Access<'_>, number: u32, force: bool) -> Result<()> {
         let (officer, store) = self.authorize_seal_change(access)?;
-        // With `force`, ignore an unreadable configured key: it may be the one that was lost.
+        // With `force`, continue even if the configured key for unlocking the token file is unreadable: the officer may
+        // be removing exactly that lost key.
         let in_use = match store.unlock_key_slot(&self.config.seal) {
             Err(_) if force => None,
             known => known?,

@@ -11,7 +11,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_client::protocol::{CATCH_UP_TIMEOUT, MAX_WRITE_TOKEN_LENGTH};
 use strongroom_model::Id;
 
-/// The length of a write token in bytes: the record id, then the fields that decide conflicts, most significant first.
+/// The length of a read-your-writes token in bytes: the record id, then the header fields that decide replication
+/// conflicts, most significant first.
 pub(crate) const WRITE_TOKEN_LENGTH: usize = 16 + 4 + 1 + 4 + 8;
 
 /// The write token for every change on a host that is not in a cluster. A constant is enough, because another service
@@ -24,7 +25,8 @@ thread_local! {
     static COLLECTED_TOKENS: RefCell<ManuallyDrop<Option<Vec<u8>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
-/// Returns the write token of a record version. A later version of the same record never has a smaller token.
+/// Returns the read-your-writes token of a record version. A later version of the same record never has a smaller
+/// token.
 pub(crate) fn encode_write_token(header: &RecordHeader) -> Vec<u8> {
     let is_gone = header.kind == RecordKind::Gone;
     let (restore_count, strictness) =
@@ -32,7 +34,7 @@ pub(crate) fn encode_write_token(header: &RecordHeader) -> Vec<u8> {
     [&header.id.0[..], &restore_count, &[is_gone.into()], &strictness, &header.version.to_be_bytes()].concat()
 }
 
-/// Runs `f`, and returns its result with the write tokens of the last records that it changed.
+/// Runs `f`, and returns its result with the read-your-writes tokens of the last records that it changed.
 pub fn collect_write_tokens<T>(f: impl FnOnce() -> T) -> (T, Vec<u8>) {
     COLLECTED_TOKENS.with_borrow_mut(|write_tokens| **write_tokens = Some(Vec::new()));
     let result = f();

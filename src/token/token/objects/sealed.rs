@@ -1,9 +1,9 @@
-//! Sealed session objects, which let session objects survive a service restart, a failover or a fork. The service keeps
-//! session objects only in memory and gives the client an encrypted copy of each, which any service of the same token
-//! can restore.
+//! Sealed (encrypted) session objects, which let session objects survive a service restart, a failover or a fork. The
+//! service keeps session objects only in memory and gives the client an encrypted copy of each, which any service of
+//! the same token can restore.
 //!
-//! The sealing key is derived from a token secret and the client's scope, so a copy is useless to another client. For a
-//! private object it also depends on the user's keys and forced-logout counter.
+//! The sealing key is derived from a token secret and the client's identity, so a copy is useless to another client.
+//! For a private object it also depends on the user's keys and forced-logout counter.
 //!
 //! A session copy of a token key is sealed without its key material, which is reloaded from the original. Otherwise it
 //! would outlive the original's destruction.
@@ -26,8 +26,8 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, rules};
 use strongroom_model::token::Handle;
 
-/// The maximum number of copies of an object in memory while it is sealed or restored. A data object can be many
-/// megabytes.
+/// The maximum number of copies of a session object in memory while it is encrypted for the client or restored. A data
+/// object can be many megabytes.
 const PEAK_COPIES_IN_MEMORY: usize = 5;
 
 /// An encrypted session object, as stored by the client.
@@ -37,7 +37,8 @@ pub struct SealedObject {
     pub bytes: Vec<u8>,
 }
 
-/// Derives the sealing key. `user` is the login for a private object, and `None` otherwise.
+/// Derives the key that encrypts a session object for storage by the client that `scope` identifies. `user` is the
+/// login for a private object, and `None` otherwise.
 fn derive_sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secret {
     let (own, logouts) = user.map_or((&[][..], 0), |login| (&login.keys.wrapping_key[..], login.logouts));
     let purpose = [&b"strongroom session object"[..], &logouts.to_le_bytes(), scope].concat();
@@ -50,14 +51,15 @@ fn secret_attribute_types(object: &Object) -> Vec<AttributeType> {
 }
 
 impl Token {
-    /// Returns the handles of the private session objects, which must be sealed again when the user gets new keys.
+    /// Returns the handles of the private session objects. The client's encrypted copies of these must be replaced when
+    /// the user gets new keys.
     pub fn private_session_objects(&self) -> Vec<Handle> {
         let index = self.index.read();
         index.session_objects().filter(|(.., key)| key.is_private()).map(|(_, handle, _)| handle).collect()
     }
 
-    /// Seals a session object for the client identified by `scope`. Returns `None` if the handle is not a session
-    /// object that the caller can see.
+    /// Encrypts a session object, so that the client identified by `scope` can store it and restore it after a service
+    /// restart. Returns `None` if the handle is not a session object that the caller can see.
     pub fn seal_object(
         &self,
         access: Access<'_>,
@@ -126,8 +128,8 @@ impl Token {
         index.reserve(1)?;
         let added = index.add_session_object(access.session, Arc::new(Key::new(object)), Some(handle));
         if added != handle {
-            // The object was given a different handle, so undo the restore. Another application can reuse the original
-            // handle only if it was derived from an idempotency key.
+            // The object could not get its original handle back, so undo the restore. A handle can be restored only if
+            // it is free and was derived from an idempotency key.
             index.remove(added);
             return Err(Error::ObjectHandleInvalid);
         }

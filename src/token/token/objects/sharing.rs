@@ -38,27 +38,29 @@ pub(crate) enum SharingChange {
     TransferTo(Id),
 }
 
-/// Callbacks that look up an object's grantees and users' names, for the owner and sharing attributes.
+/// Callbacks that look up the users with access to an object, and a user's name. They are needed to read the owner and
+/// sharing attributes.
 pub(in crate::token) struct UserLookup<'a> {
     pub grantees: &'a dyn Fn(Id) -> Result<Vec<Id>>,
     pub name: &'a dyn Fn(Id) -> Result<String>,
 }
 
-/// The index term under which everything shared with a user is found, in that user's scope.
+/// Returns the search index term that marks an object as shared with a user. It is stored in that user's part of the
+/// index.
 pub(crate) fn shared_object_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, Vec::new())
 }
 
-/// Returns the index term, in the owner's scope, that forces a new data key on the object's next write, because a user
-/// who lost access may have kept the old data key. The term is used when whoever revokes the access, such as an
-/// officer, cannot re-encrypt the object.
+/// Returns the search index term that forces a new data key on the object's next write, because a user who lost access
+/// may have kept the old one. The term is stored in the owner's part of the index. It is used when whoever revokes the
+/// access, such as an officer, cannot re-encrypt the object.
 pub(crate) fn rekey_required_term() -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, b"lost".to_vec())
 }
 
-/// Returns the index term, in the owner's scope, which records that a grantee's data key was rewrapped for the
-/// grantee's new public key. Each rewrap adds a term, so hosts that see two copies of the same revision can all pick
-/// the newer copy.
+/// Returns the search index term which records that a shared object's data key was rewrapped for the new public key of
+/// the user `grantee`. The term is stored in the owner's part of the index. Each rewrap adds a term, so hosts that see
+/// two copies of the same revision can all pick the newer copy.
 pub(crate) fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
     (CKA_STRONGROOM_SHARED_WITH, [&b"moved"[..], &grantee.0, public].concat())
 }
@@ -147,7 +149,8 @@ impl Token {
         self.read_attribute_with_lookup(access, object, kind, &users)
     }
 
-    /// Like `attribute`, using `users` to look up grantees and names.
+    /// Like `read_attribute`, but uses the callbacks in `users` to look up who has access to the object, and their
+    /// names.
     pub(in crate::token) fn read_attribute_with_lookup(
         &self,
         access: Access<'_>,
@@ -221,7 +224,7 @@ pub(crate) fn write_object(
     write_record(change, login, header, object, sharing_changes, false)
 }
 
-/// Like `write`, but with a fresh data key. Ownership and sharing are unchanged.
+/// Like `write_object`, but encrypts the object under a fresh data key. Ownership and sharing are unchanged.
 pub(crate) fn write_with_new_data_key(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
@@ -265,7 +268,8 @@ fn write_record(
     let grantees = grantee_public_keys(change, login, &before, wanted)?;
     // A new key has no data key yet, and no revoked users.
     let wrapped = if is_new { None } else { change.load_key(id, login.user)? };
-    // A key received from another user stays marked as received across rewrites.
+    // A key that was received from another user must not look self-created after this rewrite, so remember how its data
+    // key was wrapped.
     let was_received = wrapped.as_ref().is_some_and(|wrapped| !user_keys::is_self_wrapped(wrapped));
     // Replace a data key that only this user's previous keys can unwrap.
     let present =
@@ -328,8 +332,9 @@ pub(crate) fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -
     Ok(owned)
 }
 
-/// Encodes an object's protection attributes as a number. They can only become stricter, so the number never decreases.
-/// If two hosts change an object concurrently, the stricter revision wins the conflict.
+/// Encodes an object's protection attributes (such as CKA_SENSITIVE) as a number. They can only become stricter, so the
+/// number never decreases. If two hosts change an object concurrently, the revision with the higher number wins the
+/// conflict.
 fn compute_protection_level(object: &Object) -> u32 {
     let rules = [
         (CKA_SENSITIVE, true),
@@ -344,8 +349,8 @@ fn compute_protection_level(object: &Object) -> u32 {
     rules.iter().rev().fold(0, |bits, (kind, strict)| bits << 1 | u32::from(object.flag(*kind) == *strict))
 }
 
-/// Returns whether an object's record is marked as retired. This reads the highest bit of its [`strictness`], and needs
-/// no decryption.
+/// Returns whether an object's record is marked as retired. This reads the top bit of the protection level in the
+/// record's header, and needs no decryption.
 pub(crate) fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & 1 << 6 != 0
 }
@@ -383,7 +388,7 @@ fn audit_access_change(
     )
 }
 
-/// Returns the owner and the grantees after applying the changes.
+/// Applies `sharing_changes`, and returns the resulting owner and the set of users who have access.
 fn compute_owner_and_grantees(
     login: &Login,
     header: &RecordHeader,
@@ -406,8 +411,9 @@ fn compute_owner_and_grantees(
     (owner, compute_owner_and_grantees)
 }
 
-/// Looks up the grantees' public keys. Fails with `AttributeValueInvalid` if a new grantee has been deleted in the
-/// meantime. Existing grantees who were deleted are skipped.
+/// Looks up the encryption public key of each user in `wanted`, who is to have access to an object. Fails with
+/// `AttributeValueInvalid` if a newly added user has been deleted in the meantime. Deleted users who already had access
+/// are skipped.
 fn grantee_public_keys(
     change: &mut WriteTransaction<'_>,
     login: &Login,

@@ -21,13 +21,14 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
-/// Returns the blind-index term that records whether an officer trusts a key. It is stored in the scope of the key's
-/// owner.
+/// Returns the blind-index term that records whether an officer trusts a key (CKA_TRUSTED). It is stored in the key
+/// owner's part of the index.
 pub(crate) fn trust_index_term(trusted: bool) -> IndexTerm {
     (CKA_TRUSTED, vec![u8::from(trusted)])
 }
 
-/// Returns whether this object's trust is stored as an index term.
+/// Returns whether an officer's CKA_TRUSTED decision for this object is stored in the blind index. That is the case for
+/// private wrapping keys, whose records officers cannot decrypt.
 fn is_trust_stored_in_index(header: &RecordHeader, object: &Object) -> bool {
     header.owner != Id::NONE && object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP)
 }
@@ -53,7 +54,7 @@ pub(crate) fn apply_trust_with(
     if is_trust_stored_in_index(header, &object) { apply_trust_decision(object, has) } else { Ok(object) }
 }
 
-/// Applies the officer's trust decision, if any, to an object that was just read.
+/// Sets CKA_TRUSTED on an object that was just decrypted, if an officer has granted or withdrawn trust in it.
 pub(crate) fn apply_trust(
     records: &impl ReadRecords,
     header: &RecordHeader,

@@ -1,8 +1,8 @@
 //! Looks up the versions of a key, and its related public keys and certificates.
 //!
 //! A key's *family* consists of its active version, its retired versions, and possibly a pending one
-//! ([`Token::family`]). A change to the active version applies to the whole family. A change to any other version
-//! applies only to that version.
+//! ([`Token::find_key_versions`]). A change to the active version applies to the whole family. A change to any other
+//! version applies only to that version.
 
 use crate::token::policy::{self, Operation};
 use crate::token::records::object::DecryptedObject;
@@ -78,7 +78,8 @@ impl Token {
         }
     }
 
-    /// Returns whether a change to this version applies to all versions of the key.
+    /// Returns whether a change to the key version `found` must also be applied to the key's other versions. That is
+    /// the case if it is the active version, unless the session limits changes to one version.
     pub(super) fn change_affects_all_versions(
         &self,
         access: Access<'_>,
@@ -117,7 +118,8 @@ impl Token {
         Ok(family.iter().map(|one| self.handle_of(one)).collect())
     }
 
-    /// Returns a key's pending versions, newest last: those that are later and not retired.
+    /// Returns a key's pending versions (created but not yet activated), newest last. These are the versions that are
+    /// newer than `object` and not retired.
     pub(super) fn pending_versions_of(
         &self,
         access: Access<'_>,

@@ -33,7 +33,7 @@ const KEY_MANAGEMENT_USAGES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
 /// caller-chosen nonce reveals the encryption of any block.
 const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
 
-/// Fails with an error whose message names the switch that would allow the call.
+/// Fails with an error whose message names the `[slot.allow]` configuration switch that would permit the call.
 fn reject_with_switch_hint(switch: AllowSwitch, error: Error, reason: impl std::fmt::Display) -> Result<()> {
     Err(error
         .because(format_args!("{reason} (set `{} = true` in [slot.allow] to allow this)", switch.name())))
@@ -49,7 +49,8 @@ fn reject_if_enforced(
     if is_enforced(allowed, rule) { reject_with_switch_hint(rule.switch(), error, reason) } else { Ok(()) }
 }
 
-/// The attributes that the rules read. Implemented for a new `Object`, and for `Key`, whose lookups are faster.
+/// The key attributes that the key-protection rules read. Implemented for a new `Object`, and for `Key`, whose lookups
+/// are faster.
 pub(crate) trait KeyAttributes {
     fn class(&self) -> u64;
     fn key_type(&self) -> Option<u64>;
@@ -121,7 +122,7 @@ pub(crate) fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
     object.flag(CKA_LOCAL) && object.flag(CKA_NEVER_EXTRACTABLE)
 }
 
-/// Checks the rules that apply to every new object, however it is created.
+/// Checks the key-protection rules that apply to every new object, however it is created.
 pub(crate) fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
         approval::object(object).map_err(ApprovalFailure::into_error)?;

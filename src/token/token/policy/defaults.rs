@@ -18,7 +18,8 @@ use strongroom_model::config::{AllowSwitch, AllowedSwitches, Defaults};
 use strongroom_model::object::template::{Origin, attribute_label};
 use strongroom_model::object::{AttributeType, Template, Value, defaults};
 
-/// Defaults that are skipped for certain keys, because they would defeat what the program requested.
+/// Attribute defaults of an emulated token that are not applied to certain keys, because they would stop the key from
+/// doing what the program requested.
 pub struct SkippedDefaults {
     defaults: &'static [(AttributeType, bool)],
     /// A description of the keys affected.
@@ -163,7 +164,8 @@ impl NewObject<'_> {
         !SKIPPED_DEFAULTS.iter().any(is_skipped_by)
     }
 
-    /// Adds each default in turn, unless it is skipped or rejected.
+    /// Adds the emulated token's attribute defaults to the template one at a time. Omits those that would defeat the
+    /// program's request or that a key-protection rule rejects.
     fn fill_defaults(
         mut self,
         allowed: AllowedSwitches,

@@ -18,7 +18,7 @@ const CLIENT_OWNER: Id = Id([0xfe; 16]);
 /// the user id with all bits inverted, and the record version is the count.
 const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
 
-/// The derivation label of the key that encrypts these records.
+/// The derivation label of the key that encrypts the records of enrolled clients and logout counters.
 const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
 
 /// The field tag of the name in a client record.
@@ -57,8 +57,8 @@ fn credential_index_term(credential_digest: &[u8]) -> IndexTerm {
 }
 
 impl Client {
-    /// Returns the secret that the client's login tickets and sealed session objects are bound to. Only the hosts know
-    /// it; the client does not.
+    /// Returns the secret to which the client's login tickets and encrypted session objects are bound. Only the hosts
+    /// know it; the client does not.
     pub fn ticket_secret(&self) -> &[u8] {
         &self.ticket_secret
     }
@@ -146,7 +146,7 @@ fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load(RecordKind::Object, id)?.map_or(0, |record| record.header.version))
 }
 
-/// Converts a user id to the id of its logout counter, or back.
+/// Converts a user id to the id of the record that holds the user's logout counter, or back, by inverting all bits.
 pub(in crate::token) fn flip_user_and_counter_id(id: Id) -> Id {
     Id(id.0.map(|byte| !byte))
 }

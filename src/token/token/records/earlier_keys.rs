@@ -57,7 +57,7 @@ pub(crate) struct EarlierKeys {
 }
 
 impl EarlierKeys {
-    /// Returns this key and all keys reachable from it through links.
+    /// Returns `public` and the public keys of all earlier key sets that it is linked to in the user's key history.
     fn reachable_from(&self, public: &UserPublicKey) -> BTreeSet<UserPublicKey> {
         self.reachable_via(public, |_| true)
     }
@@ -76,12 +76,14 @@ impl EarlierKeys {
         known
     }
 
-    /// Returns whether a chain of links leads from one key to the other.
+    /// Returns whether the key set `to` is a direct or indirect predecessor of `from` in the user's key history, or is
+    /// `from` itself.
     pub(crate) fn has_link_path(&self, from: &UserPublicKey, to: &UserPublicKey) -> bool {
         self.reachable_from(from).contains(to)
     }
 
-    /// Returns whether `keys` can decrypt data encrypted for `of`, directly or through links.
+    /// Returns whether the user's key set `keys` can decrypt data encrypted for the key set `of`, either directly or by
+    /// first decrypting earlier keys.
     pub(crate) fn can_decrypt(&self, keys: &UserPublicKey, of: &UserPublicKey) -> bool {
         self.reachable_via(keys, |link| !link.sealed.is_empty()).contains(of)
     }
@@ -121,7 +123,8 @@ impl EarlierKeys {
         Ok(())
     }
 
-    /// Records that `new` replaces `former`, by encrypting `former` and `earlier` for `new`.
+    /// Records that the user's key set `new` replaces `former`. Encrypts `former` and the still older key sets in
+    /// `earlier` for `new`, so that old data stays readable.
     pub(crate) fn record_key_renewal(
         &mut self,
         user: Id,
@@ -337,7 +340,8 @@ mod tests {
         };
         assert_eq!(publics(&one), BTreeSet::from([there.public, third.public]));
         assert_eq!(publics(&one), publics(&other));
-        // One host has linked the keys and the other has not. After the merge, they are linked on both.
+        // One host has added the recovered keys to the key history, and the other has not. After the merge, both have
+        // them.
         one.link_recovered_keys(TEST_USER_ID, &here.public, &there).unwrap();
         other.merge(&here.public, &one, None);
         assert_eq!(publics(&other), BTreeSet::from([third.public]));

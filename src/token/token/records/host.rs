@@ -1,12 +1,12 @@
-//! The host's identity: the appliance user (AU), which AWS CloudHSM calls `app_user`.
+//! The host's identity, called the appliance user after AWS CloudHSM's `app_user`.
 //!
-//! It has an Ed25519 key and no password, and cannot log in. Any process that can open the token file acts as the AU
-//! when a role is needed and no user is logged in. It may verify the token's state and replicate encrypted records, but
-//! cannot decrypt, use or manage anything (`policy.rs`).
+//! It has an Ed25519 key and no password, and cannot log in. Any process that can open the token file acts as the
+//! appliance user when a role is needed and no user is logged in. It may verify the token's state and replicate
+//! encrypted records, but cannot decrypt, use or manage anything (`policy.rs`).
 //!
 //! Its key signs the host's messages to other hosts. The audit log has a separate key, which moves with the log into
-//! backups and onto new hosts. The AU key stays with its file, and every host generates a new one, so no two hosts
-//! share an identity.
+//! backups and onto new hosts. The host's key stays with its token file, and every host generates a new one, so no two
+//! hosts share an identity.
 
 pub use strongroom_model::token::APPLIANCE_NAME as NAME;
 
@@ -54,12 +54,12 @@ impl HostIdentity {
     }
 }
 
-/// Generates and stores a new identity for this file.
+/// Generates a new Ed25519 identity key for this host, and stores it in the token file.
 pub(crate) fn generate_identity(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
     store_identity(change, &PrivateKey::generate()?)
 }
 
-/// Stores an identity for this file from an existing seed.
+/// Stores this host's identity key, given as an Ed25519 seed, in the token file.
 pub(in crate::token) fn store_identity(
     change: &mut WriteTransaction<'_>,
     seed: &Secret,
@@ -69,7 +69,7 @@ pub(in crate::token) fn store_identity(
     HostIdentity::from_seed(seed)
 }
 
-/// Returns this file's identity within a transaction, generating one if there is none.
+/// Returns this host's identity from the token file, generating one if there is none.
 pub(in crate::token) fn load_or_generate(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
     match load_identity_seed(change)? {
         Some(seed) => HostIdentity::from_seed(&seed),
@@ -113,7 +113,8 @@ pub(crate) fn load_host_identity(store: &Store) -> Result<Option<HostIdentity>> 
     load_identity_seed(store)?.map(|seed| HostIdentity::from_seed(&seed)).transpose()
 }
 
-/// The key that signs what this host sends.
+/// Returns the Ed25519 key that signs this host's messages to other hosts, or `None` if the token file has no host
+/// identity.
 pub fn signing_key(store: &Store) -> Result<Option<PrivateKey>> {
     load_identity_seed(store)?.map(|seed| PrivateKey::new(&seed)).transpose()
 }

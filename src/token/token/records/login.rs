@@ -30,8 +30,8 @@ pub struct Login {
     pub(in crate::token) keys: UserKeys,
     /// Keys that this user had earlier.
     pub(in crate::token) earlier: EarlierKeyCache,
-    /// When the user entered the password, in seconds since boot ([`now`]). The value wraps around if the password was
-    /// entered before this machine booted.
+    /// When the user entered the password, in seconds since boot ([`seconds_since_boot`]). The value wraps around if
+    /// the password was entered before this machine booted.
     pub(in crate::token) authenticated_at: u64,
     /// The user's logout counter at login. The login ends once the stored counter is greater.
     pub(in crate::token) logouts: u64,

@@ -8,16 +8,18 @@ use strongroom_model::object::{Object, Value};
 /// How long a reset request is valid, in seconds: one day.
 const REQUEST_LIFETIME_SECS: u64 = 24 * 60 * 60;
 
-/// The token record's field for the public key of the reset key, with reset policy `keeps`.
+/// The field of the token record that holds the public key of the reset key (the escrow key for password resets). Used
+/// with reset policy `keeps`.
 pub(crate) const RESET_PUBLIC_KEY_FIELD: u64 = 22;
-/// The token record's field for the number of earlier reset keys. Absent if there were none.
+/// The field of the token record that counts how often the reset key (the escrow key for password resets) was rotated.
+/// Absent if it never was.
 const RESET_KEY_NUMBER_FIELD: u64 = 27;
 
-/// An officer's status as a shareholder under reset policy `quorum`.
+/// Whether an officer holds Shamir shares for resetting users' passwords, under the reset policy `quorum`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ShareholderStatus {
-    /// The officer receives a share of the reset key of every user whose password is set from now on. Under reset
-    /// policies other than `quorum`, all officers have this status.
+    /// The officer receives a Shamir share of the escrow key of every user whose password is set from now on. Under
+    /// reset policies other than `quorum`, all officers have this status.
     #[default]
     Shareholder,
     /// The officer has a temporary password, which another officer knows.
@@ -46,8 +48,8 @@ impl ShareholderStatus {
     }
 }
 
-/// Identifies a reset key. If two hosts rotated the reset key independently, all hosts keep the one with the higher
-/// number; the public key breaks ties.
+/// Identifies a reset key (the key under which users' keys are escrowed for password resets). If two hosts rotated it
+/// independently, all hosts keep the one with the higher number; the public key breaks ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ResetKeyId {
     /// The reset key's sequence number, starting at 0.
@@ -57,12 +59,12 @@ pub(crate) struct ResetKeyId {
 }
 
 impl ResetKeyId {
-    /// Returns the id of the next reset key, which has this public key.
+    /// Returns the id of the next reset key (the escrow key for password resets), which has this public key.
     pub(crate) fn next(&self, public: [u8; 32]) -> ResetKeyId {
         ResetKeyId { number: self.number + 1, public }
     }
 
-    /// Reads the current reset key's id from the token record.
+    /// Reads the id of the current reset key (the escrow key for password resets) from the token record.
     pub(crate) fn of(fields: &Object) -> ResetKeyId {
         match fields.number(RESET_KEY_NUMBER_FIELD) {
             Some(number) => ResetKeyId {
@@ -99,7 +101,8 @@ impl ResetKeyId {
     }
 }
 
-/// An officer's copies of earlier reset keys, each still in the encrypted form in which the officer received it.
+/// An officer's copies of earlier reset keys (escrow keys for password resets), each still in the encrypted form in
+/// which the officer received it.
 pub(crate) type FormerResetKeys = Vec<(ResetKeyId, Vec<u8>)>;
 
 pub(crate) fn encode_former_reset_keys(former: &FormerResetKeys) -> Option<Value> {
@@ -122,7 +125,7 @@ pub(crate) fn decode_former_reset_keys(value: Option<&Value>) -> Option<FormerRe
 /// Encrypted Shamir shares of a reset key, each paired with the id of the officer who holds or contributed the share.
 pub(crate) type EncryptedShares = Vec<(Id, Vec<u8>)>;
 
-/// A pending request for a reset.
+/// An officer's pending request to reset a user's password, which other officers must approve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResetRequest {
     /// The officer who made the request. Approvals are encrypted for this officer.

@@ -30,11 +30,12 @@ const KDF_PASSES_FIELD: u64 = 5;
 const WRAPPED_KEYS_FIELD: u64 = 6;
 /// The X25519 public key.
 const PUBLIC_KEY_FIELD: u64 = 7;
-/// The user keys, escrowed under the reset key. They are encrypted either like [`WRAPPED_KEYS_FIELD`] with the associated data "user
-/// keys for reset" (92 bytes), or with HPKE (112 bytes). The field is empty for officers, and under reset policy
-/// `destroys`.
+/// The user keys, escrowed for password resets under the token's reset key. They are encrypted either like
+/// [`WRAPPED_KEYS_FIELD`] with the associated data "user keys for reset" (92 bytes), or with HPKE (112 bytes). The
+/// field is empty for officers, and under reset policy `destroys`.
 const ESCROWED_KEYS_FIELD: u64 = 8;
-/// An officer's copy of the token's reset key (reset policy `keeps`), encrypted to the officer with HPKE.
+/// An officer's copy of the token's reset key (the escrow key for password resets under policy `keeps`), encrypted to
+/// the officer with HPKE.
 const RESET_KEY_FIELD: u64 = 9;
 const FAILED_LOGIN_COUNT_FIELD: u64 = 10;
 /// The credential version, which is incremented with each new password. It ensures that a successful check of an
@@ -42,7 +43,7 @@ const FAILED_LOGIN_COUNT_FIELD: u64 = 10;
 const CREDENTIAL_VERSION_FIELD: u64 = 11;
 // 12, 13 and 15 are fields of the token record (`token.rs`). 14 used to count password attempts in progress; old
 // records may have it, and it is ignored.
-/// Shares of the user's reset key, each encrypted for an officer.
+/// Shamir shares of the key that escrows this user's keys for password resets, each encrypted for an officer.
 const RESET_SHARES_FIELD: u64 = 16;
 /// The pending password reset request. The field is absent if there is none.
 const RESET_REQUEST_FIELD: u64 = 17;
@@ -53,15 +54,15 @@ pub(crate) const AUDIT_KEY_FIELD: u64 = 20;
 /// This field is present if the user chose the password, and absent if the password is temporary. (Tags 22 and 27
 /// belong to the token record: see `resets.rs`.)
 const USER_CHOSE_PASSWORD_FIELD: u64 = 23;
-/// The links to the user's earlier keys; the next field holds the unlinked keys (`earlier_keys.rs`). Each field is
-/// absent when empty.
+/// The user's earlier keys, each encrypted for later ones. The next field holds earlier keys that are still protected
+/// only by a former password or by escrow (`earlier_keys.rs`). Each field is absent when empty.
 const EARLIER_KEY_LINKS_FIELD: u64 = 24;
 const UNLINKED_KEYS_FIELD: u64 = 25;
 /// The id of the token's reset key (policy `keeps`) that `ESCROWED_KEYS_FIELD` and `RESET_KEY_FIELD` refer to. The field is absent
 /// for the token's first reset key.
 const RESET_KEY_ID_FIELD: u64 = 26;
-/// Up to 16 earlier reset keys that an officer received, each stored as its id and its HPKE ciphertext. The field is
-/// absent if there are none.
+/// Up to 16 earlier reset keys (escrow keys for password resets) that an officer received, each stored as its id and
+/// its HPKE ciphertext. The field is absent if there are none.
 const FORMER_RESET_KEYS_FIELD: u64 = 28;
 /// A 16-byte tag for each wrong password counted in [`FAILED_LOGIN_COUNT_FIELD`] (`accounts/failures.rs`). Absent if there are none.
 const FAILURE_TAGS_FIELD: u64 = 31;
@@ -121,7 +122,8 @@ pub(crate) fn reset_request_index_term() -> IndexTerm {
     (RESET_REQUEST_FIELD, Vec::new())
 }
 
-/// Returns the index term of users with unlinked keys, which their current keys cannot decrypt.
+/// Returns the search index term that marks users with unlinked keys: older keys that the user's current keys cannot
+/// decrypt yet.
 pub(crate) fn unlinked_keys_term() -> IndexTerm {
     (UNLINKED_KEYS_FIELD, Vec::new())
 }

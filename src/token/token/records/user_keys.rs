@@ -24,7 +24,8 @@ const EARLIER_KEYS_HPKE_INFO: &[u8] = b"strongroom earlier user keys";
 /// The length in bytes of a data key that is wrapped under the user's own wrapping key. A longer value is an HPKE
 /// ciphertext.
 pub(crate) const SELF_WRAPPED_DATA_KEY_LENGTH: usize = NONCE_LENGTH + 32 + GCM_TAG_LENGTH;
-/// The length in bytes of user keys that are wrapped under a reset key. A longer value is an HPKE ciphertext.
+/// The length in bytes of user keys that are wrapped under the secret reset key (the escrow key for password resets). A
+/// longer value is an HPKE ciphertext.
 const WRAPPED_USER_KEYS_LENGTH: usize = NONCE_LENGTH + 64 + GCM_TAG_LENGTH;
 
 /// Returns whether a data key was wrapped by the user who holds it. Otherwise someone else may have encrypted it to the
@@ -73,19 +74,19 @@ pub(crate) fn encrypt_data_key_for(
     hpke::seal(public, SHARED_DATA_KEY_HPKE_INFO, &data_key_aad(object, grantee), data_key)
 }
 
-/// Encrypts a share of a user's reset key for an officer, either the shareholder or the requester of a reset. `purpose`
-/// is the associated data.
+/// Encrypts a Shamir share of a user's escrow key for an officer: either the officer who holds the share, or the one
+/// who requested a password reset. `purpose` is the associated data.
 pub(crate) fn encrypt_reset_share(officer: &[u8; 32], purpose: &[u8], share: &Secret) -> Result<Vec<u8>> {
     hpke::seal(officer, RESET_SHARE_HPKE_INFO, purpose, share)
 }
 
-/// The key pair derived from a reset key.
+/// Derives an HPKE key pair from a reset key (the escrow key for password resets).
 fn derive_reset_key_pair(reset: &Secret) -> (Secret, [u8; 32]) {
     hpke::key_pair_from_seed(&derive::hkdf_sha256(b"", reset, b"strongroom reset key pair", 32))
 }
 
-/// Returns the public key of a reset key. Users do not have the reset key, so they escrow their keys to this public
-/// key.
+/// Returns the public key of a reset key (the escrow key for password resets). Users do not have the secret reset key,
+/// so they escrow their keys to this public key.
 pub(crate) fn reset_public_key(reset: &Secret) -> [u8; 32] {
     derive_reset_key_pair(reset).1
 }
@@ -219,7 +220,7 @@ impl UserKeys {
         Self::from_secret_bytes(&secret_bytes)?.check_public_key(&public)
     }
 
-    /// Encrypts the reset key for an officer.
+    /// Encrypts the token's reset key (the escrow key for password resets) to an officer's public key.
     pub(crate) fn encrypt_reset_key(officer: &[u8; 32], reset: &Secret) -> Result<Vec<u8>> {
         hpke::seal(officer, RESET_KEY_HPKE_INFO, b"", reset)
     }

@@ -25,11 +25,12 @@ use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 
-/// A pending request, as officers see it in a list.
+/// A password reset request that awaits approval, as listed for officers.
 #[derive(Clone, Debug)]
 pub struct PendingReset {
     pub user: String,
-    /// Whether this is a request to make an officer a shareholder, rather than to reset a password.
+    /// Whether this request is to let an officer hold Shamir shares for password resets, rather than to reset a
+    /// password.
     pub shareholder: bool,
     pub officer: String,
     /// The officers who have approved, including the requester.
@@ -49,8 +50,8 @@ pub(in crate::token) fn build_prohibited_error(name: &str, reason: &str) -> Erro
     Error::ActionProhibited.because(format_args!("{name}: {reason}"))
 }
 
-/// Generates a new reset key for a user, and encrypts a share of it for each shareholder. Fails with `ActionProhibited`
-/// if there are too few shareholders.
+/// Escrows a user's keys under a new random key, and encrypts a Shamir share of that key for each officer who holds
+/// shares. Fails with `ActionProhibited` if there are too few such officers.
 pub(crate) fn distribute_shares(
     change: &mut WriteTransaction<'_>,
     user: &mut User,
@@ -84,7 +85,8 @@ fn decrypt_share(officer: &Login, purpose: &[u8], sealed: &[u8]) -> Option<Secre
     open(&officer.keys).or_else(|| officer.earlier_keys().iter().find_map(open))
 }
 
-/// An officer's own share of a user's reset key, if they have one.
+/// Decrypts this officer's Shamir share of the key that escrows `user`'s keys. Returns `None` if the officer has no
+/// usable share.
 fn decrypt_own_share(officer: &Login, user: &User) -> Option<Secret> {
     let (_, sealed) = user.reset_shares.iter().find(|(holder, _)| *holder == officer.user)?;
     decrypt_share(officer, &share_aad(user.header.id, officer.user), sealed)
@@ -194,7 +196,7 @@ impl Token {
         })
     }
 
-    /// The pending requests. Only officers may see them.
+    /// Returns the password reset requests that await approval. Requires an officer.
     pub fn pending_resets(&self, access: Access<'_>) -> Result<Vec<PendingReset>> {
         policy::may_manage(Access { write: true, ..access }, Operation::ManageUsers)?;
         let store = self.store()?;

@@ -22,7 +22,7 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
-/// How many earlier reset keys an officer keeps.
+/// How many earlier reset keys (escrow keys for password resets) an officer keeps.
 const MAX_FORMER_RESET_KEYS: usize = 16;
 
 pub(crate) struct ResetKey {
@@ -31,7 +31,7 @@ pub(crate) struct ResetKey {
 }
 
 impl ResetKey {
-    /// Generates a token's first reset key.
+    /// Generates a token's first reset key, under which users' keys are escrowed for password resets.
     pub(crate) fn generate_first() -> Result<ResetKey> {
         Ok(ResetKey { secret: Secret::random(32)?, key_id: ResetKeyId::default() })
     }
@@ -52,9 +52,10 @@ impl ResetKey {
         Ok(())
     }
 
-    /// Escrows a user's keys under this reset key. Keys that were previously encrypted to a reset public key are again
-    /// encrypted to the public key. Wrapping them with the secret key would mark them as authentic, and nothing proves
-    /// that they are the user's.
+    /// Escrows a user's keys under this reset key (the escrow key for password resets).
+    ///
+    /// Wrapping keys with the secret reset key marks them as authentic. Keys that were previously encrypted only to a
+    /// reset public key are not known to be authentic, so they are again encrypted to the public key.
     pub(crate) fn escrow_user_keys(&self, user: &mut User, keys: &UserKeys) -> Result<()> {
         let is_authenticated =
             user.escrowed_keys.is_empty() || user_keys::is_under_reset_key(&user.escrowed_keys);
@@ -84,7 +85,8 @@ impl ResetKey {
 }
 
 impl Login {
-    /// Decrypts a reset key that was encrypted for this officer.
+    /// Decrypts a reset key (the escrow key for password resets) that was encrypted for this officer. Returns `None` if
+    /// none of the officer's keys decrypts it.
     fn decrypt_stored_reset_key(&self, record: &User, sealed: &[u8]) -> Option<Secret> {
         let take = |keys: &UserKeys| keys.decrypt_reset_key(sealed).ok();
         // Try the officer's earlier keys too: a host that had not yet received the officer's new keys may have
@@ -93,7 +95,7 @@ impl Login {
             .or_else(|| record.earlier_keys.decrypt_history(self.user, &self.keys).iter().find_map(take))
     }
 
-    /// Decrypts the current reset key from the officer's record.
+    /// Decrypts the current reset key (the escrow key for password resets) from the officer's record.
     pub(in crate::token) fn current_reset_key(&self, record: &User) -> Option<Secret> {
         self.decrypt_stored_reset_key(record, &record.reset_key)
     }
@@ -151,15 +153,16 @@ impl User {
     }
 }
 
-/// Decrypts the reset key from the officer's record. Fails with `UserNotLoggedIn` if the officer's keys cannot decrypt
-/// it.
+/// Decrypts the reset key (the escrow key for password resets) from the officer's record. Fails with `UserNotLoggedIn`
+/// if the officer's keys cannot decrypt it.
 pub(crate) fn load_reset_key(change: &mut WriteTransaction<'_>, officer: &Login) -> Result<ResetKey> {
     let user = change.user(officer.user)?.ok_or(Error::UserNotLoggedIn)?;
     let secret = officer.current_reset_key(&user).ok_or(Error::UserNotLoggedIn)?;
     Ok(ResetKey { secret, key_id: user.reset_key_id })
 }
 
-/// Escrows a user's keys using only the reset key's public key, from the token record.
+/// Escrows a user's keys for password resets by encrypting them to the escrow public key in the token record. No secret
+/// is needed.
 pub(crate) fn escrow_to_public_key(
     change: &mut WriteTransaction<'_>,
     user: &mut User,

@@ -18,7 +18,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 
 impl WriteTransaction<'_> {
-    /// The officers who hold shares, as this transaction sees them.
+    /// Returns the officers who hold Shamir shares for password resets, as of this transaction.
     pub(in crate::token) fn shareholders(&mut self) -> Result<Vec<User>> {
         let mut officers = self.officers()?;
         officers.retain(|officer| officer.shareholder_status == ShareholderStatus::Shareholder);
@@ -71,8 +71,8 @@ pub(crate) fn status_after_password_change(
     Ok(if enough { ShareholderStatus::AwaitingApproval } else { ShareholderStatus::Shareholder })
 }
 
-/// Builds the request to make an officer a shareholder. Fails with `ActionProhibited` if they already are one, or still
-/// have a temporary password.
+/// Builds the request to make an officer a shareholder, who holds Shamir shares for password resets. Fails with
+/// `ActionProhibited` if the officer already is one, or still has a temporary password.
 pub(crate) fn request_shareholder_status(
     change: &mut WriteTransaction<'_>,
     requester: &Login,
@@ -98,8 +98,8 @@ pub(crate) fn request_shareholder_status(
     }
 }
 
-/// Records a shareholder's approval of a new shareholder. Once the threshold is reached, `officer` becomes a
-/// shareholder.
+/// Records one officer's approval for `officer` to hold Shamir shares for password resets. Once enough officers have
+/// approved, `officer` becomes a shareholder.
 pub(crate) fn approve_new_shareholder(
     change: &mut WriteTransaction<'_>,
     approving: &Arc<Login>,

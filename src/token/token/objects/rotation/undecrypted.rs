@@ -1,5 +1,5 @@
 //! Inspects private keys that the caller cannot decrypt, using only record headers and the blind index. This serves
-//! officers, and `doctor`, which does not log in.
+//! officers, and the `strongroom doctor` command, which does not log in.
 
 use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
@@ -12,12 +12,12 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
-/// The bit in a record header's `strictness` value that mirrors `CKA_STRONGROOM_RETIRED`. It is part of the file
-/// format.
+/// The bit that mirrors `CKA_STRONGROOM_RETIRED` in a record header's `strictness` field (its priority in replication
+/// conflicts). It is part of the file format.
 const RETIRED_STRICTNESS_BIT: u32 = 1 << 6;
 
-/// Returns whether a version's record is marked as retired. A version without this mark can still be retired by the
-/// key's restrictions record.
+/// Returns whether the header of a key version's record marks it as retired. A version without this mark can still be
+/// retired by a separate record that tracks the key's active version.
 pub(in crate::token) fn is_retired(header: &RecordHeader) -> bool {
     header.strictness() & RETIRED_STRICTNESS_BIT != 0
 }
@@ -25,8 +25,8 @@ pub(in crate::token) fn is_retired(header: &RecordHeader) -> bool {
 /// Returns the headers of one owner's versions of a key, unordered. `series` is the id of the first version.
 pub(in crate::token) fn version_headers(store: &Store, owner: Id, series: Id) -> Result<Vec<RecordHeader>> {
     let mut ids = store.find_ids(RecordKind::Object, &[owner], &[series_term(series)])?;
-    // Add the first version explicitly. If it was restored from a backup made before the key was rotated, it has no
-    // series index term and the search misses it.
+    // Add the key's first version explicitly. If it was restored from a backup made before the key was rotated, it is
+    // not indexed as a version of this key, and the search misses it.
     if !ids.contains(&series) {
         ids.insert(0, series);
     }

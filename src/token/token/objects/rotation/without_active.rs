@@ -26,7 +26,8 @@ use strongroom_model::token::RotatedKey;
 const USAGE_COUNTERPARTS: [(u64, u64); 3] =
     [(CKA_ENCRYPT, CKA_DECRYPT), (CKA_WRAP, CKA_UNWRAP), (CKA_SIGN, CKA_VERIFY)];
 
-/// Builds a prototype from a retired key, by restoring its former names and clearing the end date of its grace period.
+/// Builds a template for a new key version from a retired one. Removes the `.vN` suffix from its label and `CKA_ID`,
+/// and clears the end date that retirement set.
 fn build_prototype(retired: &Object) -> Object {
     let mut key = retired.clone();
     let suffix = format!(".v{}", version::number(retired));
@@ -59,8 +60,8 @@ fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
     }
 }
 
-/// Gives the prototypes the usages that retirement removed. These are not stored, so they are inferred from the
-/// remaining ones.
+/// Restores the usage flags that retirement removed from `key` and `public`, the templates for a new key version. The
+/// removed flags are not stored, so they are inferred from the remaining ones.
 fn infer_usages(key: &mut Object, public: Option<&mut Object>) {
     let grant = |object: &mut Object, usage, is_implied: bool| {
         if is_implied {
@@ -181,8 +182,8 @@ impl Token {
         Ok(())
     }
 
-    /// Returns the public keys and certificates that deleted versions left behind under the key's names. `key` and
-    /// `public` are the prototypes.
+    /// Returns the public keys and certificates that belonged to deleted versions of a key, and still have its label or
+    /// `CKA_ID`. `key` and `public` are the templates for the new version.
     fn orphaned_objects(
         &self,
         access: Access<'_>,

@@ -1,9 +1,10 @@
-//! Decides whether a key rule applies. The attack search can disable one rule at a time.
+//! Decides whether a key-protection rule is enforced. The test that searches for API attacks can disable one rule at a
+//! time.
 
 use strongroom_model::config::AllowedSwitches;
 pub(crate) use strongroom_model::key_rule::Rule;
 
-/// Returns whether a token with these switches enforces `rule`.
+/// Returns whether a token with these `[slot.allow]` configuration switches enforces the key-protection rule `rule`.
 pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
     #[cfg(test)]
     CONSULTED_RULES.set(CONSULTED_RULES.get() | rule_bit(rule));
@@ -16,7 +17,7 @@ pub(super) fn is_enforced(allowed: AllowedSwitches, rule: Rule) -> bool {
 
 #[cfg(test)]
 thread_local! {
-    /// The rule that the attack search has disabled.
+    /// The key-protection rule that the attack search (a test) has disabled, or `None` if it has disabled none.
     pub(crate) static DISABLED_RULE: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
     /// A bit mask of the rules that `is_enforced` was called for.
     pub(crate) static CONSULTED_RULES: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };

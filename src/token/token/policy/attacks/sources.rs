@@ -52,7 +52,8 @@ pub(crate) fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Op
 const MIN_HMAC_BLOCK_SIZE: usize = 64;
 
 impl<K: Deref<Target = Key>> DerivationSources<K> {
-    /// Collects the sources, and checks the rules that do not depend on the new key's template.
+    /// Collects the input keys of a derivation, and checks the key-protection rules that do not depend on the new key's
+    /// template.
     pub(crate) fn new(
         allowed: AllowedSwitches,
         mechanism: &'static Mechanism,
@@ -123,8 +124,8 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         }
     }
 
-    /// Adds everything that the sources impose to a new key's template. CKA_DERIVE_TEMPLATE is merged first, because
-    /// the rules examine the complete template.
+    /// Adds the protection that the derivation's input keys impose to the new key's template. CKA_DERIVE_TEMPLATE is
+    /// merged first, because the key-protection rules examine the complete template.
     pub(crate) fn apply_inherited_protection(
         &self,
         allowed: AllowedSwitches,
@@ -171,7 +172,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         self.all().try_for_each(|key| super::check_derived_length(allowed, key, length, unit))
     }
 
-    /// Returns whether all sources are readable without a login.
+    /// Returns whether all input keys of the derivation are readable without a login.
     pub(crate) fn are_public(&self) -> bool {
         self.all().all(|key| !key.is_private() && !key.object().is_sensitive_or_unextractable())
     }

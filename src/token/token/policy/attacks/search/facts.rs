@@ -19,8 +19,7 @@ use strongroom_model::object::template::{self, CallerRole, Origin};
 /// The origin of a key value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValueOrigin {
-    /// Generated in the token. The field is the index of the `KeyAttributeSet` (the attribute set) that the key was generated
-    /// with.
+    /// The key was generated in the token. The field is the index of the `KeyAttributeSet` that it was generated with.
     Generated(usize),
     /// The attacker chose the key value.
     Own,
@@ -38,34 +37,37 @@ pub(crate) type WrapShapes = Option<(usize, usize)>;
 pub(crate) enum HandleOrigin {
     Generate,
     Create,
-    /// By modifying or copying an existing handle.
+    /// The attacker obtained the handle by modifying or copying a key that they already had a handle to.
     Change,
-    /// By unwrapping. The fields are the unwrapping key's value index, its `KeyAttributeSet` index, and how the key was
-    /// wrapped.
+    /// The attacker obtained the handle by unwrapping. The fields are the index of the unwrapping key's value, the
+    /// index of its attribute set, and how the key was wrapped.
     Unwrap(usize, usize, WrapShapes),
-    /// By derivation. The fields are the base key's value index, its `KeyAttributeSet` index, and the kind of derivation.
+    /// The attacker obtained the handle by derivation. The fields are the index of the base key's value, the index of
+    /// its attribute set, and the kind of derivation.
     Derive(usize, usize, Derivation),
 }
 
-/// How the attacker learns a value.
+/// How the attacker learns a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disclosure {
     Own,
-    /// By brute force, because the key is short enough.
+    /// The attacker learns the key by brute force, because it is short enough.
     BruteForce,
-    /// By reading CKA_VALUE with C_GetAttributeValue. The field is the `KeyAttributeSet` index of the handle used.
+    /// The attacker reads CKA_VALUE with C_GetAttributeValue. The field is the index of the attribute set of the handle
+    /// used.
     Read(usize),
-    /// By decrypting the wrapped key. The first field is the index of the wrapping key, which the attacker either knows
-    /// or can use for decryption.
+    /// The attacker decrypts the wrapped key. The first field is the index of the wrapping key, which the attacker
+    /// either knows or can use for decryption.
     Open(usize, WrapShapes),
-    /// By computing a derived key through another usage of its base key, such as signing. The fields are the base key's
-    /// value index and `KeyAttributeSet` index.
+    /// The attacker computes a derived key through another usage of its base key, such as signing. The fields are the
+    /// indices of the base key's value and of its attribute set.
     Oracle(usize, usize),
     DerivedOffline(usize),
-    /// Through a leak in a mechanism. The numbers are the value index and `KeyAttributeSet` index of the key passed to the
-    /// mechanism.
+    /// The attacker learns the key through a leak in a mechanism. The numbers are the indices of the value and of the
+    /// attribute set of the key passed to the mechanism.
     Leak(MechanismLeak, usize, usize),
-    /// Through a leak in a wrapping mechanism. The number is the value index of the wrapping key.
+    /// The attacker learns the key through a leak in a wrapping mechanism. The number is the index of the wrapping
+    /// key's value.
     WrapLeak(MechanismLeak, usize, WrapShapes),
 }
 
@@ -74,9 +76,9 @@ pub(crate) struct ModelledKeyValue {
     pub source: ValueOrigin,
     pub(crate) disclosure: Option<Disclosure>,
     pub handles: ShapeSet,
-    /// How the handles were obtained, in order.
+    /// How the attacker obtained each group of handles to this key, in order.
     pub(crate) origins: Vec<(ShapeSet, HandleOrigin)>,
-    /// The handles that the last round added.
+    /// The handles to this key that the attacker gained in the last round of the search.
     new_handles: ShapeSet,
     derived_values: Vec<(Derivation, usize)>,
     wrapping: ShapeSet,
@@ -194,7 +196,8 @@ impl AttackSearch {
         self.add_generated_key(KeyKind::Aes256, shape);
     }
 
-    /// Adds each pair's public key, both generated and imported, and marks brute-forceable keys as known.
+    /// Adds each key pair's public key to the attack search, both generated and imported. Marks keys that are short
+    /// enough to brute-force as known to the attacker.
     fn add_public_and_weak_keys(&mut self) {
         for value in 0..self.secrets.len() {
             if let Some(public_kind) = self.secrets[value].kind.public_kind() {
@@ -265,7 +268,8 @@ impl AttackSearch {
         value
     }
 
-    /// Adds handles to a value. Returns false if none is new.
+    /// Gives the attacker more handles to the key with index `value`. Returns false if the attacker already had them
+    /// all.
     fn add_handles(&mut self, value: usize, more: &ShapeSet, origins: HandleOrigin) -> bool {
         let secret = &mut self.secrets[value];
         if more.is_subset(&secret.handles) {
@@ -286,7 +290,8 @@ impl AttackSearch {
         new
     }
 
-    /// Adds everything reachable with one more call. Returns false if nothing is new.
+    /// Runs one round of the attack search: adds everything that the attacker can obtain with one more PKCS#11 call.
+    /// Returns false if nothing is new.
     pub(crate) fn run_round(&mut self) -> bool {
         let fresh: Vec<_> = self.secrets.iter_mut().map(|one| std::mem::take(&mut one.new_handles)).collect();
         let known: Vec<_> = self.secrets.iter().map(|one| one.disclosure.is_some()).collect();
@@ -365,7 +370,8 @@ impl AttackSearch {
         }
     }
 
-    /// Adds everything that a value's handles allow, except wrapping and unwrapping.
+    /// Records everything that the attacker can do with their handles to the key `value`, except wrapping and
+    /// unwrapping. Returns whether the attacker gained anything new.
     fn apply_handle_capabilities(&mut self, value: usize, uses: &HandleCapabilities) -> bool {
         let mut new = self.add_handles(value, &uses.reachable_shapes, HandleOrigin::Change);
         let secret = &mut self.secrets[value];

@@ -76,7 +76,7 @@ impl KeyAttributeSet {
         }
     }
 
-    /// Describes the shape for an attack trace, as in `Aes256 [SENSITIVE WRAP]`.
+    /// Describes the key's kind and attributes for an attack trace, as in `Aes256 [SENSITIVE WRAP]`.
     pub(crate) fn describe(&self) -> String {
         let flags: Vec<_> =
             SHAPE_FLAGS.iter().filter(|(flag, _)| self.has_flag(*flag)).map(|(_, name)| *name).collect();
@@ -148,7 +148,7 @@ impl DerivationCall {
     }
 }
 
-/// Returns the calls that perform this kind of derivation. The coarse grid uses only the first.
+/// Returns the PKCS#11 calls that perform this kind of derivation. The fast (coarse) attack search uses only the first.
 fn derivation_calls(derivation: Derivation) -> Vec<DerivationCall> {
     let call = |mechanism, params, description| DerivationCall { mechanism, params, description };
     let hkdf = |extract, expand, salt| {
@@ -210,7 +210,7 @@ fn derivation_calls(derivation: Derivation) -> Vec<DerivationCall> {
     }
 }
 
-/// A question to the key-protection rules: which attribute sets can a call produce from a given key, with any template?
+/// A query to the key-protection rules: which attribute sets can a call produce from a given key, with any template?
 /// Keys are identified by their `KeyAttributeSet` index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ShapeQuery {
@@ -219,8 +219,8 @@ enum ShapeQuery {
     /// The results of unwrapping. The fields are the unwrapping key, and the kind of the wrapped key (the first of its
     /// compatible kinds).
     Unwrap(usize, KeyKind),
-    /// The results of a derivation. The fields are the base key, the kind of derivation, and an index into its
-    /// [`calls`].
+    /// The results of a derivation. The fields are the base key, the kind of derivation, and an index into the list
+    /// from `derivation_calls`.
     Derive(usize, Derivation, usize),
 }
 

@@ -165,7 +165,7 @@ impl MechanismLeaks {
     }
 }
 
-/// Grantees may derive from a key but not copy it, even if its owner can read it.
+/// A user with whom a key is shared may derive from it but not copy it, even if its owner can read it.
 #[test]
 fn derivation_that_copies_base_key_counts_as_copy() {
     let mut copied = 0;

@@ -24,14 +24,14 @@ impl<Q: Copy + Eq + Hash, A: Clone> RuleMemo<Q, A> {
         same.or_else(|| self.0.get(&(query, disabled))).map(|(result, _)| result.clone())
     }
 
-    /// Stores a result, along with the rules consulted since [`begin_query`].
+    /// Caches the result of a query, along with the key-protection rules that were consulted since [`begin_query`].
     pub(crate) fn insert(&mut self, query: Q, result: A) -> A {
         self.0.insert((query, DISABLED_RULE.get()), (result.clone(), CONSULTED_RULES.get()));
         result
     }
 }
 
-/// Starts tracking the rules consulted for the next result.
+/// Starts tracking which key-protection rules the next query consults.
 pub(crate) fn begin_query() {
     CONSULTED_RULES.set(0);
 }

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 /// The indices of key values, grouped by key kind and by the handles that the attacker has to them.
 pub(super) type WrappableValues = BTreeMap<(KeyKind, ShapeSet), Vec<usize>>;
 
-/// How a value behaves as a wrapping key. Of several values that behave alike, only one needs to be explored.
+/// How a key behaves when it is used for wrapping. Of several keys that behave alike, the attack search explores only
+/// one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct WrappingBehavior {
     /// The attribute sets of the keys that this key can wrap.
