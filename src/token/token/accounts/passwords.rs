@@ -101,7 +101,7 @@ impl Token {
         }
         let found = self.decrypt_unlinked_keys(&store, &user, former);
         if found.is_empty() {
-            return Err(Error::PinIncorrect.because("no data is waiting to be recovered with this password"));
+            return Err(Error::PinIncorrect.because("this former password does not decrypt any data that needs to be recovered"));
         }
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;

@@ -44,7 +44,7 @@ impl Token {
         }
         let verified = self.verify_audit_log(Some(found.tip))?;
         if let Some(fault) = verified.chain_report.faults.first() {
-            return Err(build_prune_error(format_args!("the log failed verification: {fault}")));
+            return Err(build_prune_error(format_args!("the audit log failed verification: {fault}")));
         }
         if verified.contains_remembered != Some(true) {
             return Err(build_prune_error("the export's last entry is not in this audit log"));
@@ -126,7 +126,7 @@ fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<
         for (sequence, line) in lines {
             let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
             let (entry, line) =
-                entry.ok_or_else(|| build_prune_error(format_args!("entry {sequence} was altered")))?;
+                entry.ok_or_else(|| build_prune_error(format_args!("audit log entry {sequence} was altered")))?;
             if *entry.time >= *before || sequence - 1 > exported {
                 return Ok(last);
             }

@@ -122,7 +122,7 @@ pub(super) fn read_and_verify_backup(
     let check = ExportVerifier::new(&identity)?;
     let tip = check.expected_audit_tip();
     if !header.is_for_token(identity.token) || !header.matches_tip(tip) {
-        return Err(invalid("the header does not match the token in the backup"));
+        return Err(invalid("the backup's header does not match the token in the backup"));
     }
     let chain = ChainVerifier::for_complete_log(identity.token.to_string(), None);
     let mut read_state = BackupReadState {

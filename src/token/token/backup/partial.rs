@@ -142,7 +142,7 @@ impl Token {
             let mut importer = RecordImporter::new(change, officer, origin, &user_records.distrusted.0)?;
             if let ImportOutcome::Rejected(_) = importer.import(change, row, true)? {
                 return Err(Error::ActionProhibited
-                    .because(format_args!("another user named {name} now exists: delete that one first")));
+                    .because(format_args!("another user named {name} now exists: delete that user first")));
             }
             let own;
             (restored, own) = user_records.restore_objects(change, &mut importer, user, force)?;

@@ -55,7 +55,8 @@ impl BackupSchedule {
         }
         if self.every_hours == 0 || self.recovery_keys()?.is_empty() || !self.folder.is_absolute() {
             return Err(Error::ArgumentsBad
-                .because("a schedule needs a whole number of hours, an absolute directory path and a recovery public key"));
+                .because("a backup schedule needs an interval of at least one whole hour, an absolute directory path and a \
+                 recovery public key"));
         }
         Ok(())
     }

@@ -254,7 +254,8 @@ impl KeyRestore<'_> {
         }
         if find_versions_to_restore.is_empty() {
             return Err(build_prohibited_error(format_args!(
-                "object {} exists, and no version is missing: --force replaces it with the one in the backup",
+                "object {} exists, and no version is missing: use --force to replace it with the one in the \
+                 backup",
                 self.id
             )));
         }

@@ -68,7 +68,7 @@ impl Member {
 
     fn decode(id: Id, body: &Secret) -> Result<Member> {
         let fields = Object::decode(body)?;
-        let damaged = || Error::DeviceError.because("a member's record cannot be decoded");
+        let damaged = || Error::DeviceError.because("a cluster member's record cannot be decoded");
         let signing_key = signing_key(&fields).ok_or_else(damaged)?;
         let encryption_key = fields.bytes(ENCRYPTION_KEY_FIELD_TAG).try_into().map_err(|_| damaged())?;
         Ok(Member {
@@ -178,7 +178,7 @@ impl PendingJoin {
         let plain = hpke::open(&self.private, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), sealed)?;
         let format_error = || {
             Error::EncryptedDataInvalid
-                .because("the response has a format that this version does not support")
+                .because("the response to the join request has a format that this Strongroom version does not support")
         };
         let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(format_error)?;
         let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(format_error)?;

@@ -41,7 +41,7 @@ impl ImportOutcome {
     fn to_error(self) -> Option<Error> {
         match self {
             ImportOutcome::LocalIsNewer => {
-                Some(build_prohibited_error("the destination has a newer version, which is kept"))
+                Some(build_prohibited_error("the destination token has a newer version of this record, which is kept"))
             }
             ImportOutcome::Destroyed => Some(build_prohibited_error(
                 "the record was destroyed at the destination, and replication does not recreate it: to restore it \

@@ -148,7 +148,7 @@ fn load_stored_object(
     login: &Login,
     found: &DecryptedObject,
 ) -> Result<Object> {
-    let changed = || Error::FunctionFailed.because("the key was modified concurrently");
+    let changed = || Error::FunctionFailed.because("the key was modified concurrently by another process");
     let id = found.header.id;
     let record =
         change.load(RecordKind::Object, id)?.filter(|now| now.header.version == found.header.version);

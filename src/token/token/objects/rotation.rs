@@ -249,7 +249,7 @@ impl Token {
             // Fail if a secret key already has a pending version. That version is never activated automatically, so
             // reporting success would hide the fact that the key was not rotated.
             (Activation::Pending, Some(_)) if key.class() == CKO_SECRET_KEY => {
-                let reason = "the key has a pending version already: `strongroom key rotate KEY --finish` activates it";
+                let reason = "the key has a pending version already: run `strongroom key rotate KEY --finish` to activate it";
                 return Err(Error::ActionProhibited.because(reason));
             }
             (Activation::Pending, Some(next)) => return self.build_rotation_result(access, next),

@@ -101,7 +101,7 @@ pub(crate) fn recover_user_keys(officer: &Login, user: &User, threshold: u32) ->
         return Err(prohibited("another officer requested this reset, and only that officer can finish it"));
     }
     if request.is_expired() {
-        return Err(prohibited("the request is more than a day old"));
+        return Err(prohibited("the password reset request is more than a day old"));
     }
     let mut shares: Vec<Secret> = decrypt_own_share(officer, user).into_iter().collect();
     for (from, sealed) in &request.approvals {
@@ -112,7 +112,7 @@ pub(crate) fn recover_user_keys(officer: &Login, user: &User, threshold: u32) ->
     }
     let keys = shamir::combine(&shares)
         .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.escrowed_keys, user.public));
-    keys.map_err(|_| Error::DeviceError.because("a user's keys cannot be decrypted for the reset"))
+    keys.map_err(|_| Error::DeviceError.because("a user's escrowed keys cannot be decrypted for the password reset"))
 }
 
 impl Token {
@@ -149,7 +149,8 @@ impl Token {
                 return Err(prohibited("the officer who requested the reset already counts as an approver"));
             }
             let share = share.ok_or_else(|| {
-                prohibited("this officer was added after the user's last password change, and holds no share")
+                prohibited("this officer was added after the user's last password change, and holds no share of the user's \
+                 reset key")
             })?;
             let requester = change.user(request.officer)?.filter(|requester| requester.role == Role::Officer);
             let requester = requester

@@ -72,7 +72,7 @@ impl ResetKey {
     pub(crate) fn recover_keys(&self, user: &User) -> Result<UserKeys> {
         UserKeys::unwrap_for_reset(&self.secret, &user.escrowed_keys, user.public).map_err(|_| {
             if user.reset_key_id == self.key_id {
-                return Error::DeviceError.because(format_args!("{}'s keys cannot be decrypted for the reset", user.name));
+                return Error::DeviceError.because(format_args!("{}'s escrowed keys cannot be decrypted for the password reset", user.name));
             }
             Error::ActionProhibited.because(format_args!(
                 "{}'s keys are encrypted under a different reset key than this officer has: either a change from \
@@ -171,7 +171,7 @@ pub(crate) fn escrow_to_public_key(
     let (_, fields) = change.token_record()?;
     let public = fields.bytes(RESET_PUBLIC_KEY_FIELD).try_into();
     let public =
-        public.map_err(|_| Error::DeviceError.because("the token's public reset key is not available"))?;
+        public.map_err(|_| Error::DeviceError.because("the token's public reset key, which escrows users' keys for password resets, is not available"))?;
     user.escrowed_keys = keys.encrypt_for_reset(public)?;
     user.reset_key_id = ResetKeyId::of(&fields);
     Ok(())

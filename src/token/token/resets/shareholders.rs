@@ -113,7 +113,7 @@ pub(crate) fn approve_new_shareholder(
         build_prohibited_error(&name, "nobody has requested that this officer become a shareholder")
     })?;
     if !shareholders.contains(&approving.user) {
-        return Err(build_prohibited_error(&name, "this officer holds no shares"));
+        return Err(build_prohibited_error(&name, "this officer holds no shares for password resets"));
     }
     if request.approvals.iter().any(|(from, _)| *from == approving.user) {
         return Err(build_prohibited_error(&name, "this officer has already approved the request"));

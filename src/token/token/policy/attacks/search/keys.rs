@@ -1,7 +1,9 @@
 //! The attack search's model of keys. A *shape* is a key's attributes without its value. Each call that creates or
-//! changes a key is tried with every template from `kinds`, and the product's real rules decide which ones succeed.
+//! changes a key is tried with every template from the `kinds` module, and the product's real rules decide which ones
+//! succeed.
 //!
-//! Part of a test (`#[cfg(test)]`). To add a kind of derivation, add a variant to [`Derivation`], and its [`calls`].
+//! Part of a test (`#[cfg(test)]`). To add a kind of derivation, add a variant to [`Derivation`], and its calls to
+//! [`derivation_calls`].
 
 use super::kinds::{self, KeyKind, KeyKind::*, SearchGranularity};
 use super::leaks::MechanismLeak;
