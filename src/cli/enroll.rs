@@ -202,16 +202,28 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 /// Redeems the single-use invitation at one of the hosts, and returns this client's new TLS identity.
 fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
     let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
-    let or_typo = if line.verdict == ChecksumVerdict::Unchecked { " The enrolment line may also have a typo." } else { "" };
+    let or_typo = if line.verdict == ChecksumVerdict::Unchecked {
+        " The enrolment line may also have a typo."
+    } else {
+        ""
+    };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|cause| match cause {
-        ConnectError::Refused(Error::PinIncorrect) => {
-            Failure::new(format!("This enrolment line was already used, or was replaced by a newer one.{or_typo}")).next(another)
+        ConnectError::Refused(Error::PinIncorrect) => Failure::new(format!(
+            "This enrolment line was already used, or was replaced by a newer one.{or_typo}"
+        ))
+        .next(another),
+        ConnectError::Refused(Error::PinExpired) => {
+            Failure::new("This enrolment line has expired.").next(another)
         }
-        ConnectError::Refused(Error::PinExpired) => Failure::new("This enrolment line has expired.").next(another),
-        ConnectError::NoService(ref error) if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) => build_connection_error(&slot, &cause)
-            .next(format!("include the address of the host that printed the enrolment line. If its key was renewed, \
-             {another}{or_typo}")),
+        ConnectError::NoService(ref error)
+            if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) =>
+        {
+            build_connection_error(&slot, &cause).next(format!(
+                "include the address of the host that printed the enrolment line. If its key was renewed, \
+             {another}{or_typo}"
+            ))
+        }
         cause => build_connection_error(&slot, &cause),
     })
 }
@@ -315,7 +327,9 @@ fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
         return Ok(arguments.join(" "));
     }
     if std::io::stdin().is_terminal() {
-        print_stderr(format_args!("Paste the line that the host printed, then press Enter and {END_OF_INPUT}.\n"));
+        print_stderr(format_args!(
+            "Paste the line that the host printed, then press Enter and {END_OF_INPUT}.\n"
+        ));
     }
     let mut bytes = Vec::new();
     let read = std::io::stdin().take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);

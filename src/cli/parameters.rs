@@ -194,7 +194,9 @@ impl Parameters {
             },
             _ => {
                 return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))
-                    .next("run `strongroom mechanism list` to see the other mechanisms and what they support."));
+                    .next(
+                        "run `strongroom mechanism list` to see the other mechanisms and what they support.",
+                    ));
             }
         })
     }

@@ -30,7 +30,8 @@ const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
 pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
-    import_error(path, &format!("it is truncated: {detail}")).next("copy the key file again from its source, completely.")
+    import_error(path, &format!("it is truncated: {detail}"))
+        .next("copy the key file again from its source, completely.")
 }
 
 /// Checks that `bytes` hold exactly one complete BER element. Otherwise returns an error that says how the file is
@@ -213,7 +214,8 @@ fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: boo
                  curve."
             ))
         }
-        _ => import_error(path, "its EC key does not name its curve").next("export the key again in PKCS#8 format."),
+        _ => import_error(path, "its EC key does not name its curve")
+            .next("export the key again in PKCS#8 format."),
     }
 }
 

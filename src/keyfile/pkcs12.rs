@@ -182,7 +182,9 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
         _ => to_problem(Pkcs12Error::Damaged),
     })?;
     // Without a MAC, tampering cannot be detected, so the whole file is rejected.
-    let mac = mac.ok_or_else(|| import_error(path, "it has no MAC (PKCS#12 integrity check)").next(conversion_advice(path)))?;
+    let mac = mac.ok_or_else(|| {
+        import_error(path, "it has no MAC (PKCS#12 integrity check)").next(conversion_advice(path))
+    })?;
     let read = || -> Result<_, Pkcs12Error> {
         verify_mac(mac, content, password)?;
         let content = ber::to_der(content);

@@ -51,10 +51,13 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
         Some([_, algorithm]) if !is_supported_algorithm(&algorithm) => {
             unsupported_algorithm_error(path, &algorithm)
         }
-        Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => {
-            import_error(path, &format!("it is encrypted with {cipher}, which is not supported"))
-                .next("run `ssh-keygen -p -Z aes256-ctr -f FILE`, which re-encrypts the key with a supported cipher.")
-        }
+        Some([cipher, _]) if cipher.parse::<ssh_key::Cipher>().is_err() => import_error(
+            path,
+            &format!("it is encrypted with {cipher}, which is not supported"),
+        )
+        .next(
+            "run `ssh-keygen -p -Z aes256-ctr -f FILE`, which re-encrypts the key with a supported cipher.",
+        ),
         Some(_) => broken(),
     }
 }

@@ -54,7 +54,8 @@ const NEBULA_DESCRIPTION: &str = "a Nebula key or certificate";
 const COSIGN_DESCRIPTION: &str = "a cosign key";
 const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign with it through PKCS#11.";
 const AGE_DESCRIPTION: &str = "encrypted by age";
-const AGE_ADVICE: &str = "run `age --decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.";
+const AGE_ADVICE: &str =
+    "run `age --decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.";
 const NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
 
 const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
@@ -296,5 +297,8 @@ pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
 pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
-    import_error(path, what).next(format!("run `{command} {} -out new.pem`, which re-encrypts the key, and import new.pem.", quoted(path)))
+    import_error(path, what).next(format!(
+        "run `{command} {} -out new.pem`, which re-encrypts the key, and import new.pem.",
+        quoted(path)
+    ))
 }

@@ -20,7 +20,10 @@ impl Id {
 
     /// Reads an ID from stored data.
     pub fn from_bytes(bytes: &[u8]) -> Result<Id> {
-        bytes.try_into().map(Id).map_err(|_| Error::DeviceError.because("a record ID in the token file is not 16 bytes long"))
+        bytes
+            .try_into()
+            .map(Id)
+            .map_err(|_| Error::DeviceError.because("a record ID in the token file is not 16 bytes long"))
     }
 
     pub fn random() -> Result<Id> {

@@ -191,8 +191,11 @@ impl<'a> DirectWrite<'a> {
             None => (None, DescriptorCanary::open_around(build_runtime)?),
         };
         let client = runtime.block_on(async {
-            let late =
-                || EtcdError::Unavailable("timed out while connecting to etcd and reading the latest changes".into());
+            let late = || {
+                EtcdError::Unavailable(
+                    "timed out while connecting to etcd and reading the latest changes".into(),
+                )
+            };
             let reached = timeout_at(until.into(), connect_and_catch_up(&mut host, client, cluster)).await;
             reached.unwrap_or_else(|_| Err(late().into()))
         });

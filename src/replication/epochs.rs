@@ -106,7 +106,9 @@ fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<T
         None if found => Ok(TransitionPhase::start_file_scan()),
         None => {
             let current = host.member.store.ring().current_epoch();
-            log::info!("cluster: all records in this token file are now encrypted with the key of epoch {current}");
+            log::info!(
+                "cluster: all records in this token file are now encrypted with the key of epoch {current}"
+            );
             TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * count_earlier_scanners(&host.member)?)
         }
     }

@@ -29,7 +29,10 @@ impl std::fmt::Display for EtcdError {
                 write!(f, "etcd rejected the request: {reason}")
             }
             EtcdError::ResponseTooLarge => write!(f, "etcd's response is too long"),
-            EtcdError::Compacted => write!(f, "etcd no longer has the changes since the last read: it has compacted that part of its history"),
+            EtcdError::Compacted => write!(
+                f,
+                "etcd no longer has the changes since the last read: it has compacted that part of its history"
+            ),
         }
     }
 }

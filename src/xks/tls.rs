@@ -104,9 +104,13 @@ impl ReloadingTlsAcceptor {
     pub fn new(config: &KmsConfig) -> Result<ReloadingTlsAcceptor, Problem> {
         let (Some(certificate), Some(private_key)) = (config.certificate.clone(), config.private_key.clone())
         else {
-            return Err(Problem::usage("AWS KMS connects by HTTPS only, and no TLS server certificate is configured.")
-                .next("specify a certificate with --certificate and --private-key, or in the [kms] section of the \
-                 configuration."));
+            return Err(Problem::usage(
+                "AWS KMS connects by HTTPS only, and no TLS server certificate is configured.",
+            )
+            .next(
+                "specify a certificate with --certificate and --private-key, or in the [kms] section of the \
+                 configuration.",
+            ));
         };
         let (client_ca, client_names) = (config.client_ca.clone(), config.client_names.clone());
         let files = TlsFiles { certificate, private_key, client_ca, client_names };
@@ -138,8 +142,11 @@ impl ReloadingTlsAcceptor {
                         log::info!("the updated certificate files are now in use");
                     }
                     Err(failure) => {
-                        log::warn!("the changed TLS certificate files cannot be loaded, so the previous certificate stays in \
-                         use: {}", failure.to_line(&[]))
+                        log::warn!(
+                            "the changed TLS certificate files cannot be loaded, so the previous certificate stays in \
+                         use: {}",
+                            failure.to_line(&[])
+                        )
                     }
                 }
             }

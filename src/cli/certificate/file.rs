@@ -55,8 +55,9 @@ pub(crate) fn read_document(
     let name = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
-    let incomplete =
-        |cause: &str| Failure::new(format!("{name} {cause}.")).next("copy the whole file again from its source.");
+    let incomplete = |cause: &str| {
+        Failure::new(format!("{name} {cause}.")).next("copy the whole file again from its source.")
+    };
     let unexpected = |found: &str| {
         let nouns = wanted.iter().map(|kind| kind.display_name()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {

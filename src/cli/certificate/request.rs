@@ -85,8 +85,9 @@ impl Request {
             &self.public_key.to_der().map_err(map_encoding_error)?,
         )? {
             true => Ok(()),
-            false => Err(Failure::new("The request's signature is invalid.")
-                .next("ask the sender for a new certificate request: this one was altered after it was signed.")),
+            false => Err(Failure::new("The request's signature is invalid.").next(
+                "ask the sender for a new certificate request: this one was altered after it was signed.",
+            )),
         }
     }
 }

@@ -109,7 +109,9 @@ pub(crate) fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> 
                     "the public key with this name is a separate object: `key info` and `key delete` take --class \
                      public."
                 }
-                false => "run `strongroom key list` to see the keys that you own or that are shared with you.",
+                false => {
+                    "run `strongroom key list` to see the keys that you own or that are shared with you."
+                }
             };
             Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
                 .next(next))

@@ -112,8 +112,9 @@ pub(crate) fn key(
     } else {
         let ObjectsToCopy { handles, ids, labels } = find_objects_to_copy(context, &local_login, key, *only)?;
         if handles.is_empty() {
-            return Err(Failure::new(format!("There is no key {key} that you can see."))
-                .next("run `strongroom key list` to see your keys; an officer must specify a key by its ID."));
+            return Err(Failure::new(format!("There is no key {key} that you can see.")).next(
+                "run `strongroom key list` to see your keys; an officer must specify a key by its ID.",
+            ));
         }
         (
             token

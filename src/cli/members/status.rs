@@ -99,7 +99,8 @@ fn run_monitoring_check(context: &mut Context) -> CommandResult {
     match level {
         None => Ok(output),
         Some(level) => {
-            let failure = Failure::new(line).next("run `strongroom cluster status` to see the state of all members.");
+            let failure =
+                Failure::new(line).next("run `strongroom cluster status` to see the state of all members.");
             Err(failure.code(level as u8).replace_message_with(output))
         }
     }

@@ -352,8 +352,9 @@ impl Slot {
                     };
                     if !may_retry {
                         let name = call.function.name();
-                        return Err(Error::DeviceError
-                            .because(format_args!("{name} got no response, so the service may or may not have executed it: {error}")));
+                        return Err(Error::DeviceError.because(format_args!(
+                            "{name} got no response, so the service may or may not have executed it: {error}"
+                        )));
                     }
                     error
                 }

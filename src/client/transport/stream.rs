@@ -55,7 +55,10 @@ impl TimedSocket {
         let mut since = self.monitor.as_ref().map(|_| Instant::now());
         loop {
             if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                return Err(Error::new(ErrorKind::TimedOut, "the connection timed out while sending or receiving data"));
+                return Err(Error::new(
+                    ErrorKind::TimedOut,
+                    "the connection timed out while sending or receiving data",
+                ));
             }
             let result =
                 match must_poll && !wait_until_ready(&self.socket, events, self.wait_deadline(since))? {

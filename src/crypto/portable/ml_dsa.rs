@@ -22,7 +22,8 @@ trait DynVerifyingKey: Send + Sync {
 
 impl<P: MlDsaParams + Send + Sync> DynSigningKey for ExpandedSigningKey<P> {
     fn expanded(&self) -> Secret {
-        #[allow(deprecated)] // The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
+        #[allow(deprecated)]
+        // The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
         let bytes = zeroize::Zeroizing::new(self.to_expanded());
         Secret::from(&bytes[..])
     }
@@ -55,7 +56,8 @@ fn from_seed<P: MlDsaParams + Send + Sync + 'static>(seed: &[u8; SEED]) -> Box<d
 /// Decodes an expanded private key. Returns `None` if it has the wrong length.
 fn from_expanded<P: MlDsaParams + Send + Sync + 'static>(expanded: &[u8]) -> Option<Box<dyn DynSigningKey>> {
     let expanded = expanded.try_into().ok()?;
-    #[allow(deprecated)] // PKCS#11 stores the deprecated expanded form. Decoding it cannot panic, because the coefficient ranges were checked before.
+    #[allow(deprecated)]
+    // PKCS#11 stores the deprecated expanded form. Decoding it cannot panic, because the coefficient ranges were checked before.
     Some(Box::new(ExpandedSigningKey::<P>::from_expanded(expanded)))
 }
 

@@ -2,7 +2,8 @@
 
 use crate::Secret;
 use crate::ml_kem::{SEED, Set};
-#[allow(deprecated)] // The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
+#[allow(deprecated)]
+// The crate deprecates expanded keys in favour of seeds, but PKCS#11 stores the expanded form.
 use ml_kem::ExpandedKeyEncoding;
 use ml_kem::{B32, Decapsulate, DecapsulationKey, EncapsulationKey, KeyExport};
 use ml_kem::{MlKem512, MlKem768, MlKem1024};

@@ -73,7 +73,10 @@ impl FipsService<'_> {
         // FIPS 204 §5.4, FIPS 205 §10.2: the hash must be as strong as the key.
         if applies_protection(self.usage) && hash_strength(self.mechanism.id).is_some_and(|hash| hash < bits)
         {
-            return Err(ApprovalFailure(Error::KeySizeRange, "the mechanism's hash function is weaker than the signing key"));
+            return Err(ApprovalFailure(
+                Error::KeySizeRange,
+                "the mechanism's hash function is weaker than the signing key",
+            ));
         }
         let refused = |reason| Err(ApprovalFailure(Error::MechanismParamInvalid, reason));
         match self.params {
@@ -109,7 +112,10 @@ pub(crate) fn check_mechanism(row: &Mechanism) -> ApprovalResult {
     let outside = row.derive_public_key.is_none() && row.keys.iter().any(outside)
         || matches!(row.id, CKM_HASH_ML_DSA_SHAKE128 | CKM_HASH_ML_DSA_SHAKE256 | CKM_RSA_X9_31_KEY_PAIR_GEN);
     if strongroom_crypto::IS_FIPS_BUILD && outside {
-        return Err(ApprovalFailure(Error::MechanismInvalid, "the FIPS cryptographic module does not implement this mechanism"));
+        return Err(ApprovalFailure(
+            Error::MechanismInvalid,
+            "the FIPS cryptographic module does not implement this mechanism",
+        ));
     }
     Ok(())
 }

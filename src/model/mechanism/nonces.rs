@@ -29,8 +29,10 @@ impl Key {
         }
         // Reset the counter to the limit, so that repeated attempts cannot make it overflow.
         generated.store(MAX_NONCES_PER_KEY, Ordering::Relaxed);
-        Err(Error::KeyFunctionNotPermitted
-            .because(format_args!("key {} has reached its limit of 2^32 generated nonces; rotate the key", self.id())))
+        Err(Error::KeyFunctionNotPermitted.because(format_args!(
+            "key {} has reached its limit of 2^32 generated nonces; rotate the key",
+            self.id()
+        )))
     }
 
     /// Records that this key is used with an all-zero IV, which is allowed only once. Returns `MechanismParamInvalid`

@@ -325,9 +325,10 @@ impl WriteTransaction<'_> {
         let before = self.mark_modified(header.kind, header.id)?;
         let current_version = before.map_or(0, |before| before.version);
         if header.version != current_version + 1 {
-            return Err(
-                Error::FunctionFailed.because(format_args!("record {} in the token file was changed concurrently by another writer", header.id))
-            );
+            return Err(Error::FunctionFailed.because(format_args!(
+                "record {} in the token file was changed concurrently by another writer",
+                header.id
+            )));
         }
         if before.is_some_and(|before| before.owner != header.owner) {
             header.version = (current_version / VERSIONS_PER_OWNER + 1) * VERSIONS_PER_OWNER;

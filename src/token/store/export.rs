@@ -267,9 +267,9 @@ impl Store {
                 ExportedRow::Line(sequence, body) => change.import_audit_line(sequence, &body),
             })?;
             if !change.matches_exported_state(&identity.ok_or(Error::GeneralError)?)? {
-                return Err(
-                    Error::DeviceError.because("the copy of the token does not match the integrity digest of the source token file")
-                );
+                return Err(Error::DeviceError.because(
+                    "the copy of the token does not match the integrity digest of the source token file",
+                ));
             }
             finalize(change)
         })

@@ -56,7 +56,9 @@ pub(crate) struct SealRotation {
 }
 
 fn build_concurrent_change_error() -> Error {
-    Error::FunctionFailed.because("another process changed the token's seals in the meantime (the keys and passphrases that open it)")
+    Error::FunctionFailed.because(
+        "another process changed the token's seals in the meantime (the keys and passphrases that open it)",
+    )
 }
 
 /// Returns the numbers of `old` and of all seals left over from interrupted rotations of `old`.

@@ -52,11 +52,15 @@ pub(crate) fn verify(
         }
     }
     for bucket in sums.keys() {
-        report.faults.push(format!("digest bucket {bucket} of the token file has records but no stored digest to verify them against"));
+        report.faults.push(format!(
+            "digest bucket {bucket} of the token file has records but no stored digest to verify them against"
+        ));
     }
     report.faults.extend(key_slot::describe_tampered_slots(connection, keys)?);
     match StateRow::load(connection, keys) {
-        Err(_) => report.faults.push("the token file's state row was altered (it holds the file's integrity data)".into()),
+        Err(_) => report
+            .faults
+            .push("the token file's state row was altered (it holds the file's integrity data)".into()),
         Ok(state) => {
             if digest::compute_root_from_table(connection, keys)? != state.root {
                 report
@@ -64,7 +68,10 @@ pub(crate) fn verify(
                     .push("the root of the state digest does not match the stored bucket digests".into());
             }
             if state.records != report.records {
-                report.faults.push(format!("found {} records in the token file, expected {}", report.records, state.records));
+                report.faults.push(format!(
+                    "found {} records in the token file, expected {}",
+                    report.records, state.records
+                ));
             }
         }
     }

@@ -387,9 +387,10 @@ impl<'a> ImportPlanner<'a> {
 }
 
 fn already_exists_error(label: &str) -> Failure {
-    Failure::new(format!("It is there already, as {label}."))
-        .next("add --skip-existing to treat an existing object as success, or run `strongroom key list` to see the \
-         object.")
+    Failure::new(format!("It is there already, as {label}.")).next(
+        "add --skip-existing to treat an existing object as success, or run `strongroom key list` to see the \
+         object.",
+    )
 }
 
 /// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key. A weak

@@ -202,9 +202,8 @@ pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
     }
     found.dedup();
     if found.len() > 1 {
-        return Err(
-            Problem::usage("This text has several lines of host keys.").next("pass only the newest line of host keys.")
-        );
+        return Err(Problem::usage("This text has several lines of host keys.")
+            .next("pass only the newest line of host keys."));
     }
     found.pop().ok_or(failure)
 }

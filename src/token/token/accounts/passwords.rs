@@ -101,7 +101,8 @@ impl Token {
         }
         let found = self.decrypt_unlinked_keys(&store, &user, former);
         if found.is_empty() {
-            return Err(Error::PinIncorrect.because("this former password does not decrypt any data that needs to be recovered"));
+            return Err(Error::PinIncorrect
+                .because("this former password does not decrypt any data that needs to be recovered"));
         }
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;

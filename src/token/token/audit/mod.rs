@@ -96,7 +96,9 @@ fn rate_limit_bucket(event: Event, key: &Key) -> String {
 /// Returns the seed of the audit signing key from the token's metadata record.
 pub(in crate::token) fn audit_key_seed(fields: &Object) -> Result<Secret> {
     let seed = Some(fields.bytes(AUDIT_KEY_FIELD)).filter(|seed| !seed.is_empty()).map(Secret::from);
-    seed.ok_or_else(|| Error::DeviceError.because("the token's metadata record has no audit key for signing the log"))
+    seed.ok_or_else(|| {
+        Error::DeviceError.because("the token's metadata record has no audit key for signing the log")
+    })
 }
 
 impl Token {

@@ -125,8 +125,8 @@ fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<
         }
         for (sequence, line) in lines {
             let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
-            let (entry, line) =
-                entry.ok_or_else(|| build_prune_error(format_args!("audit log entry {sequence} was altered")))?;
+            let (entry, line) = entry
+                .ok_or_else(|| build_prune_error(format_args!("audit log entry {sequence} was altered")))?;
             if *entry.time >= *before || sequence - 1 > exported {
                 return Ok(last);
             }

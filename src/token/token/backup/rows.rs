@@ -53,8 +53,10 @@ pub(crate) fn read_row(from: &mut StreamDecryptor) -> Result<Option<ExportedRow>
     let mut start = [0; 5];
     from.read(&mut start)?;
     let length = u32::from_le_bytes([start[1], start[2], start[3], start[4]]) as usize;
-    let unknown =
-        || Error::EncryptedDataInvalid.because("the backup contains data that this Strongroom version cannot read");
+    let unknown = || {
+        Error::EncryptedDataInvalid
+            .because("the backup contains data that this Strongroom version cannot read")
+    };
     // The length is authenticated, but still must not cause an allocation larger than the file.
     if length as u64 > from.total {
         return Err(unknown());

@@ -177,8 +177,9 @@ impl PendingJoin {
         let fingerprint = self.request.fingerprint();
         let plain = hpke::open(&self.private, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), sealed)?;
         let format_error = || {
-            Error::EncryptedDataInvalid
-                .because("the response to the join request has a format that this Strongroom version does not support")
+            Error::EncryptedDataInvalid.because(
+                "the response to the join request has a format that this Strongroom version does not support",
+            )
         };
         let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(format_error)?;
         let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(format_error)?;

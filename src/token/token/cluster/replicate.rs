@@ -40,9 +40,9 @@ impl ImportOutcome {
     /// Returns the error to report for this outcome if no other record was copied.
     fn to_error(self) -> Option<Error> {
         match self {
-            ImportOutcome::LocalIsNewer => {
-                Some(build_prohibited_error("the destination token has a newer version of this record, which is kept"))
-            }
+            ImportOutcome::LocalIsNewer => Some(build_prohibited_error(
+                "the destination token has a newer version of this record, which is kept",
+            )),
             ImportOutcome::Destroyed => Some(build_prohibited_error(
                 "the record was destroyed at the destination, and replication does not recreate it: to restore it \
                  by name, run `strongroom backup restore --merge` at the destination",

@@ -68,7 +68,8 @@ pub(in crate::token) fn decode_reset_policy(fields: &Object) -> Result<ResetPoli
         (Some(RESET_POLICY_KEEPS_KEYS), _) => Ok(ResetPolicy::Keeps),
         (Some(RESET_POLICY_QUORUM), Some(threshold)) => Ok(ResetPolicy::Quorum { threshold }),
         (Some(RESET_POLICY_DESTROYS_KEYS), _) => Ok(ResetPolicy::Destroys),
-        _ => Err(Error::DeviceError.because("this Strongroom version does not support the token's password reset policy")),
+        _ => Err(Error::DeviceError
+            .because("this Strongroom version does not support the token's password reset policy")),
     }
 }
 

@@ -112,7 +112,9 @@ pub(crate) fn recover_user_keys(officer: &Login, user: &User, threshold: u32) ->
     }
     let keys = shamir::combine(&shares)
         .and_then(|reset| UserKeys::unwrap_for_reset(&reset, &user.escrowed_keys, user.public));
-    keys.map_err(|_| Error::DeviceError.because("a user's escrowed keys cannot be decrypted for the password reset"))
+    keys.map_err(|_| {
+        Error::DeviceError.because("a user's escrowed keys cannot be decrypted for the password reset")
+    })
 }
 
 impl Token {

@@ -170,8 +170,11 @@ pub(crate) fn escrow_to_public_key(
 ) -> Result<()> {
     let (_, fields) = change.token_record()?;
     let public = fields.bytes(RESET_PUBLIC_KEY_FIELD).try_into();
-    let public =
-        public.map_err(|_| Error::DeviceError.because("the token's public reset key, which escrows users' keys for password resets, is not available"))?;
+    let public = public.map_err(|_| {
+        Error::DeviceError.because(
+            "the token's public reset key, which escrows users' keys for password resets, is not available",
+        )
+    })?;
     user.escrowed_keys = keys.encrypt_for_reset(public)?;
     user.reset_key_id = ResetKeyId::of(&fields);
     Ok(())

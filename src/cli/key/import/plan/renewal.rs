@@ -229,7 +229,9 @@ impl Renewal {
         if let Some(first) = self.replaced.first() {
             let label = label_of(session, *first);
             notes.push(match session.destroy(&*self.replaced) {
-                Ok(()) => format!("The new certificate replaces the certificate {label} (--beside keeps both)."),
+                Ok(()) => {
+                    format!("The new certificate replaces the certificate {label} (--beside keeps both).")
+                }
                 Err(_) => {
                     format!("The old certificate {label} stays: its importer or an officer can delete it.")
                 }
