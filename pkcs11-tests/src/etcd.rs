@@ -326,7 +326,7 @@ impl Etcd {
     }
 
     /// True if the process of an etcd member has ended, for whatever reason.
-    pub fn is_dead(&mut self, member: usize) -> bool {
+    pub fn has_member_exited(&mut self, member: usize) -> bool {
         let dead =
             self.members[member].as_mut().is_none_or(|child| child.try_wait().expect("etcd").is_some());
         if dead {

@@ -36,7 +36,7 @@ impl PeerLinks {
     pub fn new(ports: &[u16], traffic: &Arc<KillTrigger>) -> PeerLinks {
         let links = |_| ports.iter().map(|_| Arc::new(FaultyLink::new(traffic))).collect();
         let links: Vec<Vec<Arc<FaultyLink>>> = ports.iter().map(links).collect();
-        let proxies = links.iter().map(|own| proxy(own.clone(), ports.to_vec())).collect();
+        let proxies = links.iter().map(|own| start_connect_proxy(own.clone(), ports.to_vec())).collect();
         PeerLinks { proxies, links }
     }
 
@@ -74,7 +74,7 @@ impl PeerLinks {
 }
 
 /// Starts the HTTP CONNECT proxy for one etcd member's outgoing peer connections, and returns the proxy's port.
-fn proxy(links: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
+fn start_connect_proxy(links: Vec<Arc<FaultyLink>>, ports: Vec<u16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("the listener's address").port();
     std::thread::spawn(move || {

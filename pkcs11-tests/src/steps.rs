@@ -26,7 +26,7 @@ pub fn select_faults<T>(faults: impl IntoIterator<Item = T>) -> Vec<T> {
 }
 
 /// Compiles `c/steps.c` into a shared library in `directory`, for use with `LD_PRELOAD`.
-pub fn build(directory: &Path) -> PathBuf {
+pub fn build_fault_injection_library(directory: &Path) -> PathBuf {
     build_preload_library(directory, "steps")
 }
 

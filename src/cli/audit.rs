@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_base::text::escape_json;
 use strongroom_keyfile::pem;
-use strongroom_token::audit::chain::{AuditChainReport, check_export};
+use strongroom_token::audit::chain::{AuditChainReport, verify_exported_audit_log};
 use strongroom_token::audit::{AuditEntry, AuditPrincipal, Event, format_audit_timestamp};
 use strongroom_token::{Access, AuditFilter, AuditUserFilter, Token};
 
@@ -136,7 +136,7 @@ impl Run for Command {
                 report_verification(verify_export(path, key)?.into())
             }
             Command::Verify { against, .. } => {
-                report_verification(verify(context.require_existing_token()?, against.as_deref())?)
+                report_verification(verify_token_audit_log(context.require_existing_token()?, against.as_deref())?)
             }
             Command::Prune { before, exported } => prune_log(context, before, exported),
             Command::Key => Ok(Output::text(pem::encode_ed25519_public_key(&read_audit_public_key(
@@ -328,7 +328,7 @@ fn export_log(token: &Token, access: Access<'_>, from: u64, output: Option<&Path
 fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
     let read_error = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
     let mut found =
-        check_export(BufReader::new(File::open(path).map_err(read_error)?), key).map_err(read_error)?;
+        verify_exported_audit_log(BufReader::new(File::open(path).map_err(read_error)?), key).map_err(read_error)?;
     if found.entries > 0 {
         // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
         // written them.
@@ -344,7 +344,7 @@ fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure
     Err(Failure::new(format!("{} holds no entries.", path.display())))
 }
 
-fn verify(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure> {
+fn verify_token_audit_log(token: &Token, against: Option<&Path>) -> Result<VerifyReport, Failure> {
     let earlier_export =
         against.map(|path| verify_export(path, read_audit_public_key(token)?)).transpose()?;
     let tip = earlier_export.as_ref().map(|found| found.tip);

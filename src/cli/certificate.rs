@@ -136,7 +136,7 @@ fn build_certificate_rows(
         subject: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.subject)).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.issuer)).unwrap_or_default(),
         not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
-        state: parsed.as_ref().map(|parsed| validity::state(parsed, now)).unwrap_or_default().into(),
+        state: parsed.as_ref().map(|parsed| validity::validity_state(parsed, now)).unwrap_or_default().into(),
         key_id: hex(&key_id),
         id: text(CKA_UNIQUE_ID)?,
     };

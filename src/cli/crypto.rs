@@ -158,7 +158,7 @@ impl OperationOptions {
         let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
         signature::check_digest_length(mechanism, source.length())?;
         let token_ivs = context.session()?.rules()?.token_ivs;
-        let started = self.parameters.of(mechanism, purpose, &mut source, token_ivs)?;
+        let started = self.parameters.prepare_for_mechanism(mechanism, purpose, &mut source, token_ivs)?;
         let (session, key) = found.map_or_else(|| self.key(context, purpose), Ok)?;
         Ok(CryptoTask { purpose, mechanism, session, key, source, started })
     }

@@ -6,7 +6,7 @@ use crate::context::{Context, Options, build_connection_error};
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice, quoted};
 use crate::system::{END_OF_INPUT, default_config_path};
 use crate::{Run, hosts};
-use files::{EnrolmentPlan, map_write_error, write_key};
+use files::{EnrolmentPlan, map_write_error, write_identity_file};
 use serde_json::json;
 use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use strongroom_base::error::Error;
 use strongroom_base::path::parent_directory;
 use strongroom_client::admin::ConnectError;
 use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
-use strongroom_client::transport::enrolment::pasted::{self, EnrolmentLine};
+use strongroom_client::transport::enrolment::line_parser::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
 use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
@@ -98,14 +98,14 @@ impl Enroll {
         if !self.trust.is_empty() {
             return pin_host_keys(
                 context,
-                pasted::parse_host_keys(&read_pasted_text(&self.trust)?)?,
+                line_parser::parse_host_keys(&read_pasted_text(&self.trust)?)?,
                 self.force,
             );
         }
         if self.update {
             return update_pinned_hosts(context);
         }
-        let mut line = pasted::parse_enrolment_line(&read_pasted_text(&self.line)?)?;
+        let mut line = line_parser::parse_enrolment_line(&read_pasted_text(&self.line)?)?;
         let unconfirmed = match self.hosts.is_empty() {
             true => count_unconfirmed_hosts(&line)?,
             false => {
@@ -268,7 +268,7 @@ fn update_pinned_hosts(context: &mut Context) -> CommandResult {
 /// from the host: a thief of the old key could impersonate the host and supply a different one.
 fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
     let (slot, path) = &enrolled_slot(context)?;
-    if !force && !is_accepted_by(slot, path, &hosts)? {
+    if !force && !is_client_accepted_by_any_host(slot, path, &hosts)? {
         return Err(Failure::new(format!(
             "No host at {} both has one of these keys and accepts this client. Nothing was changed.",
             slot.display_addresses()
@@ -286,7 +286,7 @@ fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> C
 
 /// Returns whether one of the slot's hosts presents one of these TLS keys and accepts this client. This guards against
 /// pinning another token's keys, which would lock the client out.
-fn is_accepted_by(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
+fn is_client_accepted_by_any_host(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
     let mut identity = read_client_identity(path)?;
     identity.hosts = hosts.to_vec();
     let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(map_write_error(path))?;
@@ -314,7 +314,7 @@ fn replace_pinned_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, us
     let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
     let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
     identity.hosts = hosts;
-    write_key(path, &identity)?;
+    write_identity_file(path, &identity)?;
     Ok((identity.hosts.len(), added, removed))
 }
 

@@ -109,7 +109,7 @@ const KEY_PASSWORD_OPTIONS: &[&str] = &["--key-password-file", "--key-password-f
 
 /// The known cases of command-line options that have no effect. Some rules repeat a clap `requires` constraint, because
 /// clap skips that constraint when a conflicting argument is present.
-const RULES: &[IgnoredOptionRule] = &[
+const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["init", "cluster activate"],
         options: &["--user", "--role"],
@@ -264,7 +264,7 @@ static OPTION_STATUSES: Mutex<BTreeMap<String, OptionStatus>> = Mutex::new(BTree
 pub(crate) fn begin_command(line: &CommandLine) {
     *locked(&OPTION_STATUSES) =
         line.arguments.keys().map(|name| (name.clone(), OptionStatus::Given)).collect();
-    for rule in RULES {
+    for rule in IGNORED_OPTION_RULES {
         if (rule.commands.is_empty() || rule.commands.contains(&&*line.command)) && (rule.applies)(line) {
             rule.options.iter().for_each(|option| warn_unless_used(false, option, rule.reason));
         }

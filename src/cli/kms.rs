@@ -23,7 +23,7 @@ use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 use strongroom_xks::credentials;
 use strongroom_xks::operations;
-use strongroom_xks::store::{UserView, XksKeyStore};
+use strongroom_xks::store::{LoggedInUserSession, XksKeyStore};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -121,12 +121,12 @@ fn parse_region(text: &str) -> Result<String, String> {
     if is_one { Ok(text.into()) } else { Err("expected a region such as eu-central-1".into()) }
 }
 
-fn open_user_view(context: &mut Context) -> Result<UserView, Failure> {
+fn open_user_view(context: &mut Context) -> Result<LoggedInUserSession, Failure> {
     let LocalLogin { login, session, .. } = context.log_in_crypto_user()?;
-    Ok(UserView { library: context.library()?, token: context.require_ready_token()?, login, session })
+    Ok(LoggedInUserSession { library: context.library()?, token: context.require_ready_token()?, login, session })
 }
 
-fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
+fn find_store(view: &LoggedInUserSession, name: &str) -> Result<XksKeyStore, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
         Failure::new(format!("You have no key store named {name}."))
             .next("list your key stores with `strongroom kms list`, or create one with `strongroom kms create-store`.")
@@ -136,7 +136,7 @@ fn find_store(view: &UserView, name: &str) -> Result<XksKeyStore, Failure> {
 /// Generates SigV4 credentials for a key store, stores them in the token, and writes the JSON file to upload in the AWS
 /// KMS console. Returns the file's path.
 fn generate_credentials(
-    view: &UserView,
+    view: &LoggedInUserSession,
     store: &mut XksKeyStore,
     out: Option<PathBuf>,
 ) -> Result<PathBuf, Failure> {
@@ -223,7 +223,7 @@ fn rotate_credentials(
 /// Checks whether AWS KMS can use a key. Returns `None` if so, and otherwise the reason and a remedy. Extractable keys
 /// are rejected too.
 fn check_key_suitability(
-    view: &UserView,
+    view: &LoggedInUserSession,
     key: Handle,
     name: &str,
 ) -> Result<Option<(&'static str, String)>, Failure> {
@@ -325,7 +325,7 @@ struct KeyStoreRow {
     credentials: Vec<String>,
 }
 
-fn list_key_stores(view: &UserView) -> CommandResult {
+fn list_key_stores(view: &LoggedInUserSession) -> CommandResult {
     let row = |store: XksKeyStore| {
         let keys = view.list_key_ids(&store)?;
         let KeyStoreSettings { prefix, region, credentials, .. } = store.settings;

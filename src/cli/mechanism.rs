@@ -35,7 +35,7 @@ struct MechanismRow {
 }
 
 #[derive(Serialize)]
-struct Info {
+struct MechanismDetails {
     #[serde(flatten)]
     row: MechanismRow,
     /// Types of the keys that the mechanism uses or makes.
@@ -132,7 +132,7 @@ impl Run for Command {
             Command::Info { name } => {
                 let found = find_mechanism(name)?;
                 let key_types = found.keys.iter().flat_map(|number| key_type_names(*number)).collect();
-                Ok(Output::record(Info { row: found.into(), key_types }))
+                Ok(Output::record(MechanismDetails { row: found.into(), key_types }))
             }
         }
     }

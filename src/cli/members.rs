@@ -288,14 +288,14 @@ pub(crate) fn await_approval<'a>(
         )
     };
     let joined = joining.decrypt_approval(&sealed).map_err(|_| foreign())?;
-    if !hex_digits_match(&prompt_for_code()?, &joined.confirmation_code()) {
+    if !hex_digits_match(&prompt_for_confirmation_code()?, &joined.confirmation_code()) {
         return Err(foreign());
     }
     Ok(joined)
 }
 
 /// Prompts for the confirmation code that `cluster approve` showed to the officer.
-fn prompt_for_code() -> Result<String, Failure> {
+fn prompt_for_confirmation_code() -> Result<String, Failure> {
     print_stderr(format_args!("Approved. Enter the code that `cluster approve` showed: "));
     let _ = std::io::stderr().flush();
     let mut line = String::new();

@@ -72,7 +72,7 @@ const MAX_GCM_BYTES: u64 = (1 << 36) - 32;
 const CCM_TAG_LENGTH: usize = 16;
 
 /// Returns the length of the IV that is prepended to the ciphertext when --iv is not given.
-fn iv_length(shape: ParamShape) -> usize {
+fn prepended_iv_length(shape: ParamShape) -> usize {
     match shape {
         ParamShape::Iv(length) => length,
         ParamShape::Ctr => 16,
@@ -91,7 +91,7 @@ pub(crate) struct PreparedParams {
 impl Parameters {
     /// Builds the mechanism's parameters from the options. When decrypting without `--iv`, removes the IV from the
     /// start of `data`. If `token_ivs` is set, an AES-GCM IV is left all zeros, which asks the token to generate it.
-    pub(crate) fn of(
+    pub(crate) fn prepare_for_mechanism(
         &self,
         mechanism: &Mechanism,
         purpose: Purpose,
@@ -99,7 +99,7 @@ impl Parameters {
         token_ivs: bool,
     ) -> Result<PreparedParams, Failure> {
         self.warn_about_ignored_options(mechanism);
-        let required_iv_length = iv_length(mechanism.params);
+        let required_iv_length = prepended_iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
         let iv = match (&self.iv, purpose) {
             (Some(Bytes(iv)), _) => iv.clone(),
@@ -137,7 +137,7 @@ impl Parameters {
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
         let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
         for (option, is_used, reason) in [
-            ("--iv", iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)), "takes no IV"),
+            ("--iv", prepended_iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)), "takes no IV"),
             (
                 "--aad",
                 matches!(shape, ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305),

@@ -7,7 +7,7 @@ use std::path::Path;
 use strongroom_model::config::Config;
 
 /// Returns a description and a remedy if this account lacks permission to open the token's file, and `None` otherwise.
-pub(crate) fn diagnose(token: &Path) -> Option<(String, String)> {
+pub(crate) fn diagnose_unreadable_token(token: &Path) -> Option<(String, String)> {
     if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
         return None;
     }

@@ -90,7 +90,7 @@ struct SealRow {
     key: String,
 }
 
-fn state_name(state: SealState) -> &'static str {
+fn seal_state_name(state: SealState) -> &'static str {
     match state {
         SealState::InUse => "in use",
         SealState::Intact => "intact",
@@ -120,7 +120,7 @@ fn list_seals(context: &mut Context) -> CommandResult {
         number: seal.number,
         provider: seal.provider.map_or("", |provider| provider.name()),
         made: seal.created_at.map_or(String::new(), format_timestamp),
-        state: state_name(seal.state),
+        state: seal_state_name(seal.state),
         key: if seal.state == SealState::InUse { describe_key_location(&config) } else { String::new() },
     });
     Ok(Output::rows("seals", rows.collect()))

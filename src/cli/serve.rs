@@ -124,7 +124,7 @@ impl Run for Serve {
             address += &format!(", and other machines to {listen}");
         }
         let monitor = config.service.metrics;
-        let admission = listeners::Admission::new(&mut config.service);
+        let admission = listeners::ConnectionAdmission::new(&mut config.service);
         let server = Server::new(config, &accounts)?;
         self.metrics
             .serve(monitor, metrics::ServiceMetrics::new(server))

@@ -5,7 +5,7 @@ use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use chacha20::{ChaCha20, ChaCha20Legacy, XChaCha20};
 use strongroom_base::error::{Error, Result};
 
-const BLOCK: u64 = 64;
+const BLOCK_SIZE: u64 = 64;
 
 /// A running cipher.
 pub enum Stream {
@@ -29,7 +29,7 @@ impl Stream {
             24 => Stream::Extended(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
             _ => return Err(wrong),
         };
-        let start = u128::from(block) * u128::from(BLOCK);
+        let start = u128::from(block) * u128::from(BLOCK_SIZE);
         let sought = match &mut stream {
             Stream::Original(stream) => stream.try_seek(start),
             Stream::Ietf(stream) => stream.try_seek(start),

@@ -30,7 +30,7 @@ pub(super) fn number(bytes: &[u8]) -> der::Result<UintRef<'_>> {
 }
 
 /// The big-endian bytes of a number without leading zeros.
-pub(super) fn digits(number: UintRef<'_>) -> &[u8] {
+pub(super) fn uint_to_bytes(number: UintRef<'_>) -> &[u8] {
     let bytes = number.as_bytes();
     if bytes == [0] { &[] } else { bytes }
 }
@@ -82,7 +82,7 @@ impl<'a> Reader<'a> {
     /// Consumes a non-negative INTEGER, and returns it as big-endian bytes without leading zeros.
     pub fn unsigned(&mut self) -> Option<Secret> {
         let whole = self.take_tlv(INTEGER)?;
-        UintRef::from_der(whole).ok().map(|number| Secret::from(digits(number)))
+        UintRef::from_der(whole).ok().map(|number| Secret::from(uint_to_bytes(number)))
     }
 
     /// Consumes a SEQUENCE, and returns a reader over its elements.

@@ -45,14 +45,14 @@ impl Group {
     /// Computes the public value for a private key. Returns `AttributeValueInvalid` if the private key is 0, or p - 1
     /// or more.
     pub fn public(&self, private: &[u8]) -> Result<Vec<u8>> {
-        let private = self.in_range(private, 0).ok_or(Error::AttributeValueInvalid)?;
+        let private = self.trim_if_in_range(private, 0).ok_or(Error::AttributeValueInvalid)?;
         Ok(power::power(&[2], private, &self.0)?.to_vec())
     }
 
     /// Checks that a Diffie-Hellman public value is in the prime-order subgroup, and is not a trivial value such as 1
     /// (SP 800-56A §5.6.2.3.1). The value may have any length.
     pub fn validate_public(&self, public: &[u8]) -> Result<()> {
-        let public = self.in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
+        let public = self.trim_if_in_range(public, 1).ok_or(Error::PublicKeyInvalid)?;
         // Compute the subgroup order q = (p - 1) / 2. Because p is odd, this is p shifted right by one bit.
         let mut carry = 0;
         let half = |byte: &u8| std::mem::replace(&mut carry, byte << 7) | byte >> 1;
@@ -71,7 +71,7 @@ impl Group {
     }
 
     /// Returns the number without leading zeros, if it is above `low` and below p - 1.
-    fn in_range<'a>(&self, number: &'a [u8], low: u8) -> Option<&'a [u8]> {
+    fn trim_if_in_range<'a>(&self, number: &'a [u8], low: u8) -> Option<&'a [u8]> {
         let number = strip_leading_zeros(number);
         // p is odd, so computing p - 1 changes only the last byte.
         let (last, first) = self.0.split_last()?;

@@ -98,7 +98,7 @@ fn size_class(size: usize) -> (usize, usize) {
 }
 
 /// Maps new pages, locked and excluded from core dumps if the kernel allows.
-fn map(length: usize) -> Option<NonNull<u8>> {
+fn map_locked_pages(length: usize) -> Option<NonNull<u8>> {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: the kernel chooses the address of the anonymous mapping, and `mlock` and `madvise` affect only that
     // mapping.
@@ -121,14 +121,14 @@ impl Block {
         }
         if size > MAX_POOLED_SIZE {
             let capacity = size.next_multiple_of(MAX_POOLED_SIZE);
-            let Some(start) = map(capacity) else { return Block::on_heap(size) };
+            let Some(start) = map_locked_pages(capacity) else { return Block::on_heap(size) };
             locked(&ARENA).add(start, capacity);
             return Block { start, capacity, origin: Origin::Mapping };
         }
         let (class, capacity) = size_class(size);
         let mut arena = locked(&ARENA);
         if arena.free[class].is_empty() {
-            let Some(chunk) = map(CHUNK_SIZE) else { return Block::on_heap(size) };
+            let Some(chunk) = map_locked_pages(CHUNK_SIZE) else { return Block::on_heap(size) };
             arena.add(chunk, CHUNK_SIZE);
             arena.free[class]
                 .extend((0..CHUNK_SIZE).step_by(capacity).map(|offset| chunk.as_ptr() as usize + offset));

@@ -14,7 +14,7 @@ type Encapsulated = <Scheme as Kem>::EncappedKey;
 const ENCAPSULATED_LENGTH: usize = 32;
 
 /// Generates a key pair. Returns the private key and the 32-byte public key.
-pub fn key_pair() -> Result<(Secret, [u8; 32])> {
+pub fn generate_key_pair() -> Result<(Secret, [u8; 32])> {
     Ok(key_pair_from_seed(&Secret::random(32)?))
 }
 
@@ -58,11 +58,11 @@ mod tests {
 
     #[test]
     fn opens_for_the_right_key_and_context_only() {
-        let (private, public) = key_pair().unwrap();
+        let (private, public) = generate_key_pair().unwrap();
         assert_eq!(public_key(&private).unwrap(), public);
         let sealed = seal(&public, b"info", b"aad", b"secret").unwrap();
         assert_eq!(open(&private, b"info", b"aad", &sealed).unwrap()[..], b"secret"[..]);
-        let (other, _) = key_pair().unwrap();
+        let (other, _) = generate_key_pair().unwrap();
         assert!(open(&other, b"info", b"aad", &sealed).is_err());
         assert!(open(&private, b"else", b"aad", &sealed).is_err());
         assert!(open(&private, b"info", b"else", &sealed).is_err());

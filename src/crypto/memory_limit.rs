@@ -30,12 +30,12 @@ pub fn limit() -> Option<u64> {
 pub fn available() -> Option<u64> {
     let host = rustix::system::sysinfo();
     let swap = host.freeswap as u64 * u64::from(host.mem_unit);
-    cgroup_paths().iter().filter_map(|group| available_in(group, swap)).min()
+    cgroup_paths().iter().filter_map(|group| available_bytes_in_cgroup(group, swap)).min()
 }
 
 /// Returns the memory available to a cgroup: its limit minus its usage, not counting reclaimable caches, plus its share
 /// of free swap.
-fn available_in(group: &Path, swap: u64) -> Option<u64> {
+fn available_bytes_in_cgroup(group: &Path, swap: u64) -> Option<u64> {
     let (limit, used) = (read_number(group, "memory.max")?, read_number(group, "memory.current")?);
     let all = read_to_string(group.join("memory.stat")).ok()?;
     let reclaimable = ["active_file ", "inactive_file ", "slab_reclaimable "];
@@ -59,11 +59,11 @@ mod tests {
         write("memory.max", "max\n");
         write("memory.current", "90\n");
         write("memory.stat", "anon 60\nfile 30\ninactive_file 20\nactive_file 10\nslab_reclaimable 5\n");
-        assert_eq!(available_in(group.path(), 0), None);
+        assert_eq!(available_bytes_in_cgroup(group.path(), 0), None);
         write("memory.max", "100\n");
-        assert_eq!((available_in(group.path(), 0), available_in(group.path(), 7)), (Some(45), Some(52)));
+        assert_eq!((available_bytes_in_cgroup(group.path(), 0), available_bytes_in_cgroup(group.path(), 7)), (Some(45), Some(52)));
         write("memory.swap.max", "5\n");
         write("memory.swap.current", "2\n");
-        assert_eq!(available_in(group.path(), 7), Some(48));
+        assert_eq!(available_bytes_in_cgroup(group.path(), 7), Some(48));
     }
 }

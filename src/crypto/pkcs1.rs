@@ -66,7 +66,7 @@ fn synthetic_message(key: &[u8; 32], ciphertext: &[u8], length: usize) -> (Secre
 
 /// Pads `data` for signing with EMSA-PKCS1-v1_5 (§9.2), without hashing it: 00 01 ff… 00 data.
 pub(crate) fn pad_type_1(data: &[u8], length: usize) -> Result<Vec<u8>> {
-    let start = data_start(data, length)?;
+    let start = padded_data_offset(data, length)?;
     let mut block = vec![0xff; length];
     block[..2].copy_from_slice(&[0, 1]);
     block[start - 1] = 0;
@@ -85,7 +85,7 @@ pub(crate) fn unpad_type_1(block: &[u8]) -> Option<&[u8]> {
 
 /// RSAES-PKCS1-v1_5 (§7.2.1): 00 02, random bytes without zeros, 00, data.
 pub(crate) fn pad_type_2(data: &[u8], length: usize) -> Result<Secret> {
-    let start = data_start(data, length)?;
+    let start = padded_data_offset(data, length)?;
     let mut block = Secret::random(length)?;
     for byte in &mut block[2..start - 1] {
         while *byte == 0 {
@@ -100,7 +100,7 @@ pub(crate) fn pad_type_2(data: &[u8], length: usize) -> Result<Secret> {
 
 /// Returns the offset of `data` in a padded block. Returns `DataLenRange` if fewer than 11 bytes remain for the
 /// padding.
-fn data_start(data: &[u8], length: usize) -> Result<usize> {
+fn padded_data_offset(data: &[u8], length: usize) -> Result<usize> {
     length.checked_sub(data.len()).filter(|start| *start >= 11).ok_or(Error::DataLenRange)
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn pad_pss(
     if digest.len() != size {
         return Err(Error::DataLenRange);
     }
-    let encoded = encoded_part(bits, block)?;
+    let encoded = pss_encoded_message(bits, block)?;
     if encoded.len() < size + salt_length + 2 {
         return Err(Error::KeySizeRange);
     }
@@ -172,7 +172,7 @@ pub(crate) fn pad_pss(
     tail[..size].copy_from_slice(&pss_hash(hash, digest, &masked[split - salt_length..]));
     tail[size] = 0xbc;
     mgf1_xor(mgf, &tail[..size], masked);
-    masked[0] &= top_mask(bits);
+    masked[0] &= pss_first_byte_mask(bits);
     Ok(())
 }
 
@@ -193,17 +193,17 @@ pub fn verify_pss(
     if block[..leading].iter().any(|b| *b != 0) {
         return Err(Error::SignatureInvalid);
     }
-    let encoded = encoded_part(bits, block)?;
+    let encoded = pss_encoded_message(bits, block)?;
     if encoded.len() < size + salt_length + 2 || encoded.last() != Some(&0xbc) {
         return Err(Error::SignatureInvalid);
     }
     let split = encoded.len() - size - 1;
     let (masked, tail) = encoded.split_at_mut(split);
-    if masked[0] & !top_mask(bits) != 0 {
+    if masked[0] & !pss_first_byte_mask(bits) != 0 {
         return Err(Error::SignatureInvalid);
     }
     mgf1_xor(mgf, &tail[..size], masked);
-    masked[0] &= top_mask(bits);
+    masked[0] &= pss_first_byte_mask(bits);
     let (padding, salt) = masked.split_at(split - salt_length);
     let padded = padding.split_last().is_some_and(|(one, zeros)| *one == 1 && zeros.iter().all(|b| *b == 0));
     if padded && pss_hash(hash, digest, salt) == tail[..size] { Ok(()) } else { Err(Error::SignatureInvalid) }
@@ -211,7 +211,7 @@ pub fn verify_pss(
 
 /// Returns the part of the block that holds the PSS encoding: the last emLen = ceil((bits - 1) / 8) bytes. This is one
 /// byte less than the whole block when bits = 1 mod 8.
-fn encoded_part(bits: usize, block: &mut [u8]) -> Result<&mut [u8]> {
+fn pss_encoded_message(bits: usize, block: &mut [u8]) -> Result<&mut [u8]> {
     let length = (bits - 1).div_ceil(8);
     let leading = block.len().checked_sub(length).ok_or(Error::GeneralError)?;
     block[..leading].fill(0);
@@ -219,7 +219,7 @@ fn encoded_part(bits: usize, block: &mut [u8]) -> Result<&mut [u8]> {
 }
 
 /// Returns the mask of the bits that may be set in the first byte of a PSS encoding, for a modulus of `bits` bits.
-fn top_mask(bits: usize) -> u8 {
+fn pss_first_byte_mask(bits: usize) -> u8 {
     0xff >> (8 * (bits - 1).div_ceil(8) - (bits - 1))
 }
 

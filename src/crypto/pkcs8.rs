@@ -51,15 +51,15 @@ pub(crate) const EC_OID: &[u8] = &[0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x0
 const DH_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x03, 0x01];
 const NULL: &[u8] = &[5, 0];
 
-const fn tagged(number: u32, constructed: bool) -> Tag {
+const fn context_specific_tag(number: u32, constructed: bool) -> Tag {
     Tag::ContextSpecific { constructed, number: TagNumber(number) }
 }
 
-const ATTRIBUTES: Tag = tagged(0, true);
-const PUBLIC: Tag = tagged(1, false);
-const PUBLIC_ELEMENT: Tag = tagged(1, true);
+const ATTRIBUTES_TAG: Tag = context_specific_tag(0, true);
+const IMPLICIT_PUBLIC_KEY_TAG: Tag = context_specific_tag(1, false);
+const EXPLICIT_PUBLIC_KEY_TAG: Tag = context_specific_tag(1, true);
 /// The tag of the seed-only form of an ML-DSA or ML-KEM key.
-const SEED: Tag = tagged(0, false);
+const SEED_ONLY_TAG: Tag = context_specific_tag(0, false);
 
 /// An AlgorithmIdentifier from the DER of its OID and, if there is one, of its parameter.
 fn algorithm<'a>(parts: &[&'a [u8]]) -> ::der::Result<AlgorithmIdentifierRef<'a>> {
@@ -75,7 +75,7 @@ pub fn encode(key: &PrivateKey) -> Result<Secret> {
 fn encode_der(key: &PrivateKey) -> ::der::Result<Secret> {
     let octets = |bytes| der::encode_secret(&AnyRef::new(Tag::OctetString, bytes)?);
     match key {
-        PrivateKey::Rsa(parts) => encode_private_key_info(&[RSA_OID, NULL], &rsa_private(parts)?),
+        PrivateKey::Rsa(parts) => encode_private_key_info(&[RSA_OID, NULL], &encode_rsa_private_key(parts)?),
         PrivateKey::Ec(curve, scalar, point) => {
             let key = EcPrivateKey { private_key: scalar, parameters: None, public_key: point.as_deref() };
             encode_private_key_info(&[EC_OID, curve.oid_der()], &der::encode_secret(&key)?)
@@ -85,12 +85,12 @@ fn encode_der(key: &PrivateKey) -> ::der::Result<Secret> {
             encode_private_key_info(&[curve.oid_der()], &octets(scalar)?)
         }
         PrivateKey::Dh(group, private) => encode_private_key_info(
-            &[DH_OID, &dh_parameters(group)?],
+            &[DH_OID, &encode_dh_parameters(group)?],
             &der::encode_secret(&der::number(private)?)?,
         ),
-        PrivateKey::MlDsa(set, parts) => encode_private_key_info(&[set.oid_der()], &seed_and_value(parts)?),
+        PrivateKey::MlDsa(set, parts) => encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?),
         PrivateKey::SlhDsa(set, bytes) => encode_private_key_info(&[&set.oid_der()], bytes),
-        PrivateKey::MlKem(set, parts) => encode_private_key_info(&[set.oid_der()], &seed_and_value(parts)?),
+        PrivateKey::MlKem(set, parts) => encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?),
     }
 }
 
@@ -100,18 +100,18 @@ fn encode_private_key_info(algorithm_parts: &[&[u8]], key: &[u8]) -> ::der::Resu
 
 /// Encodes an ML-DSA or ML-KEM private key. If both the seed and the expanded key are present, both are written,
 /// because other tokens may require either.
-fn seed_and_value(parts: &SeedAndValue) -> ::der::Result<Secret> {
+fn encode_seed_and_expanded_key(parts: &SeedAndValue) -> ::der::Result<Secret> {
     match (&parts.seed, &parts.value) {
         (Some(seed), Some(value)) => {
             der::encode_secret(&[AnyRef::new(Tag::OctetString, seed)?, AnyRef::new(Tag::OctetString, value)?])
         }
-        (Some(seed), None) => der::encode_secret(&AnyRef::new(SEED, seed)?),
+        (Some(seed), None) => der::encode_secret(&AnyRef::new(SEED_ONLY_TAG, seed)?),
         (None, Some(value)) => der::encode_secret(&AnyRef::new(Tag::OctetString, value)?),
         (None, None) => Ok(Secret::default()),
     }
 }
 
-fn rsa_private(parts: &RsaParts) -> ::der::Result<Secret> {
+fn encode_rsa_private_key(parts: &RsaParts) -> ::der::Result<Secret> {
     der::encode_secret(&RsaPrivateKeyRef {
         modulus: der::number(&parts.public.modulus)?,
         public_exponent: der::number(&parts.public.public_exponent)?,
@@ -159,8 +159,8 @@ fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>>
         while !info.is_finished() {
             let part = AnyRef::decode(info)?;
             match part.tag() {
-                PUBLIC => public = Some(part.value().strip_prefix(&[0]).ok_or(PUBLIC.value_error())?),
-                ATTRIBUTES | PUBLIC_ELEMENT => {}
+                IMPLICIT_PUBLIC_KEY_TAG => public = Some(part.value().strip_prefix(&[0]).ok_or(IMPLICIT_PUBLIC_KEY_TAG.value_error())?),
+                ATTRIBUTES_TAG | EXPLICIT_PUBLIC_KEY_TAG => {}
                 other => return Err(other.unexpected_error(None).into()),
             }
         }
@@ -183,7 +183,7 @@ fn parse(der: &[u8]) -> Option<PrivateKey> {
         },
         DH_OID => {
             let (group, private) = (parse_dh(algorithm)?, UintRef::from_der(inner).ok()?);
-            let private = Secret::from(der::digits(private));
+            let private = Secret::from(der::uint_to_bytes(private));
             let fits = public.is_none_or(|public| {
                 let own = group.public(&private).map(|own| der::integer(&own));
                 own.is_ok_and(|own| own == public)
@@ -193,12 +193,12 @@ fn parse(der: &[u8]) -> Option<PrivateKey> {
         kind if Edwards::from_params(kind).is_some() => {
             let curve = Edwards::from_params(kind)?;
             let own = |seed: &[u8]| Some(edwards::PrivateKey::new(curve, seed).ok()?.public());
-            parse_octets(curve.length(), inner, public, own).map(|seed| PrivateKey::Edwards(curve, seed))
+            parse_rfc8410_private_key(curve.length(), inner, public, own).map(|seed| PrivateKey::Edwards(curve, seed))
         }
         kind if Montgomery::from_params(kind).is_some() => {
             let curve = Montgomery::from_params(kind)?;
             let own = |scalar: &[u8]| curve.public(scalar).ok();
-            parse_octets(curve.length(), inner, public, own).map(|value| PrivateKey::Montgomery(curve, value))
+            parse_rfc8410_private_key(curve.length(), inner, public, own).map(|value| PrivateKey::Montgomery(curve, value))
         }
         kind if slh_dsa_set(kind).is_some() => {
             let set = slh_dsa_set(kind)?;
@@ -225,7 +225,7 @@ fn curve(algorithm: AlgorithmIdentifierRef<'_>) -> Option<Curve> {
 
 /// Parses an RFC 8410 §7 private key: an OCTET STRING of `length` bytes. If `public` is given, it must equal the public
 /// key that `own` computes from those bytes.
-fn parse_octets(
+fn parse_rfc8410_private_key(
     length: usize,
     der: &[u8],
     public: Option<&[u8]>,
@@ -269,7 +269,7 @@ pub fn decode_public(der: &[u8]) -> Option<PublicKey> {
         RSA_OID => decode_pkcs1_public(key).map(PublicKey::Rsa),
         DH_OID => {
             let (group, value) = (parse_dh(algorithm)?, UintRef::from_der(key).ok()?);
-            Some(PublicKey::Dh(group, der::digits(value).to_vec()))
+            Some(PublicKey::Dh(group, der::uint_to_bytes(value).to_vec()))
         }
         EC_OID => Some(PublicKey::Ec(curve(algorithm)?, key.to_vec())),
         kind => {
@@ -298,12 +298,12 @@ pub fn decode_pkcs1_public(der: &[u8]) -> Option<RsaPublic> {
 }
 
 fn rsa_public(modulus: UintRef<'_>, exponent: UintRef<'_>) -> RsaPublic {
-    RsaPublic { modulus: der::digits(modulus).to_vec(), public_exponent: der::digits(exponent).to_vec() }
+    RsaPublic { modulus: der::uint_to_bytes(modulus).to_vec(), public_exponent: der::uint_to_bytes(exponent).to_vec() }
 }
 
 fn parse_rsa(der: &[u8]) -> Option<RsaParts> {
     let key = RsaPrivateKeyRef::from_der(der).ok().filter(|key| key.other_prime_infos.is_none())?;
-    let secret = |number| Secret::from(der::digits(number));
+    let secret = |number| Secret::from(der::uint_to_bytes(number));
     Some(RsaParts {
         public: rsa_public(key.modulus, key.public_exponent),
         private_exponent: secret(key.private_exponent),
@@ -342,7 +342,7 @@ fn ml_kem_set(oid: &[u8]) -> Option<ml_kem::Set> {
 fn parse_seed_and_value(der: &[u8]) -> Option<SeedAndValue> {
     let whole = AnyRef::from_der(der).ok()?;
     match whole.tag() {
-        SEED => Some(SeedAndValue::of(whole.value(), &[])),
+        SEED_ONLY_TAG => Some(SeedAndValue::of(whole.value(), &[])),
         Tag::OctetString => Some(SeedAndValue::of(&[], whole.value())),
         _ => {
             let both = whole.sequence(|both| -> ::der::Result<(&OctetStringRef, &OctetStringRef)> {
@@ -362,16 +362,16 @@ fn parse_dh(algorithm: AlgorithmIdentifierRef<'_>) -> Option<dh::Group> {
         Ok((prime, base))
     });
     let (prime, base) = parameters.ok()?;
-    dh::Group::new(der::digits(prime), der::digits(base)).ok()
+    dh::Group::new(der::uint_to_bytes(prime), der::uint_to_bytes(base)).ok()
 }
 
-fn dh_parameters(group: &dh::Group) -> ::der::Result<Vec<u8>> {
+fn encode_dh_parameters(group: &dh::Group) -> ::der::Result<Vec<u8>> {
     [der::number(group.prime())?, der::number(&[2])?].to_der()
 }
 
 /// SubjectPublicKeyInfo of a Diffie-Hellman key.
 pub fn dh_public_info(group: &dh::Group, public: &[u8]) -> Vec<u8> {
-    public_info(&[DH_OID, &dh_parameters(group).unwrap_or_default()], &der::integer(public))
+    public_info(&[DH_OID, &encode_dh_parameters(group).unwrap_or_default()], &der::integer(public))
 }
 
 /// Encodes a SubjectPublicKeyInfo. `algorithm_parts` holds the DER of the algorithm's OID and of its optional

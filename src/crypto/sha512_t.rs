@@ -8,10 +8,10 @@ use zeroize::Zeroize;
 
 pub use super::running::IncrementalHash;
 
-const BLOCK: usize = 128;
+const BLOCK_SIZE: usize = 128;
 
 /// SHA-512's initial value (§5.3.5).
-const INITIAL: [u64; 8] = [
+const SHA512_INITIAL_STATE: [u64; 8] = [
     0x6a09_e667_f3bc_c908,
     0xbb67_ae85_84ca_a73b,
     0x3c6e_f372_fe94_f82b,
@@ -27,7 +27,7 @@ const INITIAL: [u64; 8] = [
 #[derive(Clone)]
 pub struct Context {
     state: [u64; 8],
-    buffer: [u8; BLOCK],
+    buffer: [u8; BLOCK_SIZE],
     buffered: usize,
     /// The number of bytes hashed so far.
     length: u128,
@@ -41,14 +41,14 @@ impl Context {
         if !(1..512).contains(&bits) || bits == 384 {
             return Err(Error::MechanismParamInvalid);
         }
-        let mut naming = Context::start(INITIAL.map(|word| word ^ 0xa5a5_a5a5_a5a5_a5a5), 512);
+        let mut naming = Context::start(SHA512_INITIAL_STATE.map(|word| word ^ 0xa5a5_a5a5_a5a5_a5a5), 512);
         naming.update(format!("SHA-512/{bits}").as_bytes());
         naming.pad();
         Ok(Context::start(naming.state, bits))
     }
 
     fn start(state: [u64; 8], bits: usize) -> Context {
-        Context { state, buffer: [0; BLOCK], buffered: 0, length: 0, bits }
+        Context { state, buffer: [0; BLOCK_SIZE], buffered: 0, length: 0, bits }
     }
 
     fn append_to_buffer(&mut self, bytes: &[u8]) {
@@ -60,8 +60,8 @@ impl Context {
     fn pad(&mut self) {
         let bits = 8 * self.length;
         self.update(&[0x80]);
-        let zeros = (2 * BLOCK - 16 - self.buffered) % BLOCK;
-        self.update(&[0; BLOCK][..zeros]);
+        let zeros = (2 * BLOCK_SIZE - 16 - self.buffered) % BLOCK_SIZE;
+        self.update(&[0; BLOCK_SIZE][..zeros]);
         self.update(&bits.to_be_bytes());
     }
 }
@@ -75,16 +75,16 @@ impl IncrementalHash for Context {
         self.length += data.len() as u128;
         let mut rest = data;
         if self.buffered > 0 {
-            let (first, after) = rest.split_at(rest.len().min(BLOCK - self.buffered));
+            let (first, after) = rest.split_at(rest.len().min(BLOCK_SIZE - self.buffered));
             self.append_to_buffer(first);
             rest = after;
-            if self.buffered < BLOCK {
+            if self.buffered < BLOCK_SIZE {
                 return;
             }
             compress512(&mut self.state, &[self.buffer]);
             self.buffered = 0;
         }
-        let (blocks, rest) = rest.as_chunks::<BLOCK>();
+        let (blocks, rest) = rest.as_chunks::<BLOCK_SIZE>();
         compress512(&mut self.state, blocks);
         self.append_to_buffer(rest);
     }
@@ -112,7 +112,7 @@ pub type Hmac = running::Hmac<Context>;
 
 /// Starts an HMAC over SHA-512/t. `bits` has the same limits as in [`Context::new`].
 pub fn hmac(bits: usize, key: &[u8]) -> Result<Hmac> {
-    Ok(Hmac::with_digest(&Context::new(bits)?, BLOCK, key))
+    Ok(Hmac::with_digest(&Context::new(bits)?, BLOCK_SIZE, key))
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
 
 /// Checks that `bytes` hold exactly one complete BER element. Otherwise returns an error that says how the file is
 /// damaged.
-pub(crate) fn check_complete(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+pub(crate) fn check_single_complete_element(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     match ber::split_first_element(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
@@ -68,7 +68,7 @@ fn has_converted_line_ends(bytes: &[u8]) -> bool {
 
 /// Returns the error for DER that no parser accepted. `label` is the label of its PEM block, if any.
 pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
-    if let Err(failure) = check_complete(path, der) {
+    if let Err(failure) = check_single_complete_element(path, der) {
         return failure;
     }
     let known =

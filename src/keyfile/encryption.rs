@@ -1,7 +1,7 @@
 //! Password-based decryption and authentication of key files: PBES2 (RFC 8018), the legacy PKCS#12 ciphers, and the
 //! PKCS#12 MACs (RFC 7292, RFC 9579).
 
-use crate::read::{import_error, wrong_password};
+use crate::read::{import_error, wrong_password_error};
 use pkcs5::pbes2::Kdf;
 use rc2::Rc2;
 use rc2::cipher::BlockCipherDecrypt;
@@ -49,7 +49,7 @@ impl DecryptionError {
             DecryptionError::KdfTooExpensive => {
                 import_error(path, "the cost parameters of its password KDF are too high")
             }
-            DecryptionError::WrongPassword => wrong_password(path),
+            DecryptionError::WrongPassword => wrong_password_error(path),
         }
     }
 }

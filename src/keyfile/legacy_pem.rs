@@ -2,7 +2,7 @@
 //! key is derived from the password by one round of MD5 (`EVP_BytesToKey`). Such files are read, and never written.
 
 use crate::encryption::remove_padding;
-use crate::read::{PasswordSource, import_error, wrong_password};
+use crate::read::{PasswordSource, import_error, wrong_password_error};
 use crate::{ber, unsupported_formats};
 use md5::{Digest, Md5};
 use std::path::Path;
@@ -49,7 +49,7 @@ pub(crate) fn decrypt(
     // A wrong password yields valid padding once in 256 tries, so also check that the plaintext is well-formed DER.
     remove_padding(decrypt_cbc(&key, &iv, ciphertext)?, block)
         .filter(|plaintext| ber::is_well_formed(plaintext))
-        .ok_or_else(|| wrong_password(path))
+        .ok_or_else(|| wrong_password_error(path))
 }
 
 fn derive_key(password: &[u8], salt: &[u8], length: usize) -> Secret {

@@ -14,13 +14,13 @@ use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 
 /// The ASN.1 tag `[0]` of the content field in a ContentInfo or SafeBag.
-pub(crate) const CONTENT: u8 = 0xa0;
+pub(crate) const CONTENT_TAG: u8 = 0xa0;
 const SET: u8 = 0x31;
 const BMP_STRING: u8 = 0x1e;
 
 /// The DER-encoded OID id-data (RFC 5652). The next constant is id-encryptedData.
-const DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
-const ENCRYPTED_DATA: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
+const ID_DATA_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
+const ID_ENCRYPTED_DATA_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x06];
 /// The OID prefix bagtypes (RFC 7292 §D). One more arc selects the bag type.
 const BAG_TYPE_PREFIX: &[u8] = &[0x06, 0x0b, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x0c, 0x0a, 0x01];
 const KEY_BAG: &[u8] = &[1];
@@ -28,10 +28,10 @@ const SHROUDED_KEY_BAG: &[u8] = &[2];
 const CERTIFICATE_BAG: &[u8] = &[3];
 const SECRET_BAG: &[u8] = &[5];
 /// The OID x509Certificate, which marks an X.509 certificate in a CertBag.
-const X509_CERTIFICATE: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
+const X509_CERTIFICATE_OID: &[u8] = &[0x06, 0x0a, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x16, 0x01];
 /// The DER-encoded OID of the friendlyName attribute (RFC 2985). The next constant is localKeyId.
-const FRIENDLY_NAME: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
-const LOCAL_KEY_ID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
+const FRIENDLY_NAME_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x14];
+const LOCAL_KEY_ID_OID: &[u8] = &[0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x15];
 /// The OID prefix of AES in all modes (NIST CSOR): 2.16.840.1.101.3.4.1.
 const AES_OID_PREFIX: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
@@ -53,7 +53,7 @@ impl From<DecryptionError> for Pkcs12Error {
     }
 }
 
-fn required<T>(part: Option<T>) -> Result<T, Pkcs12Error> {
+fn require_field<T>(part: Option<T>) -> Result<T, Pkcs12Error> {
     part.ok_or(Pkcs12Error::Damaged)
 }
 
@@ -83,8 +83,8 @@ fn split_pfx<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
     let mut pfx = file.sequence()?;
     pfx.take(INTEGER)?;
     let mut safes = pfx.sequence()?;
-    (file.is_empty() && safes.take_tlv(OID)? == DATA).then_some(())?;
-    let content = Reader::new(safes.take(CONTENT)?).take(OCTET_STRING)?;
+    (file.is_empty() && safes.take_tlv(OID)? == ID_DATA_OID).then_some(())?;
+    let content = Reader::new(safes.take(CONTENT_TAG)?).take(OCTET_STRING)?;
     Some((content, if pfx.is_empty() { None } else { Some(pfx.sequence()?) }))
 }
 
@@ -97,12 +97,12 @@ fn is_signed(der: &[u8]) -> Option<bool> {
 }
 
 /// Parses the SafeBags (keys and certificates) in one ContentInfo of a PKCS#12 file, decrypting it if necessary.
-fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
-    let kind = required(info.take_tlv(OID))?;
-    let mut content = Reader::new(required(info.take(CONTENT))?);
+fn parse_safe_contents(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
+    let kind = require_field(info.take_tlv(OID))?;
+    let mut content = Reader::new(require_field(info.take(CONTENT_TAG))?);
     let bags = match kind {
-        DATA => Secret::from(required(content.take(OCTET_STRING))?),
-        ENCRYPTED_DATA => {
+        ID_DATA_OID => Secret::from(require_field(content.take(OCTET_STRING))?),
+        ID_ENCRYPTED_DATA_OID => {
             let mut parts = || {
                 let mut data = content.sequence()?;
                 data.unsigned()?;
@@ -110,7 +110,7 @@ fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12E
                 info.take_tlv(OID)?;
                 Some((info.take_tlv(SEQUENCE)?, ber::read_implicit_octet_string(info)?))
             };
-            let (scheme, ciphertext) = required(parts())?;
+            let (scheme, ciphertext) = require_field(parts())?;
             PbeScheme::read(scheme)?.decrypt(&ciphertext, password)?
         }
         // Any other content type is unsupported. In practice it is EnvelopedData, which is encrypted to a public key
@@ -118,18 +118,18 @@ fn parse_safe(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12E
         _ => return Err(DecryptionError::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
-    let (mut bags, mut parsed_bags) = (required(Reader::new(&bags).sequence())?, Vec::new());
+    let (mut bags, mut parsed_bags) = (require_field(Reader::new(&bags).sequence())?, Vec::new());
     while !bags.is_empty() {
-        parsed_bags.push(parse_bag(required(bags.sequence())?, password)?);
+        parsed_bags.push(parse_bag(require_field(bags.sequence())?, password)?);
     }
     Ok(parsed_bags)
 }
 
 fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
-    let kind = required(bag.take_tlv(OID))?.strip_prefix(BAG_TYPE_PREFIX).unwrap_or_default();
-    let value = required(bag.take(CONTENT))?;
+    let kind = require_field(bag.take_tlv(OID))?.strip_prefix(BAG_TYPE_PREFIX).unwrap_or_default();
+    let value = require_field(bag.take(CONTENT_TAG))?;
     let encrypted = |value| -> Result<_, Pkcs12Error> {
-        let (scheme, ciphertext) = required(read::split_encrypted_key_info(value))?;
+        let (scheme, ciphertext) = require_field(read::split_encrypted_key_info(value))?;
         Ok(PbeScheme::read(scheme)?.decrypt(ciphertext, password)?)
     };
     // In a CertBag or SecretBag, the value is an OID that gives its type, followed by an OCTET STRING with the data.
@@ -137,23 +137,23 @@ fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
         let mut inner = Reader::new(value).sequence()?;
         let name = inner.take_tlv(OID)?;
         expected_type.is_none_or(|expected_type| expected_type == name).then_some(())?;
-        Reader::new(inner.take(CONTENT)?).take(OCTET_STRING)
+        Reader::new(inner.take(CONTENT_TAG)?).take(OCTET_STRING)
     };
     let value = match kind {
         SHROUDED_KEY_BAG => encrypted(value)?,
-        CERTIFICATE_BAG => Secret::from(required(inner(Some(X509_CERTIFICATE)))?),
-        SECRET_BAG => encrypted(required(inner(None))?)?,
+        CERTIFICATE_BAG => Secret::from(require_field(inner(Some(X509_CERTIFICATE_OID)))?),
+        SECRET_BAG => encrypted(require_field(inner(None))?)?,
         _ => Secret::from(value),
     };
     let (mut name, mut key_id) = (None, None);
-    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { required(bag.take(SET))? });
+    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { require_field(bag.take(SET))? });
     while !attributes.is_empty() {
-        let mut attribute = required(attributes.sequence())?;
-        let kind = required(attribute.take_tlv(OID))?;
-        let mut values = Reader::new(required(attribute.take(SET))?);
+        let mut attribute = require_field(attributes.sequence())?;
+        let kind = require_field(attribute.take_tlv(OID))?;
+        let mut values = Reader::new(require_field(attribute.take(SET))?);
         match kind {
-            FRIENDLY_NAME => name = values.take(BMP_STRING).map(decode_bmp_string),
-            LOCAL_KEY_ID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
+            FRIENDLY_NAME_OID => name = values.take(BMP_STRING).map(decode_bmp_string),
+            LOCAL_KEY_ID_OID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
             _ => {}
         }
     }
@@ -188,9 +188,9 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
     let read = || -> Result<_, Pkcs12Error> {
         verify_mac(mac, content, password)?;
         let content = ber::to_der(content);
-        let (mut safes, mut found) = (required(Reader::new(&content).sequence())?, Vec::new());
+        let (mut safes, mut found) = (require_field(Reader::new(&content).sequence())?, Vec::new());
         while !safes.is_empty() {
-            found.extend(parse_safe(required(safes.sequence())?, password)?);
+            found.extend(parse_safe_contents(require_field(safes.sequence())?, password)?);
         }
         Ok(found)
     };
@@ -242,7 +242,7 @@ pub(crate) fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<K
         let kind = match &bag.kind[..] {
             KEY_BAG | SHROUDED_KEY_BAG => {
                 check_certificate_matches_key(path, bag, &bags)?;
-                read::private(&bag.value)
+                read::parse_pkcs8_private_key(&bag.value)
                     .ok_or_else(|| diagnosis::diagnose_rejected_der(path, &bag.value, Some("key")))?
             }
             CERTIFICATE_BAG => KeyFileContent::Certificate(bag.value.to_vec()),

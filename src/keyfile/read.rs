@@ -57,7 +57,7 @@ pub enum Encoding {
 
 /// Returns a file's text without its byte order mark, whitespace, trailing NULs and enclosing quotes, or `None` if it
 /// is not a text file.
-fn strip_text(bytes: &[u8]) -> Option<Secret> {
+fn compact_key_text(bytes: &[u8]) -> Option<Secret> {
     let text = Secret::from(config::text(bytes).ok()?.into_bytes());
     let mut compact = String::with_capacity(text.len());
     compact.extend(std::str::from_utf8(&text).ok()?.split_whitespace());
@@ -68,11 +68,11 @@ fn strip_text(bytes: &[u8]) -> Option<Secret> {
 }
 
 /// Whether the bytes of a file may be a key written as text, in hex or base64.
-pub fn is_text(bytes: &[u8]) -> bool {
+pub fn looks_like_hex_or_base64(bytes: &[u8]) -> bool {
     /// The minimum number of characters for a file to count as a hex or base64 key. A shorter binary key could look
     /// like text by chance. For a random 16-byte key, that chance is below 2^-31; for 32 bytes, below 2^-55.
     const MIN_TEXT_KEY_LENGTH: usize = 16;
-    let Some(text) = strip_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else { return false };
+    let Some(text) = compact_key_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else { return false };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
     let is_hex = |byte: &u8| byte.is_ascii_hexdigit() || b":,xX".contains(byte);
@@ -113,7 +113,7 @@ pub fn import_error(path: &Path, what: &str) -> Problem {
     Problem::new(format!("{}: {what}; nothing was imported from it.", path.display()))
 }
 
-pub(crate) fn wrong_password(path: &Path) -> Problem {
+pub(crate) fn wrong_password_error(path: &Path) -> Problem {
     import_error(path, "the password is wrong").next(
         "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
@@ -140,18 +140,18 @@ pub fn file(path: &Path) -> Result<Secret, Problem> {
 }
 
 /// Returns the file name without its extension. This is the default label if the file contains no name.
-pub fn stem(path: &Path) -> String {
+pub fn default_label_from_path(path: &Path) -> String {
     path.file_stem().map(OsStr::to_string_lossy).unwrap_or_default().into_owned()
 }
 
 /// Reads a raw secret key from a file. `encoding` is `None` if the user did not specify one; a file that looks like hex
 /// or base64 is then rejected as ambiguous.
-pub fn secret(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
+pub fn read_raw_secret_key(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
     let bytes = file(path)?;
-    let compact = strip_text(&bytes);
+    let compact = compact_key_text(&bytes);
     let text = || std::str::from_utf8(compact.as_ref()?).ok();
     let (read, what) = match encoding {
-        None if is_text(&bytes) => {
+        None if looks_like_hex_or_base64(&bytes) => {
             return Err(import_error(
                 path,
                 "the file contains text; importing those characters as raw bytes would not give the key that they \
@@ -262,7 +262,7 @@ fn parse_pem_block(
 
 /// Parses a private key in PKCS#8, PKCS#1 or SEC 1 format.
 fn parse_any_private_key(der: &[u8]) -> Option<KeyFileContent> {
-    private(der).or_else(|| {
+    parse_pkcs8_private_key(der).or_else(|| {
         pkcs8::decode_pkcs1(der).or_else(|_| pkcs8::decode_sec1(der)).ok().map(KeyFileContent::Private)
     })
 }
@@ -278,7 +278,7 @@ fn parse_certificate(der: &[u8]) -> Option<KeyFileContent> {
 }
 
 /// Parses a PrivateKeyInfo, which may restrict an RSA key to PSS signatures (RFC 4055 §1.2).
-pub fn private(der: &[u8]) -> Option<KeyFileContent> {
+pub fn parse_pkcs8_private_key(der: &[u8]) -> Option<KeyFileContent> {
     let parse_pss = || {
         let mut info = Reader::new(der).sequence()?;
         info.unsigned()?;
@@ -360,7 +360,7 @@ fn parse_pkcs12(
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Problem> {
-    diagnosis::check_complete(path, bytes)?;
+    diagnosis::check_single_complete_element(path, bytes)?;
     if !pkcs12::is_pkcs12(&ber::to_der(bytes)) {
         return Err(not_pkcs12_error(path));
     }
@@ -399,7 +399,7 @@ fn parse_text(
     match STANDARD.decode(&compact[..]).map(Secret::from) {
         Ok(der) if der.first() == Some(&SEQUENCE) => parse_der(path, &der, passwords),
         // In base64, a SEQUENCE of more than 127 bytes starts with `MI`.
-        Err(_) if compact.starts_with(b"MI") && compact.len() % 4 != 0 && is_text(bytes) => {
+        Err(_) if compact.starts_with(b"MI") && compact.len() % 4 != 0 && looks_like_hex_or_base64(bytes) => {
             Err(diagnosis::truncated_file_error(path, "its base64 is incomplete"))
         }
         _ => Err(unsupported_formats::unknown_format_error(path, bytes)),
@@ -433,14 +433,14 @@ fn decrypt_private_key(
     let plaintext = scheme
         .decrypt(ciphertext, &passwords.password_for(path)?)
         .map_err(|error| error.into_problem(path, unsupported))?;
-    private(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
+    parse_pkcs8_private_key(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
         true => diagnosis::diagnose_rejected_der(path, &plaintext, Some("key")),
-        false => wrong_password(path),
+        false => wrong_password_error(path),
     })
 }
 
 /// Reads the keys and certificates in a PKCS#12 file. Rejects any other format.
-pub fn pkcs12_file(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
+pub fn read_pkcs12_file(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
     if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12_error(path)) }
 }

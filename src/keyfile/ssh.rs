@@ -1,7 +1,7 @@
 //! Parses OpenSSH and PuTTY keys, using the `ssh-key` crate.
 
 use crate::diagnosis::{truncated_file_error, unsupported_key_error};
-use crate::read::{KeyFileContent, PasswordSource, import_error, wrong_password};
+use crate::read::{KeyFileContent, PasswordSource, import_error, wrong_password_error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ssh_key::private::KeypairData;
@@ -20,7 +20,7 @@ pub(crate) fn parse_openssh_private_key(
 ) -> Result<KeyFileContent, Problem> {
     let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| diagnose_private_key(path, bytes))?;
     let key = match key.is_encrypted() {
-        true => key.decrypt(&passwords.password_for(path)?[..]).map_err(|_| wrong_password(path))?,
+        true => key.decrypt(&passwords.password_for(path)?[..]).map_err(|_| wrong_password_error(path))?,
         false => key,
     };
     pair(path, key.key_data())
@@ -109,7 +109,7 @@ pub(crate) fn parse_putty_private_key(
     };
     let key = ssh_key::PrivateKey::from_ppk(text, password);
     let to_problem =
-        |_| if is_encrypted { wrong_password(path) } else { import_error(path, "its PuTTY key is damaged") };
+        |_| if is_encrypted { wrong_password_error(path) } else { import_error(path, "its PuTTY key is damaged") };
     pair(path, key.map_err(to_problem)?.key_data())
 }
 

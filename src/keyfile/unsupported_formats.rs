@@ -3,7 +3,7 @@
 
 use crate::diagnosis::truncated_file_error;
 use crate::pem;
-use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, is_text};
+use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, looks_like_hex_or_base64};
 use std::path::Path;
 use strongroom_base::path::quoted;
 use strongroom_base::problem::Problem;
@@ -29,7 +29,7 @@ struct UnsupportedFormat {
     advice: &'static str,
 }
 
-const fn describe_format(
+const fn unsupported_format_entry(
     detector: FormatDetector,
     what: &'static str,
     next: &'static str,
@@ -56,22 +56,22 @@ const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign w
 const AGE_DESCRIPTION: &str = "encrypted by age";
 const AGE_ADVICE: &str =
     "run `age --decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.";
-const NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
+const GENERATE_NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
 
 const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"\xfe\xed\xfe\xed"),
         "a Java key store (JKS)",
         "convert the key store with `keytool -importkeystore -srckeystore FILE -destkeystore new.p12 \
          -deststoretype PKCS12`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"\xce\xce\xce\xce"),
         "a Java key store (JCEKS)",
         "convert the key store with `keytool -importkeystore -srckeystore FILE -srcstoretype JCEKS -destkeystore \
          new.p12 -deststoretype PKCS12`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         // A BKS file starts with the format version, followed by the salt length.
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 1 | 2, 0, 0, 0, 20, ..])),
         "a Bouncy Castle key store (BKS)",
@@ -79,147 +79,147 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
          new.p12 -deststoretype PKCS12 -provider org.bouncycastle.jce.provider.BouncyCastleProvider -providerpath \
          bcprov.jar`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"SQLite format 3\0"),
         "an SQLite database, possibly from another token",
         "`strongroom key import pkcs11 MODULE` imports a token's keys through its PKCS#11 library.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"\x1e\xf1\xb5\xb0"),
         "a Windows private key (PVK)",
         "convert the key with `openssl rsa -provider legacy -provider default -inform PVK -in FILE -out new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"\x07\x02\0\0"),
         "a Windows private key (a key blob)",
         "convert the key with `openssl rsa -inform MSBLOB -in FILE -out new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"\x06\x02\0\0"),
         "a Windows public key (a key blob)",
         "convert the key with `openssl rsa -pubin -inform MSBLOB -in FILE -out new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Predicate(|bytes| matches!(bytes, [0, 0, 0, 7 | 11 | 19, b's' | b'e', b's' | b'c', b'h' | b'd', ..])),
         "a Dropbear key",
         "convert the key with `dropbearconvert dropbear openssh FILE new`.",
     ),
     // Detects a binary OpenPGP key by its first packet: an old-format, version 4 secret-key or public-key packet, with
     // a one-byte or two-byte length.
-    describe_format(
+    unsupported_format_entry(
         Predicate(|bytes| matches!(bytes, [0x94 | 0x98, _, 4, ..] | [0x95 | 0x99, _, _, 4, ..])),
         OPENPGP_DESCRIPTION,
         GNUPG_ADVICE,
     ),
     // A PuTTY key with a comment that is not UTF-8. Transcoding it here would not work: the file's MAC covers the
     // comment's bytes, whose encoding depends on the Windows system that wrote it.
-    describe_format(
+    unsupported_format_entry(
         Predicate(|bytes| bytes.starts_with(b"PuTTY-User-Key-File-") && std::str::from_utf8(bytes).is_err()),
         "a PuTTY key whose comment is not in UTF-8",
         "convert the key with `puttygen FILE -O private-openssh -o new`.",
     ),
-    describe_format(Prefix(b"== ed25519v1-secret"), "a Tor key", NEW_KEY_ADVICE),
-    describe_format(
+    unsupported_format_entry(Prefix(b"== ed25519v1-secret"), "a Tor key", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(
         Prefix(b"$ANSIBLE_VAULT;"),
         "encrypted by Ansible",
         "run `ansible-vault decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.",
     ),
-    describe_format(Prefix(b"age-encryption.org/"), AGE_DESCRIPTION, AGE_ADVICE),
-    describe_format(Substring("AGE-SECRET-KEY-"), "an age key", NEW_KEY_ADVICE),
-    describe_format(Substring("untrusted comment: minisign"), "a minisign key", NEW_KEY_ADVICE),
-    describe_format(Substring("untrusted comment: signify"), "a signify key", NEW_KEY_ADVICE),
-    describe_format(Substring("[Interface]"), "a WireGuard configuration file", NEW_KEY_ADVICE),
-    describe_format(
+    unsupported_format_entry(Prefix(b"age-encryption.org/"), AGE_DESCRIPTION, AGE_ADVICE),
+    unsupported_format_entry(Substring("AGE-SECRET-KEY-"), "an age key", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(Substring("untrusted comment: minisign"), "a minisign key", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(Substring("untrusted comment: signify"), "a signify key", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(Substring("[Interface]"), "a WireGuard configuration file", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(
         Substring("<RSAKeyValue>"),
         "a .NET key (RSAKeyValue)",
         "convert the key in PowerShell with `$key = [Security.Cryptography.RSA]::Create(); \
          $key.FromXmlString((Get-Content -Raw FILE)); $key.ExportPkcs8PrivateKeyPem() > new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("Private-key-format: v1"),
         "a BIND DNSSEC key",
         "generate a new key in Strongroom; BIND can sign with it through PKCS#11.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("-cert-v01@openssh.com "),
         "an OpenSSH certificate, not a key",
         IMPORT_KEY_ADVICE,
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("\"encrypted_key\""),
         "an encrypted JSON Web Key",
         "run `step crypto jwe decrypt < FILE > new.json`, which decrypts the key, and import new.json.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"{"),
         "JSON without a valid JSON Web Key",
         "export the key as PEM from its source.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("pkcs7-signature"),
         "a signed S/MIME message",
         "extract the signature and its certificates with `openssl smime -pk7out -in FILE -out new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("pkcs7-mime"),
         "an S/MIME message",
         "if the message is signed, extract the signature and its certificates with `openssl smime -pk7out -in \
          FILE -out new.pem`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Substring("---- BEGIN SSH2 ENCRYPTED PRIVATE KEY"),
         "an SSH.com private key",
         "convert the key with `puttygen FILE -O private-openssh -o new`.",
     ),
-    describe_format(
+    unsupported_format_entry(
         Prefix(b"SSH PRIVATE KEY FILE FORMAT 1"),
         "an SSH version 1 key",
         "generate a new key in Strongroom.",
     ),
-    describe_format(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
-    describe_format(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
-    describe_format(
+    unsupported_format_entry(PemLabel(CSR_LABEL), CSR_DESCRIPTION, CSR_ADVICE),
+    unsupported_format_entry(PemLabel("NEW CERTIFICATE REQUEST"), CSR_DESCRIPTION, CSR_ADVICE),
+    unsupported_format_entry(
         PemLabel(CRL_LABEL),
         "a certificate revocation list, not a key",
         "a CRL is not stored in the token; keep it as a file for the programs that read it.",
     ),
-    describe_format(PemLabel(DH_PARAMETERS_LABEL), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
-    describe_format(PemLabel("X9.42 DH PARAMETERS"), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
-    describe_format(PemLabel(DSA_PARAMETERS_LABEL), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
-    describe_format(PemLabel(EC_PARAMETERS_LABEL), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
-    describe_format(
+    unsupported_format_entry(PemLabel(DH_PARAMETERS_LABEL), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
+    unsupported_format_entry(PemLabel("X9.42 DH PARAMETERS"), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
+    unsupported_format_entry(PemLabel(DSA_PARAMETERS_LABEL), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
+    unsupported_format_entry(PemLabel(EC_PARAMETERS_LABEL), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
+    unsupported_format_entry(
         PemLabel(DSA_PRIVATE_KEY_LABEL),
         "a DSA key, which is not supported",
         SUPPORTED_KEYS_ADVICE,
     ),
-    describe_format(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
-    describe_format(
+    unsupported_format_entry(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
+    unsupported_format_entry(
         PemLabel("PGP SIGN"),
         "an OpenPGP signature, not a key",
         "`gpg --verify FILE` checks it.",
     ),
-    describe_format(
+    unsupported_format_entry(
         PemLabel("SSH SIGNATURE"),
         "an OpenSSH signature, not a key",
         "`ssh-keygen -Y verify` checks it.",
     ),
-    describe_format(PemLabel("OpenVPN"), "an OpenVPN static key", NEW_KEY_ADVICE),
-    describe_format(PemLabel("TSS2"), "a key that is bound to a TPM", NEW_KEY_ADVICE),
-    describe_format(PemLabel("PGP PRIVATE KEY"), OPENPGP_DESCRIPTION, GNUPG_ADVICE),
-    describe_format(
+    unsupported_format_entry(PemLabel("OpenVPN"), "an OpenVPN static key", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(PemLabel("TSS2"), "a key that is bound to a TPM", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(PemLabel("PGP PRIVATE KEY"), OPENPGP_DESCRIPTION, GNUPG_ADVICE),
+    unsupported_format_entry(
         PemLabel("PGP PUBLIC KEY"),
         OPENPGP_DESCRIPTION,
         "keep the public key in your GnuPG keyring.",
     ),
-    describe_format(
+    unsupported_format_entry(
         PemLabel("PGP MESSAGE"),
         "encrypted by OpenPGP",
         "run `gpg --output new.pem --decrypt FILE`, which decrypts the file, and import new.pem.",
     ),
-    describe_format(PemLabel("AGE ENCRYPTED FILE"), AGE_DESCRIPTION, AGE_ADVICE),
-    describe_format(PemLabel("ENCRYPTED COSIGN"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
-    describe_format(PemLabel("ENCRYPTED SIGSTORE"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
-    describe_format(PemLabel("NEBULA"), NEBULA_DESCRIPTION, NEW_KEY_ADVICE),
+    unsupported_format_entry(PemLabel("AGE ENCRYPTED FILE"), AGE_DESCRIPTION, AGE_ADVICE),
+    unsupported_format_entry(PemLabel("ENCRYPTED COSIGN"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
+    unsupported_format_entry(PemLabel("ENCRYPTED SIGSTORE"), COSIGN_DESCRIPTION, COSIGN_ADVICE),
+    unsupported_format_entry(PemLabel("NEBULA"), NEBULA_DESCRIPTION, GENERATE_NEW_KEY_ADVICE),
 ];
 
 fn unsupported_format_error(path: &Path, form: &UnsupportedFormat) -> Problem {
@@ -258,7 +258,7 @@ pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
         return truncated_file_error(path, "its PEM has no BEGIN line");
     }
     let failure = import_error(path, "this is neither PEM nor DER");
-    match matches!(bytes.len(), 16 | 24 | 32) || is_text(bytes) {
+    match matches!(bytes.len(), 16 | 24 | 32) || looks_like_hex_or_base64(bytes) {
         true => failure.next(format!(
             "if the file holds a secret key, run `strongroom key import secret {} --key-type aes`.",
             quoted(path)

@@ -1,8 +1,8 @@
 //! Reads templates from the caller's memory, and writes attribute values into it.
 
 use super::memory::{bytes, output_buffer, read, write};
-use super::remote::{declare_count, declare_in_out, declare_output, is_recording};
-use super::{describe, trace};
+use super::remote::{declare_output_count, declare_in_out, declare_output, is_recording};
+use super::{trace_format, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::attribute::{self, AttributeShape};
@@ -61,7 +61,7 @@ unsafe fn read_template_at_depth(
             TemplatePurpose::Search => error,
         });
         // The trace entry is keyed by the address of `list`, so a nested attribute appears under its own template.
-        trace::annotate_input(list, || describe::format_attribute(raw_attribute.type_, &value));
+        trace::annotate_input(list, || trace_format::format_attribute(raw_attribute.type_, &value));
         Ok((raw_attribute.type_, value?))
     };
     let mut template = Template::with_capacity(MIN_TEMPLATE_CAPACITY.max(count as usize));
@@ -123,7 +123,7 @@ pub(crate) unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_U
     let read_type = |index| {
         // SAFETY: the caller guarantees that `list` has `count` attributes.
         let raw_attribute = unsafe { read(list.wrapping_add(index)) }?;
-        trace::annotate_input(list, || describe::format_attribute_request(&raw_attribute));
+        trace::annotate_input(list, || trace_format::format_attribute_request(&raw_attribute));
         if is_recording() {
             // SAFETY: the caller guarantees that the attribute and its value are valid.
             unsafe { declare_value_outputs(list.wrapping_add(index), &raw_attribute, 0)? };
@@ -147,7 +147,7 @@ unsafe fn declare_value_outputs(
     // that check. It must be disabled for nested templates, which may have fewer attributes than the caller's array
     // holds.
     let size = usize::from(depth == 0 && !is_template);
-    declare_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
+    declare_output_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
     if raw_attribute.pValue.is_null()
         || raw_attribute.ulValueLen > MAX_VALUE_LENGTH
         || depth > MAX_TEMPLATE_DEPTH
@@ -198,7 +198,7 @@ unsafe fn describe_result(entry: *const CK_ATTRIBUTE, value: &Result<Value>) -> 
     // SAFETY: the caller guarantees that `entry` points to an attribute.
     unsafe { read(entry) }.map_or_else(
         |e| e.to_string(),
-        |raw_attribute| describe::format_attribute(raw_attribute.type_, value),
+        |raw_attribute| trace_format::format_attribute(raw_attribute.type_, value),
     )
 }
 

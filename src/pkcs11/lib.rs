@@ -8,7 +8,7 @@
 
 mod asynchronous;
 mod attributes;
-mod describe;
+mod trace_format;
 mod fork;
 mod general;
 mod keys;
@@ -19,7 +19,7 @@ mod operations;
 mod params;
 pub mod remote;
 #[cfg(target_env = "gnu")]
-mod resolver;
+mod dns_timeout;
 mod sessions;
 mod signals;
 mod tables;

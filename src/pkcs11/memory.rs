@@ -11,7 +11,7 @@
 //! get a result that matches neither version.
 
 use super::remote::{
-    MemoryAccess, declare_count, declare_output, is_recording, is_serving_client, translate_address,
+    MemoryAccess, declare_output_count, declare_output, is_recording, is_serving_client, translate_address,
 };
 use super::{require_non_null, trace};
 use cryptoki_sys::CK_ULONG;
@@ -158,12 +158,12 @@ pub(crate) unsafe fn with_output(
             if buffer.is_null() { "*".into() } else { buffer_size.to_string() }
         });
         let capacity = if buffer.is_null() { 0 } else { length(buffer_size)? };
-        declare_count(buffer_length, buffer, buffer_size, 1);
+        declare_output_count(buffer_length, buffer, buffer_size, 1);
         let data = bytes(input, input_length)?;
         let target =
             if capacity == 0 { buffer } else { translate_address(buffer, capacity, MemoryAccess::Output)? };
         let copy;
-        let data = if overlaps(data, target, capacity) {
+        let data = if input_overlaps_output_buffer(data, target, capacity) {
             heap::check_allocation(data.len())?;
             copy = Secret::from(data);
             &copy
@@ -184,7 +184,7 @@ pub(crate) unsafe fn with_output(
     }
 }
 
-fn overlaps(data: &[u8], buffer: *const u8, capacity: usize) -> bool {
+fn input_overlaps_output_buffer(data: &[u8], buffer: *const u8, capacity: usize) -> bool {
     let (data_start, start) = (data.as_ptr() as usize, buffer as usize);
     !buffer.is_null()
         && !data.is_empty()
@@ -242,7 +242,7 @@ pub(crate) unsafe fn declare_list_output<T>(list: *const T, count: *const CK_ULO
         // SAFETY: the caller guarantees that `count` is NULL or valid.
         let capacity = unsafe { read(count)? };
         declare_output(list, length(capacity)?.saturating_mul(size_of::<T>()));
-        declare_count(count, list, capacity, size_of::<T>());
+        declare_output_count(count, list, capacity, size_of::<T>());
     }
     Ok(())
 }
@@ -304,10 +304,10 @@ mod tests {
     fn overlapping_buffers_are_detected_but_adjacent_ones_are_not() {
         let memory = [0u8; 10];
         let base = memory.as_ptr();
-        assert!(overlaps(&memory[..5], base, 5));
-        assert!(overlaps(&memory[4..], base, 5));
-        assert!(!overlaps(&memory[5..], base, 5));
-        assert!(!overlaps(&[], base, 5));
+        assert!(input_overlaps_output_buffer(&memory[..5], base, 5));
+        assert!(input_overlaps_output_buffer(&memory[4..], base, 5));
+        assert!(!input_overlaps_output_buffer(&memory[5..], base, 5));
+        assert!(!input_overlaps_output_buffer(&[], base, 5));
     }
 
     #[test]

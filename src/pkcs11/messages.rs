@@ -34,7 +34,7 @@ unsafe fn start_message_cipher(
 
 /// Infers the structure type of a per-message parameter from its size. This is needed for a remote session, because the
 /// client does not know the session's mechanism.
-fn shape_from_length(length: CK_ULONG) -> Result<MessageParamsType> {
+fn infer_message_params_type_from_size(length: CK_ULONG) -> Result<MessageParamsType> {
     const GCM_PARAMS_SIZE: usize = size_of::<CK_GCM_MESSAGE_PARAMS>();
     const CCM_PARAMS_SIZE: usize = size_of::<CK_CCM_MESSAGE_PARAMS>();
     const CHACHA20_PARAMS_SIZE: usize = size_of::<CK_SALSA20_CHACHA20_POLY1305_MSG_PARAMS>();
@@ -54,7 +54,7 @@ unsafe fn read_session_message_params(
     length: CK_ULONG,
 ) -> Result<MessageParams> {
     let shape = if is_recording() {
-        shape_from_length(length)?
+        infer_message_params_type_from_size(length)?
     } else {
         library.message_parameter_layout(session, purpose)?
     };

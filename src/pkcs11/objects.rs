@@ -2,7 +2,7 @@
 
 use super::attributes::{TemplatePurpose, read_requested_types, read_template, write_attributes};
 use super::memory::{write, write_list};
-use super::remote::{declare_count, declare_output};
+use super::remote::{declare_output_count, declare_output};
 use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 
@@ -68,7 +68,7 @@ c_functions! {
         let pulCount = require_non_null(pulCount)?;
         let limit = usize::try_from(ulMax).unwrap_or(usize::MAX);
         declare_output(phObject, limit.saturating_mul(size_of::<CK_OBJECT_HANDLE>()));
-        declare_count(pulCount, phObject, ulMax, size_of::<CK_OBJECT_HANDLE>());
+        declare_output_count(pulCount, phObject, ulMax, size_of::<CK_OBJECT_HANDLE>());
         if phObject.is_null() {
             return write(pulCount, library.count_remaining_results(hSession, limit)? as CK_ULONG);
         }

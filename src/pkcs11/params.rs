@@ -16,7 +16,7 @@ pub(crate) use tls::write_derivation_outputs;
 
 use super::memory::{bytes, output_buffer, read};
 use super::remote::{declare_in_out, is_recording};
-use super::{describe, trace};
+use super::{trace_format, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
@@ -27,7 +27,7 @@ use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
 /// CK_GCM_PARAMS without the field ulIvBits, an older layout that some clients still use.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct ShortGcmParams {
+struct GcmParamsWithoutIvBits {
     pIv: *mut CK_BYTE,
     ulIvLen: CK_ULONG,
     pAAD: *mut CK_BYTE,
@@ -208,7 +208,7 @@ pub(crate) unsafe fn read_mechanism_into(
         let row = row.and_then(|row| {
             read_params_into(params, row.params, input.pParameter.cast(), input.ulParameterLen).map(|()| row)
         });
-        trace::annotate_input(address, || describe::format_mechanism(&input, row.map(|_| &*params)));
+        trace::annotate_input(address, || trace_format::format_mechanism(&input, row.map(|_| &*params)));
         row
     }
 }
@@ -232,7 +232,7 @@ unsafe fn copy_bytes(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
     unsafe { bytes(pointer, length) }.map(<[u8]>::to_vec).map_err(|_| Error::MechanismParamInvalid)
 }
 
-fn bounded_usize(number: CK_ULONG) -> Result<usize> {
+fn to_usize_within_param_limit(number: CK_ULONG) -> Result<usize> {
     usize::try_from(number).ok().filter(|n| *n <= 1 << 20).ok_or(Error::MechanismParamInvalid)
 }
 
@@ -271,14 +271,14 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                 copy_bytes(pointer, length).map(Params::Iv)
             }
             ParamShape::MacLength => {
-                bounded_usize(read_struct::<CK_ULONG>(pointer, length)?).map(Params::MacLength)
+                to_usize_within_param_limit(read_struct::<CK_ULONG>(pointer, length)?).map(Params::MacLength)
             }
             ParamShape::Pss => {
                 let input: CK_RSA_PKCS_PSS_PARAMS = read_struct(pointer, length)?;
                 Ok(Params::Pss {
                     hash: hash_from_mechanism(input.hashAlg)?,
                     mgf: hash_from_mgf(input.mgf)?,
-                    salt_length: bounded_usize(input.sLen)?,
+                    salt_length: to_usize_within_param_limit(input.sLen)?,
                 })
             }
             ParamShape::Oaep => {
@@ -289,11 +289,11 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                 let input: CK_RSA_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
                 let inner = read(input.pOAEPParams).map_err(|_| Error::MechanismParamInvalid)?;
                 let (hash, mgf, label) = read_oaep_params(inner)?;
-                Ok(Params::RsaAes { key_bits: bounded_usize(input.ulAESKeyBits)?, hash, mgf, label })
+                Ok(Params::RsaAes { key_bits: to_usize_within_param_limit(input.ulAESKeyBits)?, hash, mgf, label })
             }
             ParamShape::Ctr => {
                 let input: CK_AES_CTR_PARAMS = read_struct(pointer, length)?;
-                let counter_bits = bounded_usize(input.ulCounterBits)? as u32;
+                let counter_bits = to_usize_within_param_limit(input.ulCounterBits)? as u32;
                 if !(1..=128).contains(&counter_bits) {
                     return Err(Error::MechanismParamInvalid);
                 }
@@ -312,7 +312,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                 let input: CK_ECDH_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
                 let kdf = parse_ecdh_kdf(input.kdf)?;
                 Ok(Params::EcdhAes {
-                    key_bits: bounded_usize(input.ulAESKeyBits)?,
+                    key_bits: to_usize_within_param_limit(input.ulAESKeyBits)?,
                     kdf,
                     shared: read_shared_data(kdf, input.pSharedData, input.ulSharedDataLen)?,
                 })
@@ -325,7 +325,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                     data_length: usize::try_from(input.ulDataLen).unwrap_or(usize::MAX),
                     nonce: copy_bytes(input.pNonce, input.ulNonceLen)?,
                     aad: copy_bytes(input.pAAD, input.ulAADLen)?,
-                    tag_length: bounded_usize(input.ulMACLen)?,
+                    tag_length: to_usize_within_param_limit(input.ulMACLen)?,
                 })
             }
             ParamShape::ChaCha20 => read_chacha20_params(read_struct(pointer, length)?),
@@ -357,7 +357,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                 Ok(Params::Other(BytesOrKey::Bytes(copy_bytes(pointer, length)?)))
             }
             ParamShape::BitPosition => {
-                bounded_usize(read_struct::<CK_ULONG>(pointer, length)?).map(Params::BitPosition)
+                to_usize_within_param_limit(read_struct::<CK_ULONG>(pointer, length)?).map(Params::BitPosition)
             }
             ParamShape::TlsMaster
             | ParamShape::TlsMasterDh
@@ -377,7 +377,7 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
             }
             ParamShape::HashSignContext => {
                 let input: CK_HASH_SIGN_ADDITIONAL_CONTEXT = read_struct(pointer, length)?;
-                let hash = hash_from_mechanism(input.hash).ok().filter(|hash| hash.is_nist());
+                let hash = hash_from_mechanism(input.hash).ok().filter(|hash| hash.is_sha2_or_sha3());
                 let hash = hash.ok_or(Error::MechanismParamInvalid)?;
                 read_sign_context(input.hedgeVariant, input.pContext, input.ulContextLen, Some(hash))
             }
@@ -493,17 +493,17 @@ pub(crate) unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> R
 unsafe fn read_gcm_params_into(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter is valid; its length identifies the layout.
     unsafe {
-        let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<ShortGcmParams>() as CK_ULONG
+        let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<GcmParamsWithoutIvBits>() as CK_ULONG
         {
-            let input: ShortGcmParams = read_struct(pointer, length)?;
+            let input: GcmParamsWithoutIvBits = read_struct(pointer, length)?;
             (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
         } else {
             let input: CK_GCM_PARAMS = read_struct(pointer, length)?;
             (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
         };
-        bounded_usize(iv_length)?;
+        to_usize_within_param_limit(iv_length)?;
         let input = bytes(iv, iv_length).map_err(|_| Error::MechanismParamInvalid)?;
-        let (aad, tag_bits) = (copy_bytes(aad, aad_length)?, bounded_usize(tag_bits)?);
+        let (aad, tag_bits) = (copy_bytes(aad, aad_length)?, to_usize_within_param_limit(tag_bits)?);
         *out = Params::Gcm { iv: Iv::default(), aad, tag_bits };
         if let Params::Gcm { iv, .. } = out {
             iv.set(input);

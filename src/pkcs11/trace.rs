@@ -8,7 +8,7 @@
 //! A new function needs no change here. New code that reads the caller's memory must add an annotation.
 
 use super::catch_to_rv;
-use super::describe;
+use super::trace_format;
 use super::memory::read;
 use cryptoki_sys::*;
 use std::any::TypeId;
@@ -225,8 +225,8 @@ impl TracedArgument {
         match self.display_name() {
             // Hide the length of a PIN, which would help to guess it.
             "ulPinLen" | "ulOldLen" | "ulNewLen" if number > 0 => "*".into(),
-            "kind" => describe::mechanism_name(number),
-            "userType" => describe::format_user_type(number),
+            "kind" => trace_format::mechanism_name(number),
+            "userType" => trace_format::format_user_type(number),
             "flags" => format!("{number:#x}"),
             _ if number == CK_UNAVAILABLE_INFORMATION => "-1".into(),
             _ => number.to_string(),
@@ -258,7 +258,7 @@ impl TracedArgument {
                     let shown = number(*count)?.min(100) as usize;
                     let items = (0..shown).filter_map(|index| number(pointer.wrapping_add(index)));
                     let texts = items.map(|item| match self.name {
-                        "pMechanismList" => describe::mechanism_name(item),
+                        "pMechanismList" => trace_format::mechanism_name(item),
                         _ => item.to_string(),
                     });
                     Some(format!("[{}]", texts.collect::<Vec<_>>().join(" ")))

@@ -145,7 +145,7 @@ pub(crate) fn forget_parent_threads() {
 }
 
 /// Runs `f`, and returns `None` if it fails or panics. A panic is logged.
-fn catch_failure<T>(f: impl FnOnce() -> Result<T>) -> Option<T> {
+fn catch_error_or_panic<T>(f: impl FnOnce() -> Result<T>) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(result)) => Some(result),
         Ok(Err(_)) => None,
@@ -220,7 +220,7 @@ impl ReplicationThread {
     fn run(self: &Arc<Self>) {
         let (mut pause, mut backoff) = (POLL_INTERVAL, POLL_INTERVAL);
         while self.sleep_interruptibly(pause) {
-            pause = match catch_failure(|| self.try_replicate()) {
+            pause = match catch_error_or_panic(|| self.try_replicate()) {
                 Some(pause) => {
                     backoff = POLL_INTERVAL;
                     pause
@@ -242,7 +242,7 @@ impl ReplicationThread {
     }
 
     fn close(&self) {
-        catch_failure(|| {
+        catch_error_or_panic(|| {
             self.token.close();
             Ok(())
         });
@@ -339,8 +339,8 @@ mod tests {
 
     #[test]
     fn panics_and_errors_are_caught() {
-        assert_eq!(catch_failure(|| Ok(POLL_INTERVAL)), Some(POLL_INTERVAL));
-        assert_eq!(catch_failure::<()>(|| Err(Error::DeviceError)), None);
-        assert_eq!(catch_failure::<()>(|| panic!("on purpose")), None);
+        assert_eq!(catch_error_or_panic(|| Ok(POLL_INTERVAL)), Some(POLL_INTERVAL));
+        assert_eq!(catch_error_or_panic::<()>(|| Err(Error::DeviceError)), None);
+        assert_eq!(catch_error_or_panic::<()>(|| panic!("on purpose")), None);
     }
 }

@@ -6,7 +6,7 @@
 //! an unrelated etcd, and mistake that for a majority.
 
 use super::error::ReplicationError;
-use super::etcd::{KeyValue, ResponseHeader};
+use super::etcd_messages::{KeyValue, ResponseHeader};
 use super::etcd_client::{EtcdClient, KeyChange};
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
@@ -55,7 +55,7 @@ impl Replica<'_> {
         }
         self.apply_page(first.kvs, &mut seen)?;
         self.apply_page(epochs.kvs, &mut seen)?;
-        self.check_epoch()?;
+        self.check_still_member_with_current_key()?;
         let count = self.read_pages(client, header.revision, &mut seen, progress).await?;
         if reason.is_some() {
             self.resend_missing_records(&seen)?;

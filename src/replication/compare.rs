@@ -1,10 +1,10 @@
 //! Consistency check and full resync against etcd.
 //!
-//! `compare` compares this host's records with etcd one by one, and changes nothing. `resync` reads everything from
+//! `compare_with_etcd` compares this host's records with etcd one by one, and changes nothing. `resync` reads everything from
 //! etcd again. It delegates to the process that replicates this token, if there is one.
 
 use super::error::ReplicationError;
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::EtcdClient;
 use super::membership::Membership;
 use super::pages::{PAGE_SIZE, Paginator};
@@ -71,7 +71,7 @@ type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
 /// Compares all records with etcd. `progress` receives the number of records compared, and the total. Returns
 /// `ActionProhibited` if the token is not a member of a cluster.
-pub fn compare(
+pub fn compare_with_etcd(
     token: &Token,
     config: &ClusterConfig,
     progress: &mut dyn FnMut(u64, u64),

@@ -3,7 +3,7 @@
 //! It never raises SIGPIPE. Forked children close it, or it would stay open at etcd after their parent exits. It counts
 //! the bytes transferred, so that a slow response can be distinguished from a missing one.
 
-use super::name_lookup::{LookupMode, resolve};
+use super::name_lookup::{LookupMode, resolve_host_name};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
@@ -82,7 +82,7 @@ impl EtcdStream {
         traffic: Arc<TrafficCounters>,
     ) -> io::Result<EtcdStream> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        let stream = connect_to_any(resolve(host, uri.port_u16().unwrap_or(443), lookup_mode).await?).await?;
+        let stream = connect_to_any(resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?).await?;
         stream.set_nodelay(true)?;
         Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream)?, stream, traffic })
     }

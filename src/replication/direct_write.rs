@@ -237,7 +237,7 @@ async fn catch_up_and_verify(
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {
     host.catch_up(client, &mut |_, _| {}).await?;
-    recognition::check_recognised(host, client).await
+    recognition::check_host_is_recognised(host, client).await
 }
 
 /// Sends this host's unsent records to etcd, oldest first, until the records in `changed` have been replicated or have

@@ -26,7 +26,7 @@ const REENCRYPT_BATCH_SIZE: usize = 64;
 const SCAN_PAGE_SIZE: i64 = 500;
 /// The minimum time for which the old and the new epoch (cluster key generation) are both valid. Values that were in
 /// transit during the key rotation are then still accepted.
-const EPOCH_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const OLD_EPOCH_ACCEPTANCE_PERIOD: Duration = Duration::from_secs(3);
 /// The delay between successive members' scans of etcd for values that need re-encrypting after a cluster key rotation.
 /// The member that started the rotation scans first, so later members usually find nothing to do.
 const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
@@ -92,15 +92,15 @@ impl EpochTransition {
             return Ok(false);
         }
         self.phase = match std::mem::replace(&mut self.phase, TransitionPhase::start_file_scan()) {
-            TransitionPhase::ScanFile { mark, found } => scan_file(host, mark, found)?,
-            TransitionPhase::ScanEtcd { pages, found, .. } => scan_etcd(host, client, pages, found).await?,
+            TransitionPhase::ScanFile { mark, found } => reencrypt_token_file_batch(host, mark, found)?,
+            TransitionPhase::ScanEtcd { pages, found, .. } => scan_etcd_page_for_old_epochs(host, client, pages, found).await?,
             TransitionPhase::Done => TransitionPhase::start_file_scan(),
         };
         Ok(!matches!(self.phase, TransitionPhase::Done))
     }
 }
 
-fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<TransitionPhase> {
+fn reencrypt_token_file_batch(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<TransitionPhase> {
     match host.member.write(|change| change.reencrypt_batch(mark, REENCRYPT_BATCH_SIZE))? {
         Some(mark) => Ok(TransitionPhase::ScanFile { mark, found: true }),
         None if found => Ok(TransitionPhase::start_file_scan()),
@@ -109,13 +109,13 @@ fn scan_file(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<T
             log::info!(
                 "cluster: all records in this token file are now encrypted with the key of epoch {current}"
             );
-            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * count_earlier_scanners(&host.member)?)
+            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * count_members_scanning_first(&host.member)?)
         }
     }
 }
 
 /// Returns how many members take their turn before this host to scan etcd after a cluster key rotation.
-fn count_earlier_scanners(member: &Membership<'_>) -> Result<u32> {
+fn count_members_scanning_first(member: &Membership<'_>) -> Result<u32> {
     let first = epochs::current_epoch_author(&member.store)?;
     let members: Vec<Id> = member.signers.keys().copied().collect();
     let at = |id: Id| members.iter().position(|member| *member == id).unwrap_or_default();
@@ -124,7 +124,7 @@ fn count_earlier_scanners(member: &Membership<'_>) -> Result<u32> {
     Ok(((own + count - first) % count) as u32)
 }
 
-async fn scan_etcd(
+async fn scan_etcd_page_for_old_epochs(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     mut pages: Paginator,
@@ -151,7 +151,7 @@ async fn scan_etcd(
             sent_before: OutboxMark::default(),
             found,
         },
-        true => TransitionPhase::start_etcd_scan(host, EPOCH_GRACE_PERIOD)?,
+        true => TransitionPhase::start_etcd_scan(host, OLD_EPOCH_ACCEPTANCE_PERIOD)?,
         false => discard_earlier_epochs(host)?,
     })
 }
@@ -191,17 +191,17 @@ pub fn rotate_epoch(
         let mut client = EtcdClient::connect(config).await?;
         // First check that the other members accept this host's writes. Otherwise we might remove a member, and then
         // fail to rotate the cluster key.
-        recognition::check_members(&mut host, &mut client).await?;
+        recognition::refresh_members_and_check_recognised(&mut host, &mut client).await?;
         if let Some(member) = remove {
             token.remove_member(access, member)?;
             host.revoke_member(member)?;
         }
         // Hosts that see the new cluster key must already know the current members. So write the membership changes to
         // etcd first, even if the token is configured to replicate asynchronously.
-        host.send_members(&mut client).await?;
+        host.send_membership_changes(&mut client).await?;
         for _ in 0..MAX_ROTATE_ATTEMPTS {
             host.read_members(&mut client).await?;
-            host.check_epoch()?;
+            host.check_still_member_with_current_key()?;
             if let Some(member) = remove
                 && token.is_excluded_from_epoch(member)?
             {
@@ -217,7 +217,7 @@ pub fn rotate_epoch(
                 }
                 // etcd already has a value for this epoch number. If another officer rotated the cluster key first, the
                 // next iteration reads that epoch. If the value is not from a member, the next iteration overwrites it.
-                Err(existing) => host.handle_existing_value(&key, new.row.record.header.id, existing),
+                Err(existing) => host.handle_epoch_write_conflict(&key, new.row.record.header.id, existing),
             }
         }
         Err(ReplicationError::Local(

@@ -2,7 +2,7 @@
 //! It deals in keys, values and revisions, not in records.
 
 use super::connection::{EtcdConnector, TrafficCounters};
-use super::etcd::*;
+use super::etcd_messages::*;
 pub(crate) use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
 use super::name_lookup::LookupMode;
@@ -323,7 +323,7 @@ impl EtcdClient {
     /// partitioned etcd member ends the watch instead of silently delivering nothing.
     pub async fn watch(&mut self, prefix: &[u8], from: i64) -> Result<EtcdWatch> {
         let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
-        let create = WatchCreate { key, range_end, start_revision: from, fragment: true };
+        let create = WatchCreateRequest { key, range_end, start_revision: from, fragment: true };
         let order = WatchRequest { order: Some(WatchRequestUnion::Create(create)) };
         // Keep the request stream open, because etcd ends the watch when that stream closes.
         let orders = tokio_stream::iter([order]).chain(tokio_stream::pending());

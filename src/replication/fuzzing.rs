@@ -4,7 +4,7 @@
 //! cluster member would, except for raw etcd values and join requests.
 #![allow(clippy::unwrap_used)]
 
-use crate::etcd::KeyValue;
+use crate::etcd_messages::KeyValue;
 use crate::etcd_client::KeyChange;
 use crate::host_status::HostStatus;
 use crate::membership::Membership;
@@ -17,33 +17,33 @@ use strongroom_token::{JoinRequest, Token};
 const PREFIX: &str = "fuzz/";
 
 /// The tag of a fuzz input that contains an etcd key, a line break, and the raw etcd value.
-const VALUE: u8 = 0;
+const INPUT_TAG_RAW_VALUE: u8 = 0;
 /// The tag of a fuzz input that contains the plaintext of an etcd value: a format version and a record.
-const RECORD: u8 = 1;
+const INPUT_TAG_RECORD: u8 = 1;
 /// The tag of a fuzz input that contains a record's header, and the plaintext of its body.
-const BODY: u8 = 2;
+const INPUT_TAG_RECORD_BODY: u8 = 2;
 /// The tag of a fuzz input that contains the plaintext of a host's status.
-const STATUS: u8 = 3;
-const JOIN_REQUEST: u8 = 4;
+const INPUT_TAG_HOST_STATUS: u8 = 3;
+const INPUT_TAG_JOIN_REQUEST: u8 = 4;
 
 /// Feeds one fuzz input to a cluster member, as if it came from etcd. Returns whether the member's token changed.
 pub fn run(token: &Token, input: &[u8]) -> bool {
     let mut replica = Replica::new(token, PREFIX).unwrap();
     let member = &replica.member;
     let pair = match input.split_first() {
-        Some((&VALUE, pair)) => {
+        Some((&INPUT_TAG_RAW_VALUE, pair)) => {
             let end = pair.iter().position(|byte| *byte == b'\n');
             end.map(|end| (pair[..end].to_vec(), pair[end + 1..].to_vec()))
         }
-        Some((&RECORD, plaintext)) => Some(pack(member, plaintext)),
-        Some((&BODY, record)) => {
-            encrypt_body(member, record).map(|row| pack(member, &wire::encode_plaintext(&row)))
+        Some((&INPUT_TAG_RECORD, plaintext)) => Some(build_etcd_key_and_value(member, plaintext)),
+        Some((&INPUT_TAG_RECORD_BODY, record)) => {
+            encrypt_body(member, record).map(|row| build_etcd_key_and_value(member, &wire::encode_plaintext(&row)))
         }
-        Some((&STATUS, status)) => {
-            read_status(member, status);
+        Some((&INPUT_TAG_HOST_STATUS, status)) => {
+            fuzz_host_status_parser(member, status);
             None
         }
-        Some((&JOIN_REQUEST, bytes)) => {
+        Some((&INPUT_TAG_JOIN_REQUEST, bytes)) => {
             assert!(JoinRequest::decode(bytes).is_none_or(|request| request.encode() == bytes));
             None
         }
@@ -66,22 +66,22 @@ pub fn seeds(token: &Token) -> Vec<Vec<u8>> {
     let member = Membership::new(token, PREFIX).unwrap();
     let status = serde_json::to_vec(&HostStatus::collect(token, &member.store).unwrap()).unwrap();
     let request = JoinRequest::from_member(token.members().unwrap().remove(0)).encode();
-    let mut seeds = vec![[vec![STATUS], status].concat(), [vec![JOIN_REQUEST], request].concat()];
+    let mut seeds = vec![[vec![INPUT_TAG_HOST_STATUS], status].concat(), [vec![INPUT_TAG_JOIN_REQUEST], request].concat()];
     for id in member.store.all_ids().unwrap() {
         let row = member.store.full_record(id).unwrap().unwrap();
         let plaintext = wire::encode_plaintext(&row);
-        let (key, value) = pack(&member, &plaintext);
-        seeds.extend([[vec![VALUE], key, vec![b'\n'], value].concat(), [vec![RECORD], plaintext].concat()]);
+        let (key, value) = build_etcd_key_and_value(&member, &plaintext);
+        seeds.extend([[vec![INPUT_TAG_RAW_VALUE], key, vec![b'\n'], value].concat(), [vec![INPUT_TAG_RECORD], plaintext].concat()]);
         if let Ok(body) = member.store.decrypt_body(&row.record, BodyKey::Seal) {
             let newer = RecordHeader { version: row.record.header.version + 1, ..row.record.header };
-            seeds.push([&[BODY][..], &newer.to_bytes(), &body].concat());
+            seeds.push([&[INPUT_TAG_RECORD_BODY][..], &newer.to_bytes(), &body].concat());
         }
     }
     seeds
 }
 
 /// Encrypts and signs a record's plaintext as a cluster member would. Returns the etcd key and the etcd value.
-fn pack(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
+fn build_etcd_key_and_value(member: &Membership<'_>, plaintext: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let key = match plaintext.get(1..).and_then(RecordRow::decode) {
         Some(row) => member.etcd_keys.key_for_record(&row),
         None => member.etcd_keys.key_for(RecordKind::Object, member.signer.id),
@@ -104,7 +104,7 @@ fn encrypt_body(member: &Membership<'_>, record: &[u8]) -> Option<RecordRow> {
     row
 }
 
-fn read_status(member: &Membership<'_>, status: &[u8]) {
+fn fuzz_host_status_parser(member: &Membership<'_>, status: &[u8]) {
     let key = member.etcd_keys.status_key(member.signer.id);
     let value = wire::encrypt_and_sign(&member.store, &member.signer, &key, status).unwrap();
     let values = [KeyValue { key, value, ..KeyValue::default() }];

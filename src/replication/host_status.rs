@@ -1,6 +1,6 @@
 //! The status that each host publishes in etcd for the other members, encrypted and signed like a record.
 
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::membership::Membership;
 use super::versions::FEATURE_LEVEL;
 use super::wire;
@@ -59,7 +59,7 @@ impl HostStatus {
             digest: hex(&digest[..8]),
             pending: store.count_unreplicated()?,
             epoch: store.ring().current_epoch(),
-            stale: store.stale_records()?,
+            stale: store.records_needing_reencryption()?,
             policy: token.format_policy_settings(),
             audit_entries: log.sequence,
             audit_head: hex(&log.hash),

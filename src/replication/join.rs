@@ -79,7 +79,7 @@ pub fn list_pending_join_requests(config: &ClusterConfig) -> ReplicationResult<V
     let found = run_etcd_request(async {
         EtcdClient::connect(config).await?.get_prefix(&wire::join_requests_prefix(&config.prefix)).await
     })?;
-    let request = |kv: super::etcd::KeyValue| {
+    let request = |kv: super::etcd_messages::KeyValue| {
         let request = JoinRequest::decode(&kv.value)?;
         // Ignore a request that is stored under an etcd key that does not match its fingerprint.
         (wire::join_request_key(&config.prefix, &request.fingerprint()) == kv.key).then_some(request)
@@ -99,12 +99,12 @@ pub fn approve_join_request(
     let mut host = Replica::new(token, &config.prefix)?;
     block_on(async {
         let mut client = EtcdClient::connect(config).await?;
-        recognition::check_members(&mut host, &mut client).await?;
+        recognition::refresh_members_and_check_recognised(&mut host, &mut client).await?;
         let welcome = match as_clone {
             true => token.approve_clone(access, request)?,
             false => token.approve_join(access, request)?,
         };
-        host.send_members(&mut client).await?;
+        host.send_membership_changes(&mut client).await?;
         let fingerprint = request.fingerprint();
         if client.get(&wire::join_request_key(&config.prefix, &fingerprint)).await?.is_some() {
             client.put(wire::join_response_key(&config.prefix, &fingerprint), welcome.sealed.clone()).await?;

@@ -36,14 +36,14 @@ mod commit_watch;
 mod compaction;
 pub mod compare;
 #[cfg(test)]
-mod conflicts;
+mod user_key_conflict_tests;
 mod connection;
 #[cfg(test)]
 mod convergence_tests;
 mod direct_write;
 pub mod epochs;
 mod error;
-mod etcd;
+mod etcd_messages;
 pub mod etcd_client;
 mod etcd_errors;
 mod etcd_view;

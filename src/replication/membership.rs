@@ -29,7 +29,7 @@ impl<'a> Membership<'a> {
             return Err(Error::ActionProhibited.because("this host was removed from its cluster"));
         }
         let (id, key) = (store.member_id()?.ok_or_else(none)?, host::signing_key(&store)?.ok_or_else(none)?);
-        let signers = members::signing_keys(token.members()?);
+        let signers = members::signing_keys_by_member(token.members()?);
         let etcd_keys = EtcdKeys::new(prefix, store.token_id());
         Ok(Membership { token, store, signer: MemberSigner { id, key }, signers, etcd_keys })
     }

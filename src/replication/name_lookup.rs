@@ -20,7 +20,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 static LOOKUPS_IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-pub(crate) async fn resolve(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve_host_name(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
     if let Ok(number) = host.parse::<IpAddr>() {
         return Ok(vec![(number, port).into()]);
     }
@@ -81,7 +81,7 @@ mod tests {
     }
 
     fn resolve_blocking(host: &str, mode: LookupMode) -> Vec<SocketAddr> {
-        block_on(resolve(host, 7, mode)).unwrap()
+        block_on(resolve_host_name(host, 7, mode)).unwrap()
     }
 
     #[test]

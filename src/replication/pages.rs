@@ -1,6 +1,6 @@
 //! Paginated reads of all keys under a prefix in etcd, in key order. Used for catching up, comparing and re-encrypting.
 
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::{EtcdClient, EtcdError, Result};
 
 /// The default number of records per page.

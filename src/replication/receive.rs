@@ -8,7 +8,7 @@
 //! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
 //!   format. A later full resync reads it again.
 
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::KeyChange;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
@@ -61,7 +61,7 @@ impl Replica<'_> {
             self.etcd.update_newest(&key, &value, revision);
             let location = (&self.member.etcd_keys, &key[..], signed);
             let record =
-                wire::unpack_signed_record(&self.member.store, &self.member.signers, location, &value);
+                wire::unpack_record_with_batch_result(&self.member.store, &self.member.signers, location, &value);
             if let Err(rejection) = &record {
                 self.report_rejection(&key, rejection, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record
@@ -125,7 +125,7 @@ impl Replica<'_> {
 
     /// Handles a failed attempt to write a new epoch (cluster key generation) because its etcd key already has a value.
     /// If that value is invalid, remembers its revision so that the next attempt overwrites it.
-    pub(crate) fn handle_existing_value(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
+    pub(crate) fn handle_epoch_write_conflict(&mut self, key: &[u8], id: Id, existing: Option<KeyValue>) {
         let mut revision = 0;
         if let Some(existing) = existing {
             match self.member.unpack_record(key, &existing.value) {
@@ -167,7 +167,7 @@ impl Replica<'_> {
         let learned = self.member.write(epochs::import_epoch_secrets)?;
         if let Some(number) = learned.new {
             self.member.store.refresh()?;
-            let stale = self.member.store.stale_records()?;
+            let stale = self.member.store.records_needing_reencryption()?;
             log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
             self.retry_skipped_values();
         }

@@ -5,7 +5,7 @@
 //! such list. For them, this module checks whether their last error message names this host as an unknown signer.
 
 use super::error::ReplicationError;
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::EtcdClient;
 use super::host_status::HostStatus;
 use super::replica::Replica;
@@ -41,7 +41,7 @@ pub(crate) fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) 
 }
 
 /// Fails if any member does not recognise this host.
-pub(crate) async fn check_recognised(
+pub(crate) async fn check_host_is_recognised(
     host: &Replica<'_>,
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {
@@ -53,11 +53,11 @@ pub(crate) async fn check_recognised(
 
 /// Reads the current members, and fails if they would reject this host's writes. Called before this host changes the
 /// membership.
-pub(crate) async fn check_members(
+pub(crate) async fn refresh_members_and_check_recognised(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
 ) -> std::result::Result<(), ReplicationError> {
     host.read_members(client).await?;
-    host.check_epoch()?;
-    check_recognised(host, client).await
+    host.check_still_member_with_current_key()?;
+    check_host_is_recognised(host, client).await
 }

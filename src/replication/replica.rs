@@ -11,7 +11,7 @@ use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
 /// The name under which the token file stores the flag "an etcd value was skipped". A later process that finds the flag
 /// set reads all values again.
-const SKIPPED_VALUES_ROW: &str = "left-out";
+const SKIPPED_VALUES_FLAG_NAME: &str = "left-out";
 
 pub(crate) struct Replica<'a> {
     pub member: Membership<'a>,
@@ -32,9 +32,9 @@ impl<'a> Replica<'a> {
     pub(crate) fn resume_from_previous_process(&mut self) -> Result<()> {
         // Create the file that reserves disk space for recording failed logins. The first login normally creates it,
         // but nobody may have logged in on this host yet.
-        self.member.store.renew_reserve();
+        self.member.store.refill_disk_reserve();
         self.etcd.has_skipped_values =
-            self.member.store.local_value(SKIPPED_VALUES_ROW)?.is_some_and(|row| row == [1]);
+            self.member.store.local_value(SKIPPED_VALUES_FLAG_NAME)?.is_some_and(|row| row == [1]);
         if self.etcd.has_skipped_values {
             self.request_full_resync("previously skipped records may be valid now");
         }
@@ -52,8 +52,8 @@ impl<'a> Replica<'a> {
         if self.member.store.position()? != position {
             self.member.write(|change| {
                 self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
-                change.set_local(SKIPPED_VALUES_ROW, &[u8::from(self.etcd.has_skipped_values)])?;
-                change.set_position(position)
+                change.set_local_value(SKIPPED_VALUES_FLAG_NAME, &[u8::from(self.etcd.has_skipped_values)])?;
+                change.set_replication_position(position)
             })?;
         }
         self.etcd.position = position;
@@ -62,7 +62,7 @@ impl<'a> Replica<'a> {
 
     /// Fails if this host was removed from the cluster, or lacks the secret of the current epoch (cluster key
     /// generation).
-    pub(crate) fn check_epoch(&self) -> std::result::Result<(), ReplicationError> {
+    pub(crate) fn check_still_member_with_current_key(&self) -> std::result::Result<(), ReplicationError> {
         match self.etcd.missing_epoch {
             _ if self.etcd.removed => Err(ReplicationError::Removed),
             Some(number) => {

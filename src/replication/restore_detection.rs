@@ -1,7 +1,7 @@
 //! Detects that etcd was restored from an older snapshot. The host remembers the newest value that it has read from or
 //! written to etcd. A restored etcd lacks that value, even if its revision has since overtaken the old one.
 
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::{self, EtcdClient, EtcdError};
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
@@ -43,7 +43,7 @@ impl EtcdWitness {
     }
 
     pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
-        change.set_local(WITNESS_ROW, &[&self.revision.to_le_bytes(), &self.hash[..], &self.key].concat())
+        change.set_local_value(WITNESS_ROW, &[&self.revision.to_le_bytes(), &self.hash[..], &self.key].concat())
     }
 
     fn matches(&self, stored: Option<&KeyValue>) -> bool {

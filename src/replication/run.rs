@@ -252,7 +252,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
-            self.host.check_epoch()?;
+            self.host.check_still_member_with_current_key()?;
             let more = self.host.send_outbox(client).await?;
             let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {

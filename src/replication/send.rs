@@ -2,7 +2,7 @@
 //! one as sent and prepares the next.
 
 use super::error::ReplicationError;
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::etcd_client::{ConditionalPut, EtcdClient, EtcdError, KeyChange};
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
@@ -90,7 +90,7 @@ impl Replica<'_> {
             self.member.store.refresh()?;
             let headers = records.iter().map(|row| row.record.header);
             let stale: Vec<RecordHeader> =
-                headers.filter(|header| self.member.store.is_stale(header)).collect();
+                headers.filter(|header| self.member.store.needs_reencryption(header)).collect();
             if stale.is_empty() {
                 let puts = records.iter().map(|row| self.encode_put(row)).collect::<Result<Vec<_>>>()?;
                 return Ok((!records.is_empty()).then_some(OutgoingBatch { records, puts }));
@@ -159,7 +159,7 @@ impl Replica<'_> {
 
     /// Sends all unsent membership changes (additions and removals) to etcd, ahead of other records. Returns
     /// [`EtcdError::Refused`] if etcd does not accept one.
-    pub(crate) async fn send_members(
+    pub(crate) async fn send_membership_changes(
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {
@@ -200,7 +200,7 @@ impl Replica<'_> {
     ) -> std::result::Result<(), ReplicationError> {
         let id = row.record.header.id;
         for _ in 0..MAX_SEND_ATTEMPTS {
-            if self.member.store.is_stale(&row.record.header) {
+            if self.member.store.needs_reencryption(&row.record.header) {
                 // The cluster key was rotated after this record was read. Leave the record queued, so that the next
                 // batch re-encrypts and sends it.
                 return Ok(());

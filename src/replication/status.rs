@@ -7,7 +7,7 @@ use super::host_status::HostStatus;
 use super::membership::Membership;
 use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT, classify_member};
 use super::replica::Replica;
-use super::{etcd, recognition, report, versions, wire};
+use super::{etcd_messages, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
@@ -97,7 +97,7 @@ pub(crate) async fn publish_host_status(
     rejection.map_or(Ok(()), Err)
 }
 
-fn observe_peers(host: &mut Replica<'_>, all: &etcd::RangeResponse, local: &HostStatus) -> Result<()> {
+fn observe_peers(host: &mut Replica<'_>, all: &etcd_messages::RangeResponse, local: &HostStatus) -> Result<()> {
     let members = host.member.token.members()?;
     let others = members.iter().filter(|member| member.id != host.member.signer.id);
     let peer_statuses = others.map(|member| PeerStatus {
@@ -183,7 +183,7 @@ impl<'a> ClusterObserver<'a> {
     fn fetch_statuses(
         &mut self,
         prefix: &[u8],
-    ) -> std::result::Result<(etcd::RangeResponse, String), EtcdError> {
+    ) -> std::result::Result<(etcd_messages::RangeResponse, String), EtcdError> {
         let (engine, config) = (&mut self.client, self.config);
         let result = self.runtime.block_on(async {
             let connected = match engine.take() {

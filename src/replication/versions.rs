@@ -5,7 +5,7 @@
 //! command that revokes a right must list such members without waiting for etcd. The cache is advisory: no permission
 //! depends on it.
 
-use super::etcd::KeyValue;
+use super::etcd_messages::KeyValue;
 use super::host_status::HostStatus;
 use super::membership::Membership;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use strongroom_token::store::{ReadRecords, Store};
 pub const FEATURE_LEVEL: u32 = 1;
 
 /// The name under which the token file caches the other members' feature levels, as a JSON object keyed by member id.
-const FEATURE_LEVEL_CACHE_ROW: &str = "member-levels";
+const FEATURE_LEVEL_CACHE_NAME: &str = "member-levels";
 
 type FeatureLevels = BTreeMap<String, u32>;
 
@@ -72,14 +72,14 @@ pub(crate) fn cache_feature_levels(own: &Membership<'_>, statuses: &[KeyValue]) 
             return Ok(());
         }
         own.write(|change| {
-            change.set_local(FEATURE_LEVEL_CACHE_ROW, &serde_json::to_vec(&levels).unwrap_or_default())
+            change.set_local_value(FEATURE_LEVEL_CACHE_NAME, &serde_json::to_vec(&levels).unwrap_or_default())
         })
     });
 }
 
 fn load_cached_levels(store: &Store) -> Result<FeatureLevels> {
     Ok(store
-        .local_value(FEATURE_LEVEL_CACHE_ROW)?
+        .local_value(FEATURE_LEVEL_CACHE_NAME)?
         .and_then(|row| serde_json::from_slice(&row).ok())
         .unwrap_or_default())
 }

@@ -327,12 +327,12 @@ pub(crate) fn unpack_record(
     location: (&EtcdKeys, &[u8]),
     value: &[u8],
 ) -> std::result::Result<RecordRow, ValueRejection> {
-    unpack_signed_record(store, signers, (location.0, location.1, None), value)
+    unpack_record_with_batch_result(store, signers, (location.0, location.1, None), value)
 }
 
 /// Verifies, decrypts and decodes a record from etcd. Skips the signature check if `signed`, this value's result from
 /// `batch_verify`, shows that it has already passed.
-pub(crate) fn unpack_signed_record(
+pub(crate) fn unpack_record_with_batch_result(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
     (etcd_keys, key, signed): (&EtcdKeys, &[u8], Option<bool>),

@@ -15,7 +15,7 @@ use strongroom_base::codec::{
 };
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, frame};
-use strongroom_client::transport::incoming::ReceiveBuffer;
+use strongroom_client::transport::receive_buffer::ReceiveBuffer;
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_token::admin::LocalSession;

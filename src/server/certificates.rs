@@ -33,7 +33,7 @@ impl HostKey {
     }
 
     /// Pairs the key with a self-signed certificate, for use by rustls.
-    pub(crate) fn into_certified_key(self) -> Result<CertifiedKey> {
+    pub(crate) fn into_rustls_certified_key(self) -> Result<CertifiedKey> {
         let certificate = self.issue_certificate(HOST_COMMON_NAME, &self.0.public(), None)?;
         Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
     }

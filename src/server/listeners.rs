@@ -23,13 +23,13 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Admission control shared by all listeners of a service: limits pending connections and client threads.
-pub struct Admission {
+pub struct ConnectionAdmission {
     pub pending_connections: Arc<PendingConnections>,
     max_threads: usize,
     threads: AtomicUsize,
 }
 
-/// Counts one thread in [`Admission::threads`], and decrements the count when dropped.
+/// Counts one thread in [`ConnectionAdmission::threads`], and decrements the count when dropped.
 struct ThreadCountGuard(&'static AtomicUsize);
 
 impl Drop for ThreadCountGuard {
@@ -38,10 +38,10 @@ impl Drop for ThreadCountGuard {
     }
 }
 
-impl Admission {
+impl ConnectionAdmission {
     /// Creates the admission state, and lowers `config.connections` if the memory limit does not allow that many
     /// threads. The result is leaked, because threads use it until the process exits.
-    pub fn new(config: &mut ServiceConfig) -> &'static Admission {
+    pub fn new(config: &mut ServiceConfig) -> &'static ConnectionAdmission {
         let max_threads = max_client_threads(CLIENT_THREAD_STACK_SIZE);
         // Allow ordinary clients at most three quarters of the threads. Privileged clients (root and the service's
         // account) are counted separately against the same limit, so neither kind can take every thread.
@@ -55,7 +55,7 @@ impl Admission {
         }
         let pending_connections =
             PendingConnections::within(usable_memory(config.memory_mib), MAX_HANDSHAKE_MEMORY_BYTES);
-        Box::leak(Box::new(Admission { pending_connections, max_threads, threads: AtomicUsize::new(0) }))
+        Box::leak(Box::new(ConnectionAdmission { pending_connections, max_threads, threads: AtomicUsize::new(0) }))
     }
 
     /// Serves a connection on a new thread, or closes it if no thread is available.
@@ -99,7 +99,7 @@ pub fn run_listener(listener: impl Future<Output = io::Result<()>>) -> io::Resul
 pub(crate) async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match accept().await {
-            Err(error) if is_transient(&error) => log::warn!("a connection could not be accepted: {error}"),
+            Err(error) if is_transient_accept_error(&error) => log::warn!("a connection could not be accepted: {error}"),
             accepted => return accepted,
         }
         tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
@@ -109,7 +109,7 @@ pub(crate) async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>
 /// Serves clients on a Unix socket. Returns only if the socket fails.
 pub async fn serve_unix_socket(
     server: &'static Server,
-    admission: &'static Admission,
+    admission: &'static ConnectionAdmission,
     listener: UnixListener,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
@@ -141,7 +141,7 @@ fn is_client_disconnect(error: &io::Error) -> bool {
 
 /// Checks whether an `accept` error is transient: the client has already disconnected, or file descriptors or memory
 /// are temporarily exhausted.
-fn is_transient(error: &io::Error) -> bool {
+fn is_transient_accept_error(error: &io::Error) -> bool {
     use rustix::io::Errno;
     const RESOURCE_ERRORS: [Errno; 4] = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     // On Linux, `accept` also reports network errors that are pending on the new connection.

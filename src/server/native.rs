@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_client::protocol::{self, CHANGE_NOTICE, Request, VERSION, Writer};
-use strongroom_client::transport::incoming::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
+use strongroom_client::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::random;

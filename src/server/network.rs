@@ -2,7 +2,7 @@
 //! clients.
 
 use crate::certificates::{self, HostKey};
-use crate::listeners::{self, Admission, HANDSHAKE_TIMEOUT};
+use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
 use crate::{EnrolledClient, Server};
@@ -61,7 +61,7 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
 /// Serves remote clients, and returns only if the socket fails. Several threads may run this on the same socket.
 pub async fn serve_remote_clients(
     server: &'static Server,
-    admission: &'static Admission,
+    admission: &'static ConnectionAdmission,
     listener: TcpListener,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
@@ -227,7 +227,7 @@ impl HandshakeVerifier {
         if token.was_removed_from_cluster()? {
             return Err(Error::TokenNotRecognized);
         }
-        HostKey::load(token)?.into_certified_key()
+        HostKey::load(token)?.into_rustls_certified_key()
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct RequestExecutor<'a> {
 
 /// Returns the caller identity that is bound into encrypted copies of the caller's session objects. The identity of a
 /// remote client stays valid until the client is revoked, and that of a Unix account until the machine reboots.
-fn sealing_scope(caller: &Caller) -> Vec<u8> {
+fn session_object_owner_identity(caller: &Caller) -> Vec<u8> {
     match &caller.enrolled {
         Some(enrolled) => [b"client ", enrolled.client.ticket_secret()].concat(),
         None => {
@@ -46,7 +46,7 @@ impl<'a> RequestExecutor<'a> {
         RequestExecutor {
             application,
             client,
-            scope: sealing_scope(client.caller()),
+            scope: session_object_owner_identity(client.caller()),
             pin_just_verified: false,
             login_files: Vec::new(),
         }

@@ -164,11 +164,11 @@ impl Server {
         cancellation::set_client(Box::new(move || !is_disconnected(&socket) || self.clients.is_closed()));
         AuditProcess::on_behalf_of(admitted.caller().process.clone(), || match first {
             _ if negotiate_version(first).is_some() => {
-                self.applications.serve(&self.host, stream, admitted, max_length + REQUEST_OVERHEAD)
+                self.applications.serve(&self.host, stream, admitted, max_length + REQUEST_OVERHEAD_BYTES)
             }
             ADMIN_PROTOCOL_BYTE => {
                 let client = (admitted.caller(), admitted.counts(), admitted.quota());
-                admin::serve(&self.host, stream, client, max_length + REQUEST_OVERHEAD)
+                admin::serve(&self.host, stream, client, max_length + REQUEST_OVERHEAD_BYTES)
             }
             _ => self.serve_p11_kit(admitted, stream.socket(), max_length),
         })
@@ -259,7 +259,7 @@ impl Server {
 }
 
 /// The bytes that a request may take beyond the configured `request_mib`, to allow for its headers and other arguments.
-const REQUEST_OVERHEAD: usize = 1 << 20;
+const REQUEST_OVERHEAD_BYTES: usize = 1 << 20;
 
 /// How long a new connection may wait before sending its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);

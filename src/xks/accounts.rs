@@ -6,7 +6,7 @@
 
 use crate::replay_cache::SignatureReplayCache;
 use crate::signature::derive_signing_key;
-use crate::store::{ListedKey, UserView, XksKeyStore};
+use crate::store::{KeyStoreKey, LoggedInUserSession, XksKeyStore};
 use cryptoki_sys::*;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -73,7 +73,7 @@ pub struct ServedStore {
     /// Cached SigV4 signing keys by access key ID, each with the date for which it was derived.
     signing_keys: Mutex<HashMap<String, (String, Arc<Secret>)>>,
     /// The key store's keys that were recently looked up in the token, by XKS key ID, each with the time of the lookup.
-    keys: Mutex<HashMap<String, (Instant, Arc<ListedKey>)>>,
+    keys: Mutex<HashMap<String, (Instant, Arc<KeyStoreKey>)>>,
 }
 
 impl XksAccount {
@@ -196,14 +196,14 @@ impl XksAccount {
     }
 
     /// Runs `f` with a logged-in session of this user. If the user was logged out, logs in again first.
-    pub(crate) fn with_user_view<T>(&self, f: impl Fn(&UserView) -> Result<T>) -> Result<T> {
+    pub(crate) fn with_user_view<T>(&self, f: impl Fn(&LoggedInUserSession) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);
         loop {
             let Some(login) = library.current_login(self.slot)? else {
                 self.log_in_again()?;
                 continue;
             };
-            let view = |session| UserView { library, token, login: Arc::clone(&login), session };
+            let view = |session| LoggedInUserSession { library, token, login: Arc::clone(&login), session };
             let result = self.with_session(|session| f(&view(session)));
             // If the user was logged out while `f` ran, `f` saw no key stores or keys, and its result may be wrong.
             // Loop to log in and run it again.
@@ -217,7 +217,7 @@ impl XksAccount {
     pub fn stores(&self) -> Result<Vec<Arc<ServedStore>>> {
         let mut store_cache = self.store_cache.lock();
         if store_cache.loaded_at.is_none_or(|at| at.elapsed() > CACHE_TTL) {
-            let stores = self.with_user_view(UserView::stores)?;
+            let stores = self.with_user_view(LoggedInUserSession::stores)?;
             let old = std::mem::take(&mut store_cache.stores);
             let reuse_cached = |store: XksKeyStore| {
                 let same = old.iter().find(|served| served.store == store).cloned();
@@ -273,7 +273,7 @@ impl ServedStore {
 
     /// Looks up a key of this key store by its XKS key ID. Returns `None` if the key store has no such key. Keys that
     /// are found are cached for [`CACHE_TTL`].
-    pub fn key(&self, account: &XksAccount, key_id: &str) -> Result<Option<Arc<ListedKey>>> {
+    pub fn key(&self, account: &XksAccount, key_id: &str) -> Result<Option<Arc<KeyStoreKey>>> {
         if let Some((at, key)) = self.keys.lock().get(key_id)
             && at.elapsed() < CACHE_TTL
         {

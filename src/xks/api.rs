@@ -13,7 +13,7 @@ use zeroize::Zeroize;
 /// The maximum size of a request body, in bytes. KMS itself sends at most 4,300 bytes of plaintext and 8,192 bytes of
 /// additional authenticated data.
 pub(crate) const MAX_BODY_LENGTH: usize = 128 << 10;
-const MAX_TEXT_LENGTH: usize = 64 << 10;
+const MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH: usize = 64 << 10;
 const MAX_AAD_LENGTH: usize = 32 << 10;
 const MAX_METADATA_LENGTH: usize = 20;
 
@@ -78,13 +78,13 @@ impl XksErrorKind {
 }
 
 /// The proxy is not logged in to the token, because its user's password changed or the user was deleted.
-pub(crate) const LOGGED_OUT_ERROR: XksError =
+pub(crate) const PROXY_NOT_LOGGED_IN_ERROR: XksError =
     XksErrorKind::Internal.because("the proxy cannot log in to its token; its log says what to do");
 
 impl From<Error> for XksError {
     fn from(error: Error) -> XksError {
         match error {
-            Error::UserNotLoggedIn => LOGGED_OUT_ERROR,
+            Error::UserNotLoggedIn => PROXY_NOT_LOGGED_IN_ERROR,
             other => XksErrorKind::Internal.because(other.cause()),
         }
     }
@@ -286,7 +286,7 @@ impl<'a> RequestBody<'a> {
             }
         };
         Ok(EncryptRequest {
-            plaintext: decode_base64_field(plaintext, MAX_TEXT_LENGTH)?,
+            plaintext: decode_base64_field(plaintext, MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH)?,
             aad: self.decode_aad()?,
             wants_integrity_value,
         })
@@ -298,7 +298,7 @@ impl<'a> RequestBody<'a> {
         let tag = required_field(&self.authentication_tag, "authenticationTag is missing")?;
         self.check_algorithm()?;
         let decode_with_length = |text: &str, lengths: &[usize], reason| {
-            let decoded = decode_base64_field(text, MAX_TEXT_LENGTH)?.to_vec();
+            let decoded = decode_base64_field(text, MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH)?.to_vec();
             if lengths.contains(&decoded.len()) {
                 Ok(decoded)
             } else {
@@ -307,13 +307,13 @@ impl<'a> RequestBody<'a> {
         };
         let metadata = match self.ciphertext_metadata.as_deref() {
             None => Vec::new(),
-            Some(text) => decode_base64_field(text, MAX_TEXT_LENGTH)?.to_vec(),
+            Some(text) => decode_base64_field(text, MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH)?.to_vec(),
         };
         if metadata.len() > MAX_METADATA_LENGTH {
             return Err(XksErrorKind::Validation.because("ciphertextMetadata is longer than 20 bytes"));
         }
         Ok(DecryptRequest {
-            ciphertext: decode_base64_field(ciphertext, MAX_TEXT_LENGTH)?.to_vec(),
+            ciphertext: decode_base64_field(ciphertext, MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH)?.to_vec(),
             iv: decode_with_length(iv, &[12, 16], "initializationVector must be 12 or 16 bytes long")?,
             tag: decode_with_length(tag, &[16], "authenticationTag must be 16 bytes long")?,
             aad: self.decode_aad()?,
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn invalid_fields_return_the_matching_error() {
-        let long = "A".repeat(4 * MAX_TEXT_LENGTH);
+        let long = "A".repeat(4 * MAX_PLAINTEXT_OR_CIPHERTEXT_LENGTH);
         let cases = [
             (r#""encryptionAlgorithm":"AES_GCM""#, XksErrorKind::Validation),
             (r#""plaintext":"AAAA""#, XksErrorKind::Validation),

@@ -80,9 +80,9 @@ impl KeyStoreFixture {
         if response.get("ciphertext").is_some()
             && let Ok(request @ Value::Object(_)) = serde_json::from_slice(body)
         {
-            let decryption = decryption_body(&request, &response).to_string();
+            let decryption = build_decrypt_request_body(&request, &response).to_string();
             let (_, decrypted) =
-                self.send(&head_for("keys/key/decrypt"), decryption.as_bytes(), true).unwrap();
+                self.send(&build_request_head("keys/key/decrypt"), decryption.as_bytes(), true).unwrap();
             let decrypted: Value = serde_json::from_slice(&decrypted.unwrap()).unwrap();
             assert_eq!(decrypted["plaintext"], request["plaintext"]);
         }
@@ -97,12 +97,12 @@ impl KeyStoreFixture {
             "encryptionAlgorithm": "AES_GCM",
             "ciphertextDataIntegrityValueAlgorithm": "SHA_256",
         });
-        let encrypted = self.send(&head_for("keys/key/encrypt"), encryption.to_string().as_bytes(), true);
+        let encrypted = self.send(&build_request_head("keys/key/encrypt"), encryption.to_string().as_bytes(), true);
         let encrypted = serde_json::from_slice(&encrypted.unwrap().1.unwrap()).unwrap();
-        let body = decryption_body(&encryption, &encrypted);
+        let body = build_decrypt_request_body(&encryption, &encrypted);
         let authorization = authorization(DAY, "host;x-amz-date", &[0; 32]);
         let request = |operation| {
-            format!("{}\nx-amz-date:{TIME}\nauthorization:{authorization}\n\n{body}", head_for(operation))
+            format!("{}\nx-amz-date:{TIME}\nauthorization:{authorization}\n\n{body}", build_request_head(operation))
         };
         ["health", "keys/key/metadata", "keys/key/encrypt", "keys/key/decrypt"].map(request).to_vec()
     }
@@ -160,7 +160,7 @@ impl KeyStoreFixture {
     }
 }
 
-fn head_for(operation: &str) -> String {
+fn build_request_head(operation: &str) -> String {
     format!("/fuzz/kms/xks/v1/{operation}\nhost:localhost\ncontent-type:application/json")
 }
 
@@ -176,7 +176,7 @@ fn authorization(day: &str, names: &str, signature: &[u8]) -> String {
 }
 
 /// Combines an Encrypt request and its response into the body of a Decrypt request.
-fn decryption_body(request: &Value, response: &Value) -> Value {
+fn build_decrypt_request_body(request: &Value, response: &Value) -> Value {
     let mut body = request.clone();
     for field in ["ciphertext", "initializationVector", "authenticationTag", "ciphertextMetadata"] {
         body[field] = response[field].clone();

@@ -2,7 +2,7 @@
 
 use crate::accounts::XksAccount;
 use crate::operations::{decrypt, encrypt};
-use crate::store::UserView;
+use crate::store::LoggedInUserSession;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use strongroom_base::error::{Error, Result};
@@ -16,7 +16,7 @@ const MAX_LISTED_HOSTS: usize = 10;
 const TEST_PLAINTEXT: &[u8] = b"health";
 
 /// Runs a self-test: encrypts and decrypts with a temporary session key.
-fn run_self_test(view: &UserView) -> Result<()> {
+fn run_self_test(view: &LoggedInUserSession) -> Result<()> {
     let template = vec![
         (CKA_VALUE_LEN, Value::Ulong(32)),
         (CKA_TOKEN, Value::Bool(false)),
@@ -41,14 +41,14 @@ pub(crate) fn check_account_health(account: &XksAccount) -> Result<()> {
 
 /// Returns the XKS health status of this host, assuming that its self-test passed: `ACTIVE` if it is standalone or in
 /// sync with its cluster, otherwise `DEGRADED`.
-fn local_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'static str {
+fn local_host_health_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'static str {
     let is_in_sync = |condition: &ReplicationStatus| {
         condition.connected && !condition.returning && condition.reading.is_none()
     };
     if !in_cluster || condition.is_some_and(is_in_sync) { "ACTIVE" } else { "DEGRADED" }
 }
 
-fn peer_status(sync_state: MemberSyncState) -> &'static str {
+fn peer_host_health_status(sync_state: MemberSyncState) -> &'static str {
     match sync_state {
         MemberSyncState::InStep => "ACTIVE",
         MemberSyncState::Behind | MemberSyncState::Differs => "DEGRADED",
@@ -81,7 +81,7 @@ pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
 fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::read_status(token.path());
-    let status = if self_test_result { local_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
+    let status = if self_test_result { local_host_health_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
     let mut collect_host_statuses = Vec::new();
@@ -93,7 +93,7 @@ fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, 
         } else {
             let seen = members.iter().find(|seen| seen.id == id);
             collect_host_statuses
-                .push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_status(seen.standing))));
+                .push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_host_health_status(seen.standing))));
         }
     }
     if collect_host_statuses.is_empty() {

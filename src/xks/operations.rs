@@ -4,8 +4,8 @@
 //! is the key's version in 4 bytes, and is empty for version 1.
 
 use crate::accounts::{ServedStore, XksAccount};
-use crate::api::{DecryptRequest, EncryptRequest, EncryptResponse, LOGGED_OUT_ERROR, XksError, XksErrorKind};
-use crate::store::ListedKey;
+use crate::api::{DecryptRequest, EncryptRequest, EncryptResponse, PROXY_NOT_LOGGED_IN_ERROR, XksError, XksErrorKind};
+use crate::store::KeyStoreKey;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const UNKNOWN_KEY_VERSION_ERROR: XksError =
     XksErrorKind::InvalidCiphertext.because("the key has no such version");
 const UNRECOGNIZED_METADATA_ERROR: XksError =
     XksErrorKind::InvalidCiphertext.because("ciphertextMetadata was not created by this proxy");
-const ONLY_PENDING_VERSION_ERROR: XksError =
+const NO_ACTIVE_KEY_VERSION_ERROR: XksError =
     XksErrorKind::InvalidState.because("the key has no active version for this user, only a pending version");
 const GCM_NOT_ALLOWED_ERROR: XksError =
     XksErrorKind::InvalidKeyUsage.because("the key's CKA_ALLOWED_MECHANISMS does not include AES-GCM");
@@ -38,7 +38,7 @@ pub(crate) struct RequestedKey<'a> {
     pub account: &'a XksAccount,
     pub store: &'a ServedStore,
     pub key_id: &'a str,
-    key: Arc<ListedKey>,
+    key: Arc<KeyStoreKey>,
 }
 
 /// Returns whether a key's CKA_ALLOWED_MECHANISMS value permits AES-GCM, which KMS requires. A missing or empty list
@@ -52,7 +52,7 @@ fn frame_aad(aad: &[u8], length: usize, metadata: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the ciphertext metadata that identifies a key version.
-fn version_metadata(version: u32) -> Vec<u8> {
+fn encode_key_version_metadata(version: u32) -> Vec<u8> {
     if version == 1 { Vec::new() } else { version.to_be_bytes().to_vec() }
 }
 
@@ -136,8 +136,8 @@ impl<'a> RequestedKey<'a> {
                 || [
                     KEY_DELETED_ERROR,
                     UNKNOWN_KEY_VERSION_ERROR,
-                    ONLY_PENDING_VERSION_ERROR,
-                    LOGGED_OUT_ERROR,
+                    NO_ACTIVE_KEY_VERSION_ERROR,
+                    PROXY_NOT_LOGGED_IN_ERROR,
                 ]
                 .contains(refusal)
         };
@@ -149,7 +149,7 @@ impl<'a> RequestedKey<'a> {
         // correct.
         let refreshed = RequestedKey::find(account, store, key_id)?;
         let is_same = refreshed.key == requested.key
-            && !matches!(&result, Err(refusal) if *refusal == LOGGED_OUT_ERROR);
+            && !matches!(&result, Err(refusal) if *refusal == PROXY_NOT_LOGGED_IN_ERROR);
         if is_same { result } else { f(&refreshed) }
     }
 
@@ -164,7 +164,7 @@ impl<'a> RequestedKey<'a> {
         match error {
             // After a logout, the handles of the user's keys are invalid.
             Error::KeyHandleInvalid | Error::ObjectHandleInvalid if self.account.is_logged_out() => {
-                LOGGED_OUT_ERROR
+                PROXY_NOT_LOGGED_IN_ERROR
             }
             Error::KeyHandleInvalid | Error::ObjectHandleInvalid => KEY_DELETED_ERROR,
             Error::MechanismInvalid => GCM_NOT_ALLOWED_ERROR,
@@ -191,8 +191,8 @@ impl<'a> RequestedKey<'a> {
     }
 
     pub(crate) fn encrypt(&self, request: &EncryptRequest) -> std::result::Result<EncryptResponse, XksError> {
-        let (version, key) = self.key.active.ok_or(ONLY_PENDING_VERSION_ERROR)?;
-        let (library, metadata) = (self.account.library(), version_metadata(version));
+        let (version, key) = self.key.active.ok_or(NO_ACTIVE_KEY_VERSION_ERROR)?;
+        let (library, metadata) = (self.account.library(), encode_key_version_metadata(version));
         let aad = request.aad.as_deref().unwrap_or_default();
         let frame_aad = frame_aad(aad, aad.len(), &metadata);
         let seal = |session| encrypt(library, session, key, &request.plaintext, frame_aad.clone());
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn aad_and_metadata_framing_is_unambiguous() {
         assert_eq!(frame_aad(b"", 0, b""), [0, 0, 0]);
-        assert_eq!(frame_aad(b"ab", 2, &version_metadata(258)), [0, 2, b'a', b'b', 4, 0, 0, 1, 2]);
-        assert!(version_metadata(1).is_empty());
+        assert_eq!(frame_aad(b"ab", 2, &encode_key_version_metadata(258)), [0, 2, b'a', b'b', 4, 0, 0, 1, 2]);
+        assert!(encode_key_version_metadata(1).is_empty());
     }
 }

@@ -190,7 +190,7 @@ fn dispatch_operation(
     let caller = &entry.caller;
     let mut details = vec![("kms_request", caller.request_id.clone())];
     details.extend(caller.principal.clone().map(|principal| ("kms_principal", principal)));
-    audit::with_details(&mut details, || RequestedKey::with_key_and_retry(account, store, key_id, run))
+    audit::with_audit_details(&mut details, || RequestedKey::with_key_and_retry(account, store, key_id, run))
 }
 
 #[cfg(test)]

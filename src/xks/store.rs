@@ -35,18 +35,18 @@ pub struct XksKeyStore {
 
 /// A key that a key store makes available to KMS, with all its versions.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ListedKey {
+pub struct KeyStoreKey {
     /// The version number and object handle of each key version, newest first. Even a pending (not yet activated)
     /// version may decrypt, because earlier Strongroom builds encrypted with such versions.
     pub versions: Vec<(u32, Handle)>,
-    /// The number and handle of the version that is used for encryption ([`UserView::select_encryption_version`]).
+    /// The number and handle of the version that is used for encryption ([`LoggedInUserSession::select_encryption_version`]).
     pub active: Option<(u32, Handle)>,
     /// Whether any version of the key has CKA_STRONGROOM_AUDIT_USE. If so, each use writes an audit log entry to disk.
     pub(crate) is_audited: bool,
 }
 
 /// Access to the token through one logged-in user's session.
-pub struct UserView {
+pub struct LoggedInUserSession {
     pub library: &'static Library,
     pub token: &'static Token,
     pub login: Arc<Login>,
@@ -69,7 +69,7 @@ fn build_data_object_template(application: &str, label: &str, content: Vec<u8>) 
     ]
 }
 
-impl UserView {
+impl LoggedInUserSession {
     pub fn access(&self) -> Access<'_> {
         Access { login: Some(&self.login), write: true, session: self.session }
     }
@@ -82,7 +82,7 @@ impl UserView {
 
     /// Finds the matching objects that the logged-in user created. Objects of other users are ignored, because anyone
     /// could share an object with the same label to impersonate one of these.
-    fn find_owned(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
+    fn find_objects_created_by_user(&self, class: u64, terms: &[(u64, Value)]) -> Result<Vec<Handle>> {
         let mut own = Vec::new();
         for object in self.find(class, terms)? {
             if self.token.is_created_by_caller(self.access(), object)? {
@@ -99,7 +99,7 @@ impl UserView {
     /// Returns the user's key stores, sorted by name. A store with malformed settings is logged and skipped.
     pub fn stores(&self) -> Result<Vec<XksKeyStore>> {
         let mut stores = Vec::new();
-        for object in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])? {
+        for object in self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])? {
             let values = self.attributes(object, &[CKA_LABEL, CKA_VALUE])?;
             let name = attribute_to_string(values.first());
             match serde_json::from_str(&attribute_to_string(values.get(1))) {
@@ -161,19 +161,19 @@ impl UserView {
 
     /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
     pub(crate) fn find_credential_keys(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
-        self.find_owned(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
+        self.find_objects_created_by_user(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
     }
 
     fn find_key_entries(&self, store: &XksKeyStore, key_id: &str) -> Result<Vec<Handle>> {
         let label = format!("{}/{key_id}", store.name);
-        self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
+        self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
     }
 
     /// Returns the XKS key IDs of all keys that this key store makes available to KMS, sorted.
     pub fn list_key_ids(&self, store: &XksKeyStore) -> Result<Vec<String>> {
         let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
         let mut list_key_ids = Vec::new();
-        for entry in self.find_owned(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION)])? {
+        for entry in self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION)])? {
             list_key_ids.extend(in_store(attribute_to_string(self.attributes(entry, &[CKA_LABEL])?.first())));
         }
         list_key_ids.sort();
@@ -183,7 +183,7 @@ impl UserView {
     /// Looks up a key of this key store by its XKS key ID, with all its versions. Returns `None` if the key was never
     /// added to the key store or was removed from it. If the key itself was deleted from the token, the result has no
     /// versions.
-    pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<ListedKey>> {
+    pub fn find_listed_key(&self, store: &XksKeyStore, key_id: &str) -> Result<Option<KeyStoreKey>> {
         let Some(entry) = self.find_key_entries(store, key_id)?.first().copied() else { return Ok(None) };
         let first = attribute_to_string(self.attributes(entry, &[CKA_VALUE])?.first());
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_STRONGROOM_SERIES, &first)])?;
@@ -191,7 +191,7 @@ impl UserView {
         // if it was restored from an older backup.
         let first_version = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, &first)])?;
         found.extend(first_version.into_iter().filter(|first| !found.contains(first)).collect::<Vec<_>>());
-        let mut key = ListedKey { versions: Vec::new(), active: None, is_audited: false };
+        let mut key = KeyStoreKey { versions: Vec::new(), active: None, is_audited: false };
         for handle in found {
             let values = self.attributes(handle, &[CKA_STRONGROOM_VERSION, CKA_STRONGROOM_AUDIT_USE])?;
             if let Some(Ok(Value::Ulong(version))) = values.first() {

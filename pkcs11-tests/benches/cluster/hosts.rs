@@ -207,7 +207,7 @@ impl Hosts {
     }
 
     /// Opens a session on a host, and logs the user in.
-    pub fn user(&self, host: usize) -> CK_SESSION_HANDLE {
+    pub fn open_user_session(&self, host: usize) -> CK_SESSION_HANDLE {
         let mut session = 0;
         let opened =
             call!(self.module, C_OpenSession, host as CK_SLOT_ID, RW, null_mut(), None, &mut session);

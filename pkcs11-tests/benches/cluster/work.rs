@@ -23,7 +23,7 @@ const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
 /// host B. The measurements alternate with plain etcd puts of the same size.
 pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
     println!("\nOne key at a time, with durability quorum ({LATENCY_SAMPLE_COUNT} times):");
-    let (here, there) = (hosts.user(A), hosts.user(B));
+    let (here, there) = (hosts.open_user_session(A), hosts.open_user_session(B));
     let records = hosts.records_prefix();
     let make = |hosts: &Hosts, label: &str| {
         let template =
@@ -147,14 +147,14 @@ fn print_throughput(count: usize, time: Duration, costs: &ResourceUsage) {
 /// Compares host B's signing rate in two states: idle, and while it applies records replicated from host A.
 pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nP-256 signatures on B, at rest and while {count} records come in:");
-    let here = hosts.user(A);
+    let here = hosts.open_user_session(A);
     let pair = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"signer")];
     let public = [&pair[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
     hosts.module.generate_pair(here, CKM_EC_KEY_PAIR_GEN, &public, &pair).expect("a pair");
     if !hosts.is_connected(B) {
         hosts.start_agent(B);
     }
-    let there = hosts.user(B);
+    let there = hosts.open_user_session(B);
     let wanted = [bytes(CKA_LABEL, b"signer"), number(CKA_CLASS, CKO_PRIVATE_KEY)];
     let key = wait_for("the key is on B", Duration::from_millis(5), || {
         hosts.module.find(there, &wanted).expect("find").first().copied()

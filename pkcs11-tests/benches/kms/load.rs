@@ -59,7 +59,7 @@ impl Load<'_> {
             interval: interval * CONNECTIONS,
         };
         std::thread::scope(|scope| {
-            let echo = scope.spawn(move || echo(pace(0)));
+            let echo = scope.spawn(move || measure_echo_latencies(pace(0)));
             let threads: Vec<_> =
                 (0..CONNECTIONS).map(|at| scope.spawn(move || self.run_connection(pace(at)))).collect();
             let service =
@@ -75,7 +75,7 @@ impl Load<'_> {
     }
 }
 
-fn echo(pace: Schedule) -> Vec<Duration> {
+fn measure_echo_latencies(pace: Schedule) -> Vec<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut client =
         TcpStream::connect(listener.local_addr().expect("the listener's address")).expect("a connection");

@@ -23,7 +23,7 @@ use cryptoki_sys::{CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_HKDF_DERIVE, CKM_
 use report::{Report, ResultRow};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use subject::Subject;
+use subject::BenchmarkedModule;
 use task::{KeyPairType::*, Task, Task::*};
 
 const PASS_DURATION: Duration = Duration::from_millis(150);
@@ -116,7 +116,7 @@ fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Opti
 }
 
 /// Runs the rows of `BENCHMARKS` whose name contains `only`. Our module is also measured with a token key.
-fn run_benchmarks(subjects: &[Subject], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
+fn run_benchmarks(subjects: &[BenchmarkedModule], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
     let openssl = openssl::Openssl::load();
     let names = ["aws-lc", "openssl", "rustcrypto"].into_iter();
     let names = names.chain(subjects.iter().map(|subject| &subject.name[..])).map(str::to_owned).collect();
@@ -176,7 +176,7 @@ impl Arguments {
                     std::process::exit(0);
                 }
                 ("--trips", _) => {
-                    trip::worker(&all.next().expect("a module"));
+                    trip::run_call_worker(&all.next().expect("a module"));
                     std::process::exit(0);
                 }
                 ("--echo", _) => {
@@ -195,7 +195,7 @@ fn main() {
     let Arguments { quick, objects, out, modules } = Arguments::read();
     let path = &modules.first().expect("a module").1;
     let tool = Path::new(path).with_file_name("strongroom");
-    let mut subjects: Vec<Subject> = modules.iter().map(|(name, path)| Subject::load(name, path)).collect();
+    let mut subjects: Vec<BenchmarkedModule> = modules.iter().map(|(name, path)| BenchmarkedModule::load(name, path)).collect();
     let mut missed_targets = Vec::new();
     // For profiling: `ONLY="GCM 1 KiB"` runs only the rows that contain the text, and `ONLY=threads` and the like run
     // one of the sections below.
@@ -235,7 +235,7 @@ fn main() {
         objects::measure_durable_writes(&subjects[0], &mut missed_targets);
     }
     if is_selected("objects") {
-        objects::objects(&mut subjects, objects.unwrap_or(10_000), &mut missed_targets);
+        objects::measure_object_scaling(&mut subjects, objects.unwrap_or(10_000), &mut missed_targets);
     }
     println!();
     for promise in &missed_targets {

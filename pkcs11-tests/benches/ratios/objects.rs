@@ -1,7 +1,7 @@
 //! Measures how lookups and start-up scale with the number of objects (they must stay nearly constant), and the cost of
 //! creating a token key.
 
-use crate::subject::{PIN, Subject};
+use crate::subject::{PIN, BenchmarkedModule};
 use crate::task::Task;
 use cryptoki_sys::*;
 use pkcs11_tests::call;
@@ -63,7 +63,7 @@ fn label(number: usize) -> String {
     format!("key {number}")
 }
 
-fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
+fn read_four_attributes(subject: &BenchmarkedModule, key: CK_OBJECT_HANDLE) {
     let mut capacity = [[0u8; 64]; 4];
     let kinds = [CKA_CLASS, CKA_KEY_TYPE, CKA_LABEL, CKA_ID];
     let mut list: Vec<_> = kinds
@@ -82,17 +82,17 @@ fn read_four_attributes(subject: &Subject, key: CK_OBJECT_HANDLE) {
 
 /// Reinitialises the module and flushes pending writes to disk. Otherwise the writes of up to a million new keys would
 /// disturb the next measurement.
-fn restart_and_sync_disk(subject: &mut Subject) {
+fn restart_and_sync_disk(subject: &mut BenchmarkedModule) {
     subject.restart(true);
     // SAFETY: `sync` has no preconditions.
     unsafe { libc::sync() };
 }
 
 /// Measures all times on a token that holds `objects` keys.
-fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
+fn measure_timings(subject: &mut BenchmarkedModule, objects: usize) -> ObjectTimings {
     let rounds = if objects > SMALL_KEY_COUNT && subject.name != "strongroom" { 15 } else { 101 };
     let numbers: Vec<usize> = (0..rounds).map(|round| (round * 7919 + 13) % objects).collect();
-    let found = |subject: &Subject, number: usize| {
+    let found = |subject: &BenchmarkedModule, number: usize| {
         let found = subject.find_by_label(&label(number), CKO_SECRET_KEY);
         assert_eq!(found.len(), 1, "{}: {}", subject.name, label(number));
         found[0]
@@ -131,7 +131,7 @@ fn measure_timings(subject: &mut Subject, objects: usize) -> ObjectTimings {
 }
 
 /// Generates the keys numbered from `have` to `wanted`, with several threads for our module.
-fn generate_keys(subject: &Subject, have: usize, wanted: usize) {
+fn generate_keys(subject: &BenchmarkedModule, have: usize, wanted: usize) {
     let next = AtomicUsize::new(have);
     std::thread::scope(|scope| {
         for _ in 0..if subject.name == "strongroom" { WRITER_THREADS } else { 1 } {
@@ -152,7 +152,7 @@ fn generate_keys(subject: &Subject, have: usize, wanted: usize) {
 
 /// Compares operation times on a token with few keys and on one with many. "Many" is `max_objects` for Strongroom, and
 /// `PEER_KEY_COUNT` for other modules.
-pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mut Vec<String>) {
+pub fn measure_object_scaling(subjects: &mut [BenchmarkedModule], max_objects: usize, missed_targets: &mut Vec<String>) {
     println!("\nAES keys on the token, median microseconds:");
     for (number, subject) in subjects.iter_mut().enumerate() {
         let many = if number == 0 { max_objects } else { PEER_KEY_COUNT };
@@ -190,7 +190,7 @@ pub fn objects(subjects: &mut [Subject], max_objects: usize, missed_targets: &mu
 
 /// Compares the time to create a token key with the time of one fsync on the same disk. Also compares the key creation
 /// rate of several threads with that of one thread.
-pub fn measure_durable_writes(subject: &Subject, missed_targets: &mut Vec<String>) {
+pub fn measure_durable_writes(subject: &BenchmarkedModule, missed_targets: &mut Vec<String>) {
     let mut file =
         File::create(std::env::temp_dir().join(format!("strongroom-bench-{}", std::process::id())))
             .expect("a file");

@@ -2,7 +2,7 @@
 //! one call.
 
 use crate::Operation;
-use crate::subject::Subject;
+use crate::subject::BenchmarkedModule;
 use crate::task::{KeyPairType, Task};
 use cryptoki_sys::*;
 use pkcs11_tests::derivation::ecdh;
@@ -25,7 +25,7 @@ fn length(data: &[u8]) -> CK_ULONG {
     data.len() as CK_ULONG
 }
 
-impl Subject {
+impl BenchmarkedModule {
     /// Generates a key for the task, as a session object or a token object. Returns `None` if the module does not
     /// support it.
     pub fn key(&self, task: Task, token: bool) -> Option<Keys> {

@@ -1,6 +1,6 @@
 //! Account benchmarks: login latency, listing many users, and signing with a key that another user shares.
 
-use crate::subject::{OTHER_USER, PIN, SO_PIN, Subject};
+use crate::subject::{OTHER_USER, PIN, SO_PIN, BenchmarkedModule};
 use crate::task::{KeyPairType, Task};
 use crate::{median_rates, thread_cpu_time};
 use cryptoki_sys::CKO_PRIVATE_KEY;
@@ -14,10 +14,10 @@ use std::time::Instant;
 const USER_COUNT: usize = 2_000;
 
 /// Measures a process's first `C_Login` and its later ones, in milliseconds of thread CPU time.
-pub fn measure_logins(modules: &mut [Subject], missed_targets: &mut Vec<String>) {
+pub fn measure_logins(modules: &mut [BenchmarkedModule], missed_targets: &mut Vec<String>) {
     println!("\nC_Login, milliseconds: the first of a process (best of 5), again (median)");
     for (number, module) in modules.iter_mut().enumerate() {
-        let timed = |module: &Subject| {
+        let timed = |module: &BenchmarkedModule| {
             let begun = thread_cpu_time();
             module.log_in(PIN);
             (thread_cpu_time() - begun).as_secs_f64() * 1e3
@@ -89,7 +89,7 @@ pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
 }
 
 /// Compares one user's P-256 signing rate with their own key and with a key that another user shares with them.
-pub fn measure_shared_key_signing(module: &mut Subject, tool: &Path, missed_targets: &mut Vec<String>) {
+pub fn measure_shared_key_signing(module: &mut BenchmarkedModule, tool: &Path, missed_targets: &mut Vec<String>) {
     let made = strongroom(tool, &["user", "create", OTHER_USER]).run();
     assert!(made.status.success(), "{made:?}");
     module.restart(true);

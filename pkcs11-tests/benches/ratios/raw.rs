@@ -16,9 +16,9 @@ pub fn operation(task: Task) -> Option<Operation<'static>> {
         Task::DecryptOaep => build_oaep_operation(),
         Task::Decapsulate => build_decapsulate_operation(),
         Task::X25519 => build_x25519_operation(),
-        Task::WrapKey(CKM_AES_KEY_WRAP) => wrap_key(32),
-        Task::WrapKey(_) => wrap_key_padded(),
-        Task::UnwrapKey(kind) => unwrap_key(kind == CKM_AES_KEY_WRAP_KWP),
+        Task::WrapKey(CKM_AES_KEY_WRAP) => build_key_wrap_operation(32),
+        Task::WrapKey(_) => build_padded_key_wrap_operation(),
+        Task::UnwrapKey(kind) => build_key_unwrap_operation(kind == CKM_AES_KEY_WRAP_KWP),
         Task::Derive(kind) => build_kdf_operation(kind == CKM_HKDF_DERIVE),
         Task::Encrypt(size) => build_aead_operation(size, select_aead(true)),
         Task::Digest(size) => digest(sha256(), size),
@@ -189,7 +189,7 @@ fn build_decapsulate_operation() -> Operation<'static> {
 }
 
 /// Returns a closure that wraps `size` bytes with AES key wrap (RFC 3394).
-pub fn wrap_key(size: usize) -> Operation<'static> {
+pub fn build_key_wrap_operation(size: usize) -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = (vec![5u8; size], vec![0u8; size + 8]);
     // SAFETY: the key is set up before it is used.
@@ -202,7 +202,7 @@ pub fn wrap_key(size: usize) -> Operation<'static> {
 }
 
 /// Returns a closure that wraps 32 bytes with padded AES key wrap (RFC 5649).
-fn wrap_key_padded() -> Operation<'static> {
+fn build_padded_key_wrap_operation() -> Operation<'static> {
     let mut key: Box<aws::AES_KEY> = Box::default();
     let (inner, mut out) = ([5u8; 32], [0u8; 40]);
     // SAFETY: the key schedule is initialised before it is used.
@@ -215,7 +215,7 @@ fn wrap_key_padded() -> Operation<'static> {
     }
 }
 
-fn unwrap_key(padded: bool) -> Operation<'static> {
+fn build_key_unwrap_operation(padded: bool) -> Operation<'static> {
     let (mut wrapping, mut key): (Box<aws::AES_KEY>, Box<aws::AES_KEY>) = Default::default();
     let (inner, mut wrapped, mut out) = ([5u8; 32], [0u8; 40], [0u8; 40]);
     // SAFETY: both key schedules are initialised before they are used.

@@ -52,7 +52,7 @@ pub fn operation(task: Task) -> Option<Operation<'static>> {
 }
 
 /// The baseline for triple DES, for which Strongroom uses RustCrypto in every build.
-pub fn triple_des(size: usize) -> Operation<'static> {
+pub fn build_triple_des_operation(size: usize) -> Operation<'static> {
     let key: [u8; 24] = std::array::from_fn(|place| place as u8);
     let (cipher, mut data) = (des::TdesEde3::new(&key.into()), vec![5u8; size]);
     Box::new(move || {

@@ -1,6 +1,6 @@
 //! Measures how signing throughput scales with threads and with processes.
 
-use crate::subject::Subject;
+use crate::subject::BenchmarkedModule;
 use crate::task::{KeyPairType, Task};
 use cryptoki_sys::CKO_PRIVATE_KEY;
 use pkcs11_tests::keys::KeyPairHandles as Keys;
@@ -15,7 +15,7 @@ const ROUNDS: usize = 5;
 pub const SHARED_KEY_LABEL: &str = "for all processes";
 
 /// Measures P-256 signatures per second on `threads` threads, which share one key and have a session each.
-fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
+fn signing_rate(subject: &BenchmarkedModule, key: Keys, threads: usize) -> f64 {
     let (stop, total) = (AtomicBool::new(false), AtomicU64::new(0));
     let start = Instant::now();
     std::thread::scope(|scope| {
@@ -36,7 +36,7 @@ fn signing_rate(subject: &Subject, key: Keys, threads: usize) -> f64 {
     total.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64()
 }
 
-pub fn threads(subjects: &[Subject], missed_targets: &mut Vec<String>) {
+pub fn threads(subjects: &[BenchmarkedModule], missed_targets: &mut Vec<String>) {
     let processors = std::thread::available_parallelism().map_or(0, |n| n.get());
     println!("\nP-256 sign a second by 1, 2 and 8 threads on {processors} processors:");
     for (number, subject) in subjects.iter().enumerate() {
@@ -67,13 +67,13 @@ pub fn threads(subjects: &[Subject], missed_targets: &mut Vec<String>) {
 /// per second. The environment variable `THREADS` sets the number of threads.
 pub fn run_signing_worker(path: &str) {
     let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
-    let subject = Subject::load_with_existing_token("strongroom", path);
+    let subject = BenchmarkedModule::load_with_existing_token("strongroom", path);
     let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     println!("{:.0}", signing_rate(&subject, Keys { public: 0, private }, threads));
 }
 
 /// Measures our module in 1, 2 and 4 processes on one token.
-pub fn measure_process_scaling(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+pub fn measure_process_scaling(ours: &BenchmarkedModule, path: &str, missed_targets: &mut Vec<String>) {
     let key = ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let rate = |count: usize| -> f64 {
         let start = |_| {

@@ -2,7 +2,7 @@
 //! p11-kit's server.
 
 use crate::scale::SHARED_KEY_LABEL;
-use crate::subject::Subject;
+use crate::subject::BenchmarkedModule;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ fn anonymous_rss_kib(process: u32) -> u64 {
 
 /// Returns the growth of the service's memory, in KiB, after opening many idle connections that send only the protocol
 /// greeting.
-fn idle(socket: &Path, process: u32) -> u64 {
+fn idle_connections_memory_kib(socket: &Path, process: u32) -> u64 {
     let before = anonymous_rss_kib(process);
     let connections: Vec<UnixStream> = (0..IDLE_CONNECTIONS)
         .map(|_| {
@@ -84,7 +84,7 @@ fn idle(socket: &Path, process: u32) -> u64 {
 
 /// Measures round trips per second for a 256-byte echo between two threads over a Unix socket. No call to the service
 /// can be faster.
-fn echo() -> f64 {
+fn measure_echo_rate() -> f64 {
     let (mut client, mut peer) = UnixStream::pair().expect("a pair");
     std::thread::spawn(move || {
         let mut bytes = [0; 256];
@@ -99,7 +99,7 @@ fn echo() -> f64 {
     f64::from(trips) / start.elapsed().as_secs_f64()
 }
 
-pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+pub fn measure_service(ours: &BenchmarkedModule, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let module = Path::new(path);
     let directory = tempfile::tempdir().expect("temporary directory");
@@ -124,10 +124,10 @@ pub fn measure_service(ours: &Subject, path: &str, missed_targets: &mut Vec<Stri
         println!("  {name:<18}{:>9.0}{:>9.0}", rates[0], rates[1]);
         rates
     });
-    let idle = idle(&socket, server.id()) / 1024;
+    let idle = idle_connections_memory_kib(&socket, server.id()) / 1024;
     println!("  {IDLE_CONNECTIONS} connections without a call take {idle} MiB");
     let [here, there, _, kit] = rates;
-    let echo = (0..ROUNDS).map(|_| echo()).fold(0.0, f64::max);
+    let echo = (0..ROUNDS).map(|_| measure_echo_rate()).fold(0.0, f64::max);
     let most = 1.0 / (1.0 / here[0] + 1.0 / echo);
     println!("  {:.2} of what a bare echo ({echo:.0} a second) and the signature leave", there[0] / most);
     let promises = [

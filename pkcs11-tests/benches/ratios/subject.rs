@@ -11,7 +11,7 @@ pub const PIN: &[u8] = b"87654321";
 /// The name of a second user.
 pub const OTHER_USER: &str = "other";
 
-pub struct Subject {
+pub struct BenchmarkedModule {
     pub name: String,
     pub module: Module,
     pub slot: CK_SLOT_ID,
@@ -26,11 +26,11 @@ struct NssInitializeArgs {
     more: *mut std::ffi::c_void,
 }
 
-impl Subject {
+impl BenchmarkedModule {
     /// Loads and initialises a module, creates a token in its first slot, opens a session and logs in. The module's
     /// configuration comes from the environment that `ci/bench` prepared. If the variable `BENCH_PIN` is set, other
     /// vendors' modules log in to their existing token with that PIN instead.
-    pub fn load(name: &str, path: &str) -> Subject {
+    pub fn load(name: &str, path: &str) -> BenchmarkedModule {
         let own = std::env::var("BENCH_PIN").ok().filter(|_| name != "strongroom");
         let mut subject = Self::load_and_initialize(name, path);
         match &own {
@@ -42,16 +42,16 @@ impl Subject {
     }
 
     /// Loads and initialises the module, and logs in to a token that another process made.
-    pub fn load_with_existing_token(name: &str, path: &str) -> Subject {
+    pub fn load_with_existing_token(name: &str, path: &str) -> BenchmarkedModule {
         let mut subject = Self::load_and_initialize(name, path);
         subject.open_session();
         subject.log_in(PIN);
         subject
     }
 
-    fn load_and_initialize(name: &str, path: &str) -> Subject {
+    fn load_and_initialize(name: &str, path: &str) -> BenchmarkedModule {
         let module = Module::load_from(Path::new(path));
-        let mut subject = Subject { name: name.into(), module, slot: 0, session: 0 };
+        let mut subject = BenchmarkedModule { name: name.into(), module, slot: 0, session: 0 };
         subject.initialize();
         subject.slot = subject.first_slot();
         subject

@@ -3,7 +3,7 @@
 
 use crate::scale::SHARED_KEY_LABEL;
 use crate::service::start_service;
-use crate::subject::Subject;
+use crate::subject::BenchmarkedModule;
 use crate::task::{KeyPairType, Task};
 use cryptoki_sys::CKO_PRIVATE_KEY;
 use pkcs11_tests::keys::KeyPairHandles as Keys;
@@ -32,8 +32,8 @@ struct Worker {
 }
 
 /// The main loop of a [`Worker`]: reads the index of a task, and calls it `CALLS_PER_PASS` times.
-pub fn worker(path: &str) {
-    let subject = Subject::load_with_existing_token("strongroom", path);
+pub fn run_call_worker(path: &str) {
+    let subject = BenchmarkedModule::load_with_existing_token("strongroom", path);
     let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
     let operation = |(_, task, ..): &(_, Task, _, _)| {
         subject.operation(subject.new_session(), *task, Keys { public: 0, private }).expect("an operation")
@@ -108,7 +108,7 @@ impl Drop for Worker {
 }
 
 /// Measures the CPU seconds of one request and response between two processes that do nothing else.
-fn bare([request, response]: [usize; 2]) -> f64 {
+fn measure_echo_cpu_seconds([request, response]: [usize; 2]) -> f64 {
     let (mut near, far) = UnixStream::pair().expect("a pair");
     let mut other = Command::new(std::env::current_exe().expect("path of the current executable"));
     let other = other.args(["--echo", &format!("{request} {response}")]).stdin(OwnedFd::from(far)).spawn();
@@ -128,7 +128,7 @@ fn bare([request, response]: [usize; 2]) -> f64 {
     spent.as_secs_f64() / CALLS_PER_PASS as f64
 }
 
-pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<String>) {
+pub fn measure_round_trips(ours: &BenchmarkedModule, path: &str, missed_targets: &mut Vec<String>) {
     ours.generate_signing_key(None, SHARED_KEY_LABEL);
     let (module, directory) = (Path::new(path), tempfile::tempdir().expect("temporary directory"));
     let (server, config) = start_service(module, directory.path());
@@ -138,7 +138,7 @@ pub fn measure_round_trips(ours: &Subject, path: &str, missed_targets: &mut Vec<
         let mut rounds: Vec<[f64; 4]> = (0..ROUNDS)
             .map(|_| {
                 let all =
-                    [there.run_batch(number, Some(server.id())), here.run_batch(number, None), bare(lengths)];
+                    [there.run_batch(number, Some(server.id())), here.run_batch(number, None), measure_echo_cpu_seconds(lengths)];
                 let [there, here, bare] = all.map(|seconds| seconds * 1e6);
                 [(there - here) / bare, there, here, bare]
             })

@@ -4,7 +4,7 @@
 
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum::{self, ChecksumVerdict};
-use strongroom_client::transport::enrolment::pasted;
+use strongroom_client::transport::enrolment::line_parser;
 use strongroom_model::config::Address;
 
 pub fn run(input: &[u8]) {
@@ -12,14 +12,14 @@ pub fn run(input: &[u8]) {
     if let Some(invitation) = Invitation::parse(&text) {
         assert_eq!(Invitation::parse(&invitation.to_string()), Some(invitation));
     }
-    if let Ok(line) = pasted::parse_enrolment_line(&text) {
+    if let Ok(line) = line_parser::parse_enrolment_line(&text) {
         let mut invitation = line.invitation;
         checksum::embed_checksums(&mut invitation);
-        let found = pasted::parse_enrolment_line(&format!("strongroom enroll {invitation}")).unwrap();
+        let found = line_parser::parse_enrolment_line(&format!("strongroom enroll {invitation}")).unwrap();
         assert_eq!((found.invitation, found.verdict), (invitation, ChecksumVerdict::Intact));
     }
-    if let Ok(keys) = pasted::parse_host_keys(&text) {
-        assert_eq!(pasted::parse_host_keys(&checksum::format_trust_line(&keys)).unwrap(), keys);
+    if let Ok(keys) = line_parser::parse_host_keys(&text) {
+        assert_eq!(line_parser::parse_host_keys(&checksum::format_trust_line(&keys)).unwrap(), keys);
     }
 }
 

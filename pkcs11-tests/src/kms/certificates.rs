@@ -16,7 +16,7 @@ impl Certificates {
     /// Creates a test CA (`ca.pem`), and a server certificate for the XKS proxy (`proxy.pem`).
     pub fn new(directory: &Path) -> Certificates {
         let certificates = Certificates(directory.to_owned());
-        certificates.root("ca");
+        certificates.create_root_ca("ca");
         certificates.issue("proxy", Self::HOST, "ca");
         certificates
     }
@@ -25,7 +25,7 @@ impl Certificates {
         self.0.join(name)
     }
 
-    pub fn root(&self, name: &str) {
+    pub fn create_root_ca(&self, name: &str) {
         self.openssl(&format!(
             "req -x509 {NEW_KEY_OPTIONS} -keyout {name}.key -out {name}.pem -days 2 -subj /CN={name}"
         ));

@@ -52,7 +52,7 @@ impl Request {
 
     /// Signs and serialises the request for `host`.
     pub fn bytes(&self, host: &str) -> Vec<u8> {
-        let date = date(self.time.unwrap_or_else(SystemTime::now));
+        let date = format_amz_date(self.time.unwrap_or_else(SystemTime::now));
         let mut headers = vec![("host".to_owned(), host.to_owned()), ("x-amz-date".to_owned(), date.clone())];
         headers.extend(self.headers.iter().cloned());
         let authorization =
@@ -89,7 +89,7 @@ impl Request {
 }
 
 /// Formats a time for the `x-amz-date` header, such as `20261231T235959Z`.
-fn date(time: SystemTime) -> String {
+fn format_amz_date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
 }
 

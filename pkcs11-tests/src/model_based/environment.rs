@@ -66,7 +66,7 @@ const FIRST_NOON: &str = "2030-01-01T12:00:00Z";
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-fn noon(day: Day) -> SystemTime {
+fn simulated_noon_of(day: Day) -> SystemTime {
     let first = humantime::parse_rfc3339(FIRST_NOON).expect("a time");
     let distance = DAY * day.unsigned_abs();
     if day < 0 { first - distance } else { first + distance }
@@ -76,7 +76,7 @@ fn noon(day: Day) -> SystemTime {
 fn clock_offset(day: Day) -> String {
     static STARTED: OnceLock<SystemTime> = OnceLock::new();
     let started = *STARTED.get_or_init(SystemTime::now);
-    format!("+{}", noon(day).duration_since(started).expect("a time before 2030").as_secs())
+    format!("+{}", simulated_noon_of(day).duration_since(started).expect("a time before 2030").as_secs())
 }
 
 /// Formats a time as a date, such as 2030-01-02.
@@ -197,7 +197,7 @@ impl TestEnvironment for TokenCopies<'_> {
     }
 
     fn date(&self, day: Day) -> String {
-        format_date(noon(day))
+        format_date(simulated_noon_of(day))
     }
 
     fn environment(&self, today: Day) -> EnvironmentVariables {
@@ -234,7 +234,7 @@ impl TestEnvironment for TokenCopies<'_> {
 }
 
 fn format_faketime_export(day: Day) -> String {
-    format!("export FAKETIME='@{} 12:00:00'", format_date(noon(day)))
+    format!("export FAKETIME='@{} 12:00:00'", format_date(simulated_noon_of(day)))
 }
 
 fn path_text(path: &Path) -> String {

@@ -47,13 +47,13 @@ const fn all_versions(key: Key) -> KeyTarget {
     KeyTarget { key, which: VersionSelector::All }
 }
 
-const fn one(key: Key, number: u32) -> KeyTarget {
+const fn single_version(key: Key, number: u32) -> KeyTarget {
     KeyTarget { key, which: VersionSelector::One(number) }
 }
 
 const ORDERS: KeyTarget = all_versions(SECRET_KEY_NAME);
 const WEB: KeyTarget = all_versions(SIGNING_KEY_NAME);
-const FIRST_ORDERS_VERSION: KeyTarget = one(SECRET_KEY_NAME, 1);
+const FIRST_ORDERS_VERSION: KeyTarget = single_version(SECRET_KEY_NAME, 1);
 
 impl Rule {
     /// The rules for a single token, each with a sequence whose last step exposes a violation.
@@ -115,7 +115,7 @@ impl Rule {
                 Create(SIGNING_KEY_NAME),
                 Rotate(SIGNING_KEY_NAME),
                 Finish(SIGNING_KEY_NAME),
-                SetValidity(one(SIGNING_KEY_NAME, 1), None, Some(9)),
+                SetValidity(single_version(SIGNING_KEY_NAME, 1), None, Some(9)),
                 NextDay,
                 NextDay,
             ],

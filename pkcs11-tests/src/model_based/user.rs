@@ -131,7 +131,7 @@ struct UserSession {
     operations: BTreeMap<(String, Operation), ActiveOperation>,
 }
 
-pub(super) fn open(module: &Module, slot: CK_SLOT_ID) -> CK_SESSION_HANDLE {
+pub(super) fn open_session_on_slot(module: &Module, slot: CK_SLOT_ID) -> CK_SESSION_HANDLE {
     let mut session = 0;
     check(call!(module, C_OpenSession, slot, RW, null_mut(), None, &mut session)).expect("C_OpenSession");
     session
@@ -151,7 +151,7 @@ pub(super) fn text(
 
 impl UserSession {
     fn new(module: &Module, slot: CK_SLOT_ID, pin: &str) -> UserSession {
-        let session = open(module, slot);
+        let session = open_session_on_slot(module, slot);
         module.login(session, CKU_USER, pin.as_bytes()).expect("C_Login");
         UserSession { slot, session, keys: BTreeMap::new(), operations: BTreeMap::new() }
     }
@@ -202,7 +202,7 @@ impl UserSession {
                 &Operation::SECRET_KEY_OPERATIONS
             };
             for operation in operations {
-                let new = || ActiveOperation { session: open(module, self.slot), copy: 0, is_active: false };
+                let new = || ActiveOperation { session: open_session_on_slot(module, self.slot), copy: 0, is_active: false };
                 let begun = self.operations.entry((id.clone(), *operation)).or_insert_with(new);
                 begun.is_active = begun.is_active || operation.begin(module, begun, *key);
             }

@@ -222,7 +222,7 @@ fn keys_that_fail_validation_are_rejected() {
 }
 
 #[test]
-fn small_rsa_exponents_follow_the_tokens_option() {
+fn small_rsa_exponents_require_weak_rsa_keys_option() {
     let vault = CliFixture::new();
     for (name, exponent) in [("e3", 3), ("e35", 35), ("e37", 37)] {
         generate_key_pair(

@@ -66,7 +66,7 @@ fn keys_and_certificates_of_nss() {
 }
 
 #[test]
-fn keys_of_putty() {
+fn putty_keys_are_imported() {
     let vault = CliFixture::new();
     vault.write("password", "secret");
     vault.write("none", "");

@@ -326,7 +326,7 @@ fn killed_rotation_leaves_exactly_one_active_key() {
     let (at, label) = (shared_fixture(), "killed");
     generate_ec_key(label, &[]);
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let preloaded = steps::build(directory.path());
+    let preloaded = steps::build_fault_injection_library(directory.path());
     let words = ["key", "rotate", label, "--retire-now"];
     let (whole, names) = run_with_fault_injection(&at.config, &preloaded, &words, "count", 0);
     assert!(whole, "{names:?}");

@@ -10,7 +10,7 @@ mod round_trips;
 mod sandbox;
 mod tree;
 
-use cases::{Case, Expectation, OptionTrial, Requirement};
+use cases::{Case, ExpectedOptionEffect, OptionTrial, CommandRequirement};
 use sandbox::{Sandbox, ScriptOutput};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -125,7 +125,7 @@ impl<'a> CaseChecker<'a> {
         self.expect(self.case.fails || !baseline.is_usage_error(), "", "parse", &baseline);
         if trials
             .iter()
-            .any(|trial| matches!(trial.expectation, Expectation::Effect | Expectation::OtherFailure))
+            .any(|trial| matches!(trial.expectation, ExpectedOptionEffect::Effect | ExpectedOptionEffect::OtherFailure))
         {
             // Run the command again without the option under test. If its output varied between runs, every option
             // would appear to have an effect.
@@ -137,7 +137,7 @@ impl<'a> CaseChecker<'a> {
         trials.iter().for_each(|trial| self.check_trial(trial, &baseline));
         if is_first_of_command {
             self.expect(
-                baseline.succeeded || self.case.fails || *needs == Requirement::ExternalResource,
+                baseline.succeeded || self.case.fails || *needs == CommandRequirement::ExternalResource,
                 "",
                 "succeed",
                 &baseline,
@@ -148,7 +148,7 @@ impl<'a> CaseChecker<'a> {
 
     fn check_trial(&mut self, trial: &OptionTrial, baseline: &ScriptOutput) {
         let (option, words) = (trial.option(), &trial.words);
-        if let Expectation::TestedIn(file) = &trial.expectation {
+        if let ExpectedOptionEffect::TestedIn(file) = &trial.expectation {
             let source =
                 std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file));
             return self.expect(
@@ -162,10 +162,10 @@ impl<'a> CaseChecker<'a> {
         let run = self.run("", &trial.applied_to(self.case), then);
         let (is_same, warns) = (run.normalized() == baseline.normalized(), run.warns_of(option));
         let (holds, expectation) = match trial.expectation {
-            Expectation::Effect => (run.succeeded && !is_same && !warns, "succeed with another result"),
-            Expectation::Refusal => (baseline.succeeded && !run.succeeded, "fail, and succeed without it"),
-            Expectation::OtherFailure => (!run.succeeded && !is_same, "fail in another way"),
-            Expectation::Warning => (run.succeeded == baseline.succeeded && warns, "warn, and not fail"),
+            ExpectedOptionEffect::Effect => (run.succeeded && !is_same && !warns, "succeed with another result"),
+            ExpectedOptionEffect::Refusal => (baseline.succeeded && !run.succeeded, "fail, and succeed without it"),
+            ExpectedOptionEffect::OtherFailure => (!run.succeeded && !is_same, "fail in another way"),
+            ExpectedOptionEffect::Warning => (run.succeeded == baseline.succeeded && warns, "warn, and not fail"),
             _ => (run.succeeded && is_same, "make no difference, as its exception says"),
         };
         let is_mistyped = run.stderr.contains("unexpected argument");
@@ -181,12 +181,12 @@ impl<'a> CaseChecker<'a> {
         // The commands below fail before they change anything, so they can share one copy of the test directory.
         let copy = self.start.copy();
         for (options, is_needed, evidence) in [
-            ("--config absent.toml", *needs != Requirement::Nothing, "absent.toml"),
-            ("--slot 77", *needs >= Requirement::Slot, "77"),
-            ("--user nobody-here", *needs == Requirement::Login, "nobody-here"),
+            ("--config absent.toml", *needs != CommandRequirement::Nothing, "absent.toml"),
+            ("--slot 77", *needs >= CommandRequirement::Slot, "77"),
+            ("--user nobody-here", *needs == CommandRequirement::Login, "nobody-here"),
             (
                 "--password-file absent.pw --officer-password-file absent.pw",
-                *needs == Requirement::Login,
+                *needs == CommandRequirement::Login,
                 "absent.pw",
             ),
         ] {
@@ -199,12 +199,12 @@ impl<'a> CaseChecker<'a> {
                     "fail, and name the value",
                     &run,
                 );
-            } else if *needs != Requirement::ExternalResource {
+            } else if *needs != CommandRequirement::ExternalResource {
                 harmless += &format!(" {options}");
             }
         }
         let options = match needs {
-            Requirement::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
+            CommandRequirement::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
             _ => format!("--json{harmless}"),
         };
         let run = self.run(&options, line, None);
@@ -218,7 +218,7 @@ impl<'a> CaseChecker<'a> {
                 &run,
             );
             self.expect(
-                *needs != Requirement::Login || run.warns_of("--durability"),
+                *needs != CommandRequirement::Login || run.warns_of("--durability"),
                 &options,
                 "warn outside a cluster",
                 &run,

@@ -10,16 +10,16 @@ use std::process::{Command, Stdio};
 const IV: &str = "00112233445566778899aabbccddeeff";
 
 /// Test fixture: a destination Strongroom token and the source SoftHSM2 tokens, all in one directory.
-struct Migration {
+struct MigrationFixture {
     vault: CliFixture,
     library: &'static Path,
 }
 
-impl Migration {
-    fn new(tokens: &[&str]) -> Migration {
+impl MigrationFixture {
+    fn new(tokens: &[&str]) -> MigrationFixture {
         let vault = CliFixture::new();
         let library = set_up_softhsm2(vault.directory());
-        let new = Migration { vault, library };
+        let new = MigrationFixture { vault, library };
         for token in tokens {
             let pins = ["--so-pin", "5678", "--pin", "1234"];
             new.run_on_source(
@@ -79,7 +79,7 @@ fn import_rows(output: &str) -> Vec<[String; 4]> {
 
 #[test]
 fn keys_and_certificates_are_imported() {
-    let new = Migration::new(&["old"]);
+    let new = MigrationFixture::new(&["old"]);
     let vault = &new.vault;
     for (kind, label, id) in [("rsa:2048", "web", "a1"), ("EC:prime256v1", "code", "a2")] {
         new.pkcs11_tool(&format!("--keypairgen --key-type {kind} --label {label} --id {id} --extractable"));
@@ -144,7 +144,7 @@ fn keys_and_certificates_are_imported() {
 
 #[test]
 fn non_extractable_keys_are_reported() {
-    let new = Migration::new(&["old"]);
+    let new = MigrationFixture::new(&["old"]);
     new.pkcs11_tool("--keypairgen --key-type EC:prime256v1 --label stays --id 01");
     let (code, output) = new.import(&[]);
     assert_eq!(code, Some(1));
@@ -163,7 +163,7 @@ fn non_extractable_keys_are_reported() {
 
 #[test]
 fn key_that_softhsm2_imported_is_migrated_from_its_original_file() {
-    let new = Migration::new(&["old"]);
+    let new = MigrationFixture::new(&["old"]);
     for (label, id, algorithm) in [("ec", "01", "EC -pkeyopt ec_paramgen_curve:P-256"), ("rsa", "02", "RSA")]
     {
         new.vault.openssl(&format!("genpkey -algorithm {algorithm} -out key.pem"));
@@ -183,7 +183,7 @@ fn key_that_softhsm2_imported_is_migrated_from_its_original_file() {
 
 #[test]
 fn usage_errors_have_clear_messages() {
-    let new = Migration::new(&["one", "two"]);
+    let new = MigrationFixture::new(&["one", "two"]);
     let assert_rejected = |(code, output): (Option<i32>, String), words: &str| {
         assert_eq!(code, Some(1), "{output}");
         assert!(output.contains(words) && output.contains("What to do: "), "{output}");
@@ -206,6 +206,6 @@ fn usage_errors_have_clear_messages() {
     );
     let own = module_path().canonicalize().expect("the module: build it first");
     assert_rejected(new.import_from(&own, "1234", &[]), "That is Strongroom's own library");
-    assert_rejected(Migration::new(&[]).import(&[]), "no initialised token");
+    assert_rejected(MigrationFixture::new(&[]).import(&[]), "no initialised token");
     new.vault.checked_output(&["verify"]);
 }

@@ -16,7 +16,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// The commands that can print a systemd service unit, each with the option that prints it.
-const SERVICES: [(&str, &str); 3] =
+const PRINT_UNIT_COMMANDS: [(&str, &str); 3] =
     [("serve", "--print-unit service"), ("agent", "--print-unit"), ("kms serve", "--print-unit")];
 /// A file name with each character that is special to systemd.
 const SPECIAL_FILE_NAME: &str = "a b%n$HOME\"'\\;";
@@ -79,7 +79,7 @@ fn generated_unit_preserves_or_rejects_every_option() {
     vault.write(SPECIAL_FILE_NAME, vault.read("strongroom.toml"));
     let absolute = vault.path(SPECIAL_FILE_NAME).display().to_string();
     let option = Regex::new(r"(?m)^ +(--[a-z-]+)(?: <([^>]+)>)?").expect("a pattern");
-    for (command, print) in SERVICES {
+    for (command, print) in PRINT_UNIT_COMMANDS {
         let help = vault.checked_output(&split_args(&format!("{command} --help")));
         let options: Vec<_> = option.captures_iter(&help).collect();
         assert!(options.len() > 10, "{help}");
@@ -159,7 +159,7 @@ fn the_kms_proxy_starts_with_the_files_that_the_options_named() {
 }
 
 #[test]
-fn the_sandbox_allows_what_the_options_and_the_configuration_need() {
+fn unit_hardening_permits_what_options_and_config_need() {
     let vault = CliFixture::new();
     let plain = vault.checked_output(&split_args("serve --print-unit service"));
     assert!(plain.contains("\nPrivateNetwork=yes\n") && !plain.contains("network-online"), "{plain}");
@@ -176,7 +176,7 @@ fn the_sandbox_allows_what_the_options_and_the_configuration_need() {
     assert!(!unit.contains("PrivateTmp=") && !unit.contains("ProtectHome="), "{unit}");
 
     vault.configure("seal.credential = \"seal\"");
-    for (command, print) in SERVICES {
+    for (command, print) in PRINT_UNIT_COMMANDS {
         let unit = vault.checked_output(&split_args(&format!("{command} {print}")));
         assert_eq!(setting_values(&unit, "LoadCredentialEncrypted"), ["seal"]);
         let open = format!("{command} {print} --metrics 0.0.0.0:9465");
@@ -207,7 +207,7 @@ fn the_backup_timer_keeps_the_global_options_but_no_password() {
 #[test]
 fn unit_restarts_after_missing_account_but_not_invalid_config() {
     let vault = CliFixture::new();
-    for (command, print) in SERVICES {
+    for (command, print) in PRINT_UNIT_COMMANDS {
         vault.configure("");
         let unit = vault.checked_output(&split_args(&format!("{command} {print}")));
         for wrong in ["[[slot]]\nservice = \"unix:socket\"", "colour = 1"] {
@@ -271,7 +271,7 @@ fn as_root_a_unit_never_runs_as_root_by_accident() {
     fs::set_permissions(vault.path("closed"), Permissions::from_mode(0o700)).expect("a mode");
     vault.write("closed.toml", "[[slot]]\npath = \"closed/token.db\"\n");
     fs::set_permissions(vault.path("closed.toml"), Permissions::from_mode(0o644)).expect("a mode");
-    for (command, print) in SERVICES {
+    for (command, print) in PRINT_UNIT_COMMANDS {
         let print_as = |account: u32, folder_owner: u32| {
             chown(vault.path("closed"), Some(folder_owner), None).expect("an owner");
             let line = format!("--config closed.toml {command} {print}");

@@ -29,7 +29,7 @@ fn role_user() {
 #[test]
 #[ignore = "a role of the test below"]
 fn role_program() {
-    program::play();
+    program::run_application_process();
 }
 
 const DAY: Duration = Duration::from_secs(86_400);

@@ -54,7 +54,7 @@ fn removed_host_is_locked_out_and_others_reencrypt() {
     check_replays_by_removed_host_are_rejected(&hosts, &everything);
     destroy_rotate_and_compact(&hosts);
     check_offline_member_catches_up(&mut hosts);
-    concurrent_rotations_get_distinct_epochs(&mut hosts);
+    check_concurrent_cluster_key_rotations(&mut hosts);
 }
 
 fn remove_host_b(hosts: &mut TestCluster) {
@@ -181,7 +181,7 @@ fn check_offline_member_catches_up(hosts: &mut TestCluster) {
     }
 }
 
-fn concurrent_rotations_get_distinct_epochs(hosts: &mut TestCluster) {
+fn check_concurrent_cluster_key_rotations(hosts: &mut TestCluster) {
     let begin = |host: usize| {
         let output = hosts.strongroom(host, &["cluster", "rotate", "--json"], "");
         let output: Value = serde_json::from_str(&output).expect("JSON");

@@ -426,7 +426,7 @@ impl Program {
         made.err().unwrap_or(CKR_OK)
     }
 
-    fn answer(&mut self, word: &str, rest: &str) -> String {
+    fn handle_request(&mut self, word: &str, rest: &str) -> String {
         match word {
             "initialize" => Self::time_call(|| self.initialize(rest)),
             "finalize" => Self::time_call(|| call!(self.module(), C_Finalize, null_mut())),
@@ -556,5 +556,5 @@ fn role_program() {
     let before = process_threads().1;
     let mut program =
         Program { module: Some(Module::load()), session: 0, before, own: ApplicationFiles::default() };
-    serve_requests(|word, rest| program.answer(word, rest));
+    serve_requests(|word, rest| program.handle_request(word, rest));
 }

@@ -6,7 +6,7 @@ use pkcs11_tests::all_functions::CallRecorder;
 use pkcs11_tests::cheap_config;
 
 /// The names of all PKCS#11 3.2 functions, in the order of the function tables.
-const FUNCTIONS: &str = "
+const PKCS11_FUNCTION_NAMES: &str = "
     C_Initialize C_Finalize C_GetInfo C_GetFunctionList C_GetSlotList C_GetSlotInfo C_GetTokenInfo
     C_GetMechanismList C_GetMechanismInfo C_InitToken C_InitPIN C_SetPIN C_OpenSession C_CloseSession
     C_CloseAllSessions C_GetSessionInfo C_GetOperationState C_SetOperationState C_Login C_Logout
@@ -46,10 +46,10 @@ fn every_function_returns_the_expected_code() {
     let return_codes = recorder.return_codes();
     assert_eq!(
         return_codes.len(),
-        FUNCTIONS.split_whitespace().count(),
+        PKCS11_FUNCTION_NAMES.split_whitespace().count(),
         "a function that was called is not in the list"
     );
-    for function in FUNCTIONS.split_whitespace() {
+    for function in PKCS11_FUNCTION_NAMES.split_whitespace() {
         let expected =
             NON_OK_RESULTS.iter().find(|(name, _)| *name == function).map_or(CKR_OK, |(_, code)| *code);
         assert_eq!(return_codes.get(function), Some(&expected), "{function}");

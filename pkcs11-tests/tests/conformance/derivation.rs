@@ -128,7 +128,7 @@ fn derive_template_restricts_derived_keys() {
 }
 
 #[test]
-fn derived_data_is_as_private_as_its_key() {
+fn derived_data_object_inherits_cka_private() {
     let (_, module, session) = open_session();
     let length = number(CKA_VALUE_LEN, KEY_LENGTH);
     for private in [CK_TRUE, CK_FALSE] {

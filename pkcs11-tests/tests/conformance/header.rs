@@ -24,7 +24,7 @@ fn declared_functions() -> BTreeSet<String> {
 }
 
 #[test]
-fn only_the_standards_functions_are_exported() {
+fn only_pkcs11_functions_are_exported() {
     let ran = Command::new("nm").args(["-D", "--defined-only"]).arg(module_path()).output().expect("nm");
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     let exported: BTreeSet<String> = String::from_utf8_lossy(&ran.stdout)

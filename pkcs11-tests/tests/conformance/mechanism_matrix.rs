@@ -17,9 +17,9 @@ use pkcs11_tests::params::{ML_DSA_MU, ignores_parameter, mechanism, with_invalid
 use pkcs11_tests::{Fixture, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
-type MechanismCheck = fn(&MatrixFixture, CK_MECHANISM_TYPE);
+type MechanismCheck = fn(&MechanismMatrixFixture, CK_MECHANISM_TYPE);
 
-struct MatrixFixture {
+struct MechanismMatrixFixture {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     rsa: KeyPairHandles,
@@ -38,8 +38,8 @@ struct MatrixFixture {
     secret: CK_OBJECT_HANDLE,
 }
 
-impl MatrixFixture {
-    fn new() -> MatrixFixture {
+impl MechanismMatrixFixture {
+    fn new() -> MechanismMatrixFixture {
         let at = fixture();
         let (session, module) = (at.open(), &at.module);
         let (rsa, ec, ed) = (
@@ -59,7 +59,7 @@ impl MatrixFixture {
         let short_aes = of_length(CKM_AES_KEY_GEN, 16).expect("AES-128 key");
         let xts = of_length(CKM_AES_XTS_KEY_GEN, 64).expect("AES-XTS key");
         #[rustfmt::skip]
-        let all = MatrixFixture {
+        let all = MechanismMatrixFixture {
             at, session, rsa, ec, ed, ml_dsa, slh_dsa, ec_wrapping, x448, aes, chacha, des3, short_aes, xts, secret,
         };
         all
@@ -399,7 +399,7 @@ impl MatrixFixture {
     }
 }
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     /// Checks that every operation whose flag is missing from the mechanism's `flags` rejects that mechanism.
     fn check_unadvertised_functions(&self, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) {
         let (module, session, key) = (&self.at.module, self.session, self.aes);
@@ -479,7 +479,7 @@ fn sample_plaintext(kind: CK_MECHANISM_TYPE) -> Vec<u8> {
 
 #[test]
 fn every_advertised_mechanism_passes_the_common_checks() {
-    let bench = MatrixFixture::new();
+    let bench = MechanismMatrixFixture::new();
     let module = &bench.at.module;
     let mut count = 0;
     assert_eq!(call!(module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
@@ -490,14 +490,14 @@ fn every_advertised_mechanism_passes_the_common_checks() {
         let mut info = CK_MECHANISM_INFO::default();
         assert_eq!(call!(module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
         let checks: [(CK_FLAGS, MechanismCheck); 8] = [
-            (CKF_SIGN, MatrixFixture::check_signing),
-            (CKF_ENCRYPT, MatrixFixture::check_encryption),
-            (CKF_DIGEST, MatrixFixture::check_digest),
-            (CKF_WRAP, MatrixFixture::check_wrapping),
-            (CKF_DERIVE, MatrixFixture::check_derivation),
-            (CKF_ENCAPSULATE, MatrixFixture::check_encapsulation),
-            (CKF_GENERATE, MatrixFixture::check_key_generation),
-            (CKF_GENERATE_KEY_PAIR, MatrixFixture::check_pair_generation),
+            (CKF_SIGN, MechanismMatrixFixture::check_signing),
+            (CKF_ENCRYPT, MechanismMatrixFixture::check_encryption),
+            (CKF_DIGEST, MechanismMatrixFixture::check_digest),
+            (CKF_WRAP, MechanismMatrixFixture::check_wrapping),
+            (CKF_DERIVE, MechanismMatrixFixture::check_derivation),
+            (CKF_ENCAPSULATE, MechanismMatrixFixture::check_encapsulation),
+            (CKF_GENERATE, MechanismMatrixFixture::check_key_generation),
+            (CKF_GENERATE_KEY_PAIR, MechanismMatrixFixture::check_pair_generation),
         ];
         let before = checks_run;
         for (flag, test) in checks {

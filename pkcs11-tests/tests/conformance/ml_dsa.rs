@@ -79,7 +79,7 @@ fn read_attribute(session: CK_SESSION_HANDLE, object: CK_OBJECT_HANDLE, kind: CK
 }
 
 #[test]
-fn sizes_are_those_of_the_standard() {
+fn key_and_signature_sizes_match_fips_204() {
     let (module, session) = (&fixture().module, fixture().open());
     for kind in [CKM_ML_DSA_KEY_PAIR_GEN, CKM_ML_DSA, CKM_HASH_ML_DSA, CKM_HASH_ML_DSA_SHAKE256] {
         let mut info = CK_MECHANISM_INFO::default();

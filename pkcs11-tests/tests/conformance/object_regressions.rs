@@ -102,7 +102,7 @@ fn notify_and_application_pointers_accepted() {
 /// smallstep, pkcs11-provider and others do arithmetic on the maximum session counts. The token therefore reports 0
 /// ("unlimited") instead of -1 ("unavailable").
 #[test]
-fn session_limits_say_unlimited_not_minus_one() {
+fn max_session_count_is_effectively_infinite() {
     let at = fixture();
     let mut info = CK_TOKEN_INFO::default();
     assert_eq!(call!(at.module, C_GetTokenInfo, 0, &mut info), CKR_OK);

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Opens a session, generates a key, encrypts with it, and closes the session. Returns `false` if another thread
 /// finalised the library or closed the session meanwhile.
-fn run_round(module: &Module) -> bool {
+fn run_session_round(module: &Module) -> bool {
     let gone = |code: CK_RV| {
         let away = [
             CKR_CRYPTOKI_NOT_INITIALIZED,
@@ -51,7 +51,7 @@ fn finalise_under_load(module: &Module, config: &Path) {
         for _ in 0..6 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    rounds.fetch_add(usize::from(run_round(module)), Ordering::Relaxed);
+                    rounds.fetch_add(usize::from(run_session_round(module)), Ordering::Relaxed);
                 }
             });
         }

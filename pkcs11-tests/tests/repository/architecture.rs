@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &str)] = &[
 
 const KEY_COMMANDS: &str = "cli/key";
 
-fn sources() -> Vec<(PathBuf, String)> {
+fn read_source_files() -> Vec<(PathBuf, String)> {
     fn walk(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
         for entry in fs::read_dir(directory).expect("source directory") {
             let path = entry.expect("entry").path();
@@ -154,7 +154,7 @@ fn import_prefixes(parent: &str, depth: usize) -> Vec<String> {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let sources = sources();
+    let sources = read_source_files();
     for (parent, modules) in LAYERS {
         let modules = modules.split('>').zip(0..);
         let modules: Vec<(&str, u32)> =
@@ -201,7 +201,7 @@ fn key_subcommands_do_not_import_from_parent_module() {
     let (_, order) =
         LAYERS.iter().find(|(parent, _)| *parent == KEY_COMMANDS).expect("the layers of the key commands");
     let has_layer = |name: &str| order.split_whitespace().any(|known| known == name);
-    for (path, text) in sources() {
+    for (path, text) in read_source_files() {
         let Ok(below) = path.strip_prefix(KEY_COMMANDS) else { continue };
         let own = below.iter().next().and_then(|own| own.to_str()).expect("a name").trim_end_matches(".rs");
         assert!(has_layer(own), "{}: add this module to LAYERS", path.display());
@@ -242,7 +242,7 @@ fn is_unsafe_allowed(path: &Path) -> bool {
 #[test]
 fn unsafe_is_confined_to_allowed_modules() {
     let mut blocks = 0;
-    for (path, text) in sources() {
+    for (path, text) in read_source_files() {
         let allowed = is_unsafe_allowed(&path);
         for (number, line) in code_lines(&text) {
             if !line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == "unsafe") {
@@ -267,7 +267,7 @@ fn c_structs_stay_in_ffi() {
         "*const ",
         "*mut ",
     ];
-    for (path, text) in sources() {
+    for (path, text) in read_source_files() {
         if is_unsafe_allowed(&path) {
             continue;
         }
@@ -288,7 +288,7 @@ fn c_structs_stay_in_ffi() {
 /// (PSS and OAEP parameters identify hashes by CKM_ constants).
 #[test]
 fn mechanisms_are_listed_once() {
-    for (path, text) in sources() {
+    for (path, text) in read_source_files() {
         let allowed = path.starts_with("model/mechanism")
             || ["pkcs11/params.rs", "windows/padding.rs"].iter().any(|file| path == Path::new(file));
         if allowed {
@@ -306,7 +306,7 @@ fn mechanisms_are_listed_once() {
 
 #[test]
 fn source_files_are_short_and_have_module_docs() {
-    for (path, text) in sources() {
+    for (path, text) in read_source_files() {
         let lines = text.lines().count();
         assert!(lines <= 600, "{}: {lines} lines; split it", path.display());
         assert!(text.starts_with("//!"), "{}: no //! opening", path.display());
@@ -319,7 +319,7 @@ fn source_files_are_short_and_have_module_docs() {
 #[test]
 fn differential_tests_cover_functions_of_both_backends() {
     const NOT_COMPARED: [&str; 3] = ["random::fill", "ml_kem::set", "rsa::complete"];
-    let sources = sources();
+    let sources = read_source_files();
     let differential_tests = || sources.iter().filter(|(path, _)| path.starts_with("crypto/differential"));
     let functions = |text: &str| -> Vec<String> {
         let names = text.split("pub fn ").skip(1);

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 /// Runs this program as cargo would. Returns whether it succeeded, and its standard output.
-fn run(arguments: &[&str], environment: &[(&str, &str)]) -> (bool, String) {
+fn run_test_executable(arguments: &[&str], environment: &[(&str, &str)]) -> (bool, String) {
     let mut command = Command::new(std::env::current_exe().expect("path of the current executable"));
     command.args(arguments).env_remove("RUNNING_TEST_MODULE").env_remove("TEST_MODULE");
     let output = command.envs(environment.iter().copied()).output().expect("a process");
@@ -20,7 +20,7 @@ fn process_leads_its_own_session() {
 fn each_selected_test_runs_once_in_the_process_of_its_module() {
     let arguments = ["leads_its_own", "--test-threads", "1", "multiline_imports"];
     for (environment, processes) in [(&[][..], 2), (&[("TEST_MODULE", "isolation")], 1)] {
-        let (succeeded, output) = run(&arguments, environment);
+        let (succeeded, output) = run_test_executable(&arguments, environment);
         assert!(succeeded, "{output}");
         assert_eq!(output.matches("test result:").count(), processes, "{output}");
         assert_eq!(output.matches("test result: ok. 1 passed").count(), processes, "{output}");
@@ -41,7 +41,7 @@ fn role_failing() {
 #[test]
 fn failure_or_crash_of_a_module_fails_the_program() {
     for (failure, expected) in [("none", true), ("panic", false), ("kill", false)] {
-        let (succeeded, output) = run(&["--ignored", "role_failing"], &[("FAILURE", failure)]);
+        let (succeeded, output) = run_test_executable(&["--ignored", "role_failing"], &[("FAILURE", failure)]);
         assert_eq!(succeeded, expected, "{failure}: {output}");
     }
 }

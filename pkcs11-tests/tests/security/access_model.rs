@@ -30,7 +30,7 @@ fn role_user() {
 #[test]
 #[ignore = "a role of the tests below"]
 fn role_program() {
-    invariants::program::play();
+    invariants::program::run_application_process();
 }
 
 /// Builds the access control model for `tokens` tokens. Omits the model rules named in the environment variable

@@ -135,7 +135,7 @@ fn idle_application_is_logged_out_permanently() {
 }
 
 #[test]
-fn a_restore_does_not_revive_the_password_of_a_user_who_was_locked_since() {
+fn user_locked_after_backup_stays_locked_after_restore() {
     let site = Deployment::new();
     let passphrase = site.write_file("passphrase", b"a-long-passphrase");
     let backup = site.folder.path().join("backup").display().to_string();
@@ -265,7 +265,7 @@ fn guess_officer_pin(module: &Module) -> CK_SESSION_HANDLE {
 
 /// Threat model, "Remote clients": a client's key
 #[test]
-fn guessing_the_unnamed_officer_pin_locks_out_only_the_caller() {
+fn guessing_default_so_pin_locks_out_only_that_client() {
     let mut site = Deployment::new();
     let other = load_client_module(&site.enroll("other", &[]));
     for config in [site.socket_client(), site.enroll("any", &[])] {

@@ -45,7 +45,7 @@ impl CrashFixture {
     /// user bob, who was added after the backup. `nothing` holds only the backup.
     fn new() -> CrashFixture {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let preloaded = pkcs11_tests::steps::build(directory.path());
+        let preloaded = pkcs11_tests::steps::build_fault_injection_library(directory.path());
         let (token, nothing) = (directory.path().join("token"), directory.path().join("nothing"));
         for directory in [&token, &nothing] {
             std::fs::create_dir(directory).expect("create the directory");
@@ -68,7 +68,7 @@ impl CrashFixture {
 }
 
 /// A backup or restore command to interrupt, the directory that it starts from, and a check of the resulting state.
-struct Scenario {
+struct CrashScenario {
     base: &'static str,
     words: fn(&Path) -> Vec<String>,
     /// Asserts that the directory is consistent after the fault, and returns whether the interrupted command took
@@ -119,15 +119,15 @@ fn check_new_host(directory: &Path, what: &str) -> bool {
     directory.join("token.db").exists() && check_restored(directory, what)
 }
 
-const SCENARIOS: [Scenario; 3] = [
-    Scenario {
+const SCENARIOS: [CrashScenario; 3] = [
+    CrashScenario {
         base: "token",
         words: |folder| {
             to_owned_args(&["backup", "create", "--folder", folder.join("new").to_str().expect("path")])
         },
         check: check_backups,
     },
-    Scenario {
+    CrashScenario {
         base: "token",
         words: |folder| {
             let file = folder.join("a.strongroom-backup");
@@ -135,7 +135,7 @@ const SCENARIOS: [Scenario; 3] = [
         },
         check: check_restored,
     },
-    Scenario {
+    CrashScenario {
         base: "nothing",
         words: |folder| {
             to_owned_args(&["backup", "restore", folder.join("a.strongroom-backup").to_str().expect("path")])
@@ -146,7 +146,7 @@ const SCENARIOS: [Scenario; 3] = [
 
 fn run_with_fault_injection(
     fixture: &CrashFixture,
-    scenario: &Scenario,
+    scenario: &CrashScenario,
     directory: &Path,
     mode: &str,
     step: usize,
@@ -165,7 +165,7 @@ fn run_with_fault_injection(
     (output, steps)
 }
 
-fn inject_fault(fixture: &CrashFixture, scenario: &Scenario, mode: &str, step: usize, kind: &str) -> bool {
+fn inject_fault(fixture: &CrashFixture, scenario: &CrashScenario, mode: &str, step: usize, kind: &str) -> bool {
     let directory = fixture.copy_template(scenario.base);
     let path = directory.path();
     let (output, _) = run_with_fault_injection(fixture, scenario, path, mode, step);

@@ -217,7 +217,7 @@ struct CrashFixture {
 impl CrashFixture {
     fn new() -> CrashFixture {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let preloaded = steps::build(directory.path());
+        let preloaded = steps::build_fault_injection_library(directory.path());
         let fixture = CrashFixture { directory, preloaded };
         fixture.create_initial_states();
         fixture

@@ -19,7 +19,7 @@ fn lock_module() -> MutexGuard<'static, ()> {
 }
 
 /// Test fixture: the loaded PKCS#11 module, and a directory with a token and the module's log file.
-struct FaultFixture {
+struct DamagedTokenFixture {
     module: Module,
     folder: tempfile::TempDir,
     config: PathBuf,
@@ -32,15 +32,15 @@ fn data_object_value(number: usize) -> Vec<u8> {
     format!("text of note {number} ").repeat(30).into_bytes()
 }
 
-impl FaultFixture {
+impl DamagedTokenFixture {
     /// Creates a token with a user and `DATA_OBJECT_COUNT` private data objects, and finalises the library.
-    fn new(extra: &str) -> FaultFixture {
+    fn new(extra: &str) -> DamagedTokenFixture {
         let (directory, config) = cheap_config();
         let text = std::fs::read_to_string(&config).expect("configuration");
         std::fs::write(&config, format!("log = {:?}\n{text}{extra}", directory.path().join("log")))
             .expect("configuration");
         std::fs::write(directory.path().join("words"), PASSPHRASE).expect("passphrase");
-        let fixture = FaultFixture { module: Module::load(), folder: directory, config };
+        let fixture = DamagedTokenFixture { module: Module::load(), folder: directory, config };
         let module = &fixture.module;
         module.initialize(&fixture.config).expect("C_Initialize");
         module.create_token();
@@ -122,7 +122,7 @@ fn find_readable_objects(module: &Module, session: CK_SESSION_HANDLE) -> Vec<usi
 
 /// Checks an unusable token file: every call returns the same code, the slot still reports a token, and C_InitToken
 /// destroys nothing.
-fn assert_unusable(fixture: &FaultFixture, what: &str, word: &str) {
+fn assert_unusable(fixture: &DamagedTokenFixture, what: &str, word: &str) {
     let before = std::fs::read(fixture.path("token.db")).expect("token file");
     fixture.take_log();
     fixture.initialize();
@@ -146,7 +146,7 @@ fn assert_unusable(fixture: &FaultFixture, what: &str, word: &str) {
 #[test]
 fn missing_wrong_or_world_readable_seal_key_is_rejected() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("");
+    let fixture = DamagedTokenFixture::new("");
     let seal = fixture.path("token.seal");
     let good = std::fs::read(&seal).expect("seal key");
     let put = |content: &[u8], mode: u32| {
@@ -180,7 +180,7 @@ fn missing_wrong_or_world_readable_seal_key_is_rejected() {
 #[test]
 fn missing_or_wrong_seal_passphrase_is_rejected() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("[slot.seal]\npassphrase_file = \"words\"\n");
+    let fixture = DamagedTokenFixture::new("[slot.seal]\npassphrase_file = \"words\"\n");
     let words = fixture.path("words");
     assert!(!fixture.path("token.seal").exists(), "a passphrase seal must not create a key file");
     fixture.assert_intact("sealed by a passphrase");
@@ -202,7 +202,7 @@ fn missing_or_wrong_seal_passphrase_is_rejected() {
 #[test]
 fn unsupported_formats_and_foreign_files_are_rejected() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("");
+    let fixture = DamagedTokenFixture::new("");
     let file = fixture.path("token.db");
     let good = std::fs::read(&file).expect("token file");
     // SQLite's file header has `user_version` at offset 60 and `application_id` at offset 68.
@@ -272,7 +272,7 @@ fn role_reader() {
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
 }
 
-fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, directory: u32) {
+fn check_read_only_access(fixture: &DamagedTokenFixture, what: &str, files: u32, directory: u32) {
     let mode = |path: &Path, mode: u32| {
         std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).expect("mode");
     };
@@ -299,7 +299,7 @@ fn check_read_only_access(fixture: &FaultFixture, what: &str, files: u32, direct
 #[test]
 fn read_only_token_is_usable_but_write_protected() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("");
+    let fixture = DamagedTokenFixture::new("");
     std::fs::remove_file(fixture.path("log")).expect("remove the log file");
     let config = std::fs::read_to_string(&fixture.config).expect("configuration");
     std::fs::write(&fixture.config, config.split_once('\n').expect("lines").1).expect("configuration");
@@ -322,12 +322,12 @@ fn read_only_token_is_usable_but_write_protected() {
         copies.map(|name| std::fs::read(fixture.path(name)).expect(name)).into_iter().collect();
     assert!(!taken[1].is_empty(), "the WAL is empty");
     fixture.finalize();
-    let copy = FaultFixture {
+    let copy = DamagedTokenFixture {
         module: Module::load(),
         folder: tempfile::tempdir().expect("temporary directory"),
         config: PathBuf::new(),
     };
-    let copy = FaultFixture { config: copy.path("config.toml"), ..copy };
+    let copy = DamagedTokenFixture { config: copy.path("config.toml"), ..copy };
     for (name, content) in copies.iter().zip(taken) {
         std::fs::write(copy.path(name), content).expect("write");
     }
@@ -336,7 +336,7 @@ fn read_only_token_is_usable_but_write_protected() {
 
 /// Flips one bit at every `stride`-th byte of a token file, one flip per run. Each flip must be harmless or detected by
 /// `strongroom verify`, and the module must never crash or return corrupt data. Returns (flips made, flips detected).
-fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
+fn flip_bits(fixture: &DamagedTokenFixture, file: &str, stride: usize, others: &[&str]) -> (usize, usize) {
     let keep: Vec<_> = [&[file], others]
         .concat()
         .iter()
@@ -393,7 +393,7 @@ fn flip_bits(fixture: &FaultFixture, file: &str, stride: usize, others: &[&str])
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("");
+    let fixture = DamagedTokenFixture::new("");
     let (flipped, noticed) = flip_bits(&fixture, "token.db", 149, &["token.db-wal", "token.db-shm"]);
     assert!(flipped > 300 && noticed > flipped / 5, "only {noticed} of {flipped} bit flips were detected");
     fixture.assert_intact("put back");
@@ -404,7 +404,7 @@ fn bit_flips_are_detected_or_harmless() {
 #[test]
 fn moved_or_replaced_token_file_rejects_writes() {
     let _guard = lock_module();
-    let fixture = FaultFixture::new("");
+    let fixture = DamagedTokenFixture::new("");
     fixture.initialize();
     let (module, session) = (&fixture.module, fixture.module.user());
     let third = module.find(session, &[bytes(CKA_LABEL, b"note 3")]).expect("find")[0];

@@ -43,7 +43,7 @@ type VectorRunner = fn(&Vector) -> bool;
 
 fn select_runner(directory: &str, file: &str) -> VectorRunner {
     match (directory, file) {
-        ("ECB" | "CBC", _) => symmetric::block,
+        ("ECB" | "CBC", _) => symmetric::run_ecb_or_cbc_vector,
         ("CFB", name) if name.starts_with("CFB128") => symmetric::run_cfb128_vector,
         ("CFB", name) if name.starts_with("CFB8") => symmetric::run_cfb8_vector,
         ("CFB", _) => symmetric::run_cfb1_vector,
@@ -70,7 +70,7 @@ fn select_runner(directory: &str, file: &str) -> VectorRunner {
         ("KBKDF", "sp800_108_fb.vec") => derivation::run_feedback_mode_vector,
         ("KBKDF", "sp800_108_pipe.vec") => derivation::run_double_pipeline_vector,
         ("KBKDF", _) => derivation::run_chained_mode_vector,
-        ("TLS12", "tls.fax") => tls12::keys,
+        ("TLS12", "tls.fax") => tls12::run_key_derivation_vector,
         ("TLS12", _) => tls12::run_extended_master_secret_vector,
         ("IKE", "ikev2.fax") => ike::run_ikev2_vector,
         ("IKE", _) => ike::run_ikev1_vector,
@@ -99,7 +99,7 @@ fn run_all_vector_files() {
         for path in list_directory(&directory) {
             let run = select_runner(&name, &path.file_name().expect("name").to_string_lossy());
             let before = counts.entry(name.clone()).or_default().0;
-            for vector in nist::file::read(&path) {
+            for vector in nist::file::read_vector_file(&path) {
                 if run(&vector) {
                     let count = counts.get_mut(&name).expect("the entry was just inserted");
                     count.0 += 1;

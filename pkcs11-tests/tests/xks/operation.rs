@@ -189,8 +189,8 @@ fn deleted_user_is_not_reported_as_missing_key_store() {
 fn mutual_tls_accepts_only_configured_kms_certificates() {
     let fixture = KeyStore::new();
     let certificates = &fixture.certificates;
-    certificates.root("amazon");
-    certificates.root("others");
+    certificates.create_root_ca("amazon");
+    certificates.create_root_ca("others");
     certificates.issue("kms", Certificates::KMS_SUBJECT_NAME, "amazon");
     certificates.issue("second", "cks.kms.us-east-1.amazonaws.com", "amazon");
     certificates.issue("other-region", "cks.kms.us-west-2.amazonaws.com", "amazon");

@@ -93,7 +93,7 @@ impl Request {
 }
 
 /// Returns the names in a subjectAltName extension, as text.
-pub(crate) fn list_names(extension: &Extension) -> Vec<String> {
+pub(crate) fn list_alternative_names(extension: &Extension) -> Vec<String> {
     let names = SubjectAltName::from_der(extension.extn_value.as_bytes()).map(|names| names.0);
     names.unwrap_or_default().iter().map(format_alternative_name).collect()
 }

@@ -7,7 +7,7 @@ use super::lookup::{self, StoredCertificate};
 use super::names::{
     MAX_COMMON_NAME_LENGTH, build_host_subject, common_name, format_name, parse_subject, validate_host,
 };
-use super::request::list_names;
+use super::request::list_alternative_names;
 use super::signer::{
     Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
     mark_critical_if_subject_empty,
@@ -115,7 +115,7 @@ impl SubjectOptions {
         let subject =
             self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
         let alternative_extension =
-            alternative_extension.map(|names| format!("the names {}", list_names(names).join(", ")));
+            alternative_extension.map(|names| format!("the names {}", list_alternative_names(names).join(", ")));
         let inherited: Vec<_> = [subject, alternative_extension].into_iter().flatten().collect();
         if !inherited.is_empty() {
             queue_notice(format!(

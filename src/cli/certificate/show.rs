@@ -3,7 +3,7 @@
 
 use super::file::{self, DocumentKind};
 use super::names::{format_name, format_rfc4514};
-use super::request::{Request, list_names};
+use super::request::{Request, list_alternative_names};
 use super::{Context, bytes, lookup, validity, verify};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::CKA_VALUE;
@@ -106,7 +106,7 @@ fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
         names: certificate.format_alternative_names(),
         valid_from: validity::format_time(certificate.not_before),
         valid_until: validity::format_time(certificate.not_after),
-        state: validity::state(&certificate, SystemTime::now()),
+        state: validity::validity_state(&certificate, SystemTime::now()),
         key: verify::describe_key(&certificate.public_key_info),
         key_usage: key_usages.map(|(_, name)| name).collect(),
         used_for: describe_extended_key_usages(&certificate),
@@ -140,7 +140,7 @@ fn show_file(path: &Path) -> CommandResult {
     Ok(Output::record(RequestDetails {
         kind: "certificate request",
         subject: format_name(&request.subject),
-        names: request.alternative_names().as_ref().map(list_names).unwrap_or_default(),
+        names: request.alternative_names().as_ref().map(list_alternative_names).unwrap_or_default(),
         key: request.describe_key(),
         signed_by: verify::algorithm_name(&request.signed.algorithm.oid),
         sha256: hex(&Hash::Sha256.digest(&der)),
@@ -190,7 +190,7 @@ impl IssuedSummary {
             names: certificate
                 .copy_extension(SubjectAltName::OID)
                 .as_ref()
-                .map(list_names)
+                .map(list_alternative_names)
                 .unwrap_or_default(),
             serial: certificate.format_serial_number(),
             valid_until: validity::format_time(certificate.not_after),

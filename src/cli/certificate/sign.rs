@@ -205,7 +205,7 @@ impl Sign {
                 .next("add --subject NAME."));
         }
         if subject.is_empty()
-            && names.as_ref().is_none_or(|names| super::request::list_names(names).is_empty())
+            && names.as_ref().is_none_or(|names| super::request::list_alternative_names(names).is_empty())
         {
             return Err(Failure::new("The request has neither a subject nor alternative names.")
                 .next("add --subject NAME or --host NAME."));

@@ -19,7 +19,7 @@ pub(crate) fn format_time(unix_seconds: i64) -> String {
 }
 
 /// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
-pub(crate) fn state(certificate: &Certificate, now: SystemTime) -> &'static str {
+pub(crate) fn validity_state(certificate: &Certificate, now: SystemTime) -> &'static str {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
     let (start, end) = (certificate.not_before, certificate.not_after);
     match end - now {

@@ -187,7 +187,7 @@ impl Context {
 
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
 pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
-    if let Some((found, next)) = permission_denied::diagnose(token.path()) {
+    if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
         return Failure::new(format!("{found}.")).next(next);
     }
     let next = match error {

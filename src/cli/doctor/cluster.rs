@@ -10,7 +10,7 @@ use strongroom_token::store::sync_lock;
 /// Checks this host's connection to its cluster, and reports members that run outdated versions.
 pub(crate) fn check_replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = check_outdated_members(format!("{check} versions"), token);
-    check_connection(check, token).into_iter().chain(outdated).collect()
+    check_cluster_connection(check, token).into_iter().chain(outdated).collect()
 }
 
 fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
@@ -20,7 +20,7 @@ fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
     (!older.is_empty()).then(|| Finding::warning(check, found, OUTDATED_MEMBER_ADVICE))
 }
 
-fn check_connection(check: String, token: &Token) -> Option<Finding> {
+fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let status = "Run `strongroom cluster status` to see the state of all members.";
     Some(match sync_lock::read_status(token.path()) {

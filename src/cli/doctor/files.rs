@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
 use strongroom_token::policy::defaults::skipped_defaults;
-use strongroom_token::store::{forbidden_mode_bits, free_space, real_path};
+use strongroom_token::store::{forbidden_mode_bits, free_disk_space, real_path};
 use strongroom_token::{SealState, Token};
 
 const MODULE_FILE_NAME: &str = "libstrongroom.so";
@@ -76,7 +76,7 @@ pub(crate) fn check_slots(
             ));
             continue;
         }
-        if let Some((found, next)) = permission_denied::diagnose(&slot.path) {
+        if let Some((found, next)) = permission_denied::diagnose_unreadable_token(&slot.path) {
             findings.push(Finding::error(name("token"), found, next));
             continue;
         }
@@ -182,7 +182,7 @@ fn directory(check: String, path: &Path) -> Finding {
 fn check_disk_space(check: String, token: &Path) -> Option<Finding> {
     let is_out_of_space =
         |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    let left = free_space(token).map_or(u64::MAX, |free| free >> 10);
+    let left = free_disk_space(token).map_or(u64::MAX, |free| free >> 10);
     // A full disk may still allow creating an empty file, so the probe writes data.
     let is_full = left < 1024 || probe_write(token, &[1; 8192]).is_err_and(is_out_of_space);
     let found = if left < 1024 {

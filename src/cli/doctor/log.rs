@@ -23,7 +23,7 @@ fn read_log_tail(path: &Path) -> std::io::Result<String> {
 
 /// Checks that this user can write the log. A missing log is not created, because it would be owned by the user running
 /// this command.
-fn check_writable(path: &Path) -> std::io::Result<()> {
+fn check_log_writable(path: &Path) -> std::io::Result<()> {
     match OpenOptions::new().append(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => probe_write(path, &[]),
         opened => opened.map(drop),
@@ -59,7 +59,7 @@ pub(crate) fn check_recent_errors(context: &mut Context) -> Result<Vec<Finding>,
             "not configured; set `log = \"FILE\"` in the configuration to enable it",
         )]);
     };
-    if let Err(error) = check_writable(Path::new(&path)) {
+    if let Err(error) = check_log_writable(Path::new(&path)) {
         return Ok(vec![Finding::error(
             "log",
             format!("{path}: {error}; log messages go to standard error instead"),

@@ -103,7 +103,7 @@ impl EnrolmentPlan {
                 let previous_key =
                     backup.map(|backup| persist_under_free_name(backup, key_file_names(&path, &stem)));
                 let previous_key = previous_key.transpose().map_err(map_write_error(&path))?;
-                write_key(&path, identity)?;
+                write_identity_file(&path, identity)?;
                 Ok(WrittenFiles { key: path, previous_key })
             }
             ConfigChange::AddSlot { before, keeps_default_slot, trial } => {
@@ -277,7 +277,7 @@ fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
 }
 
 /// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.
-pub(crate) fn write_key(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
+pub(crate) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
     let mut draft = PendingFile::new(path).map_err(map_write_error(path))?;
     draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(map_write_error(path))
 }

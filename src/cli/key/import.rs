@@ -212,7 +212,7 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
 }
 
 /// Returns whether this error would make the remaining imports fail too, such as a full disk or a lost login.
-fn is_fatal(error: Error) -> bool {
+fn is_fatal_to_all_imports(error: Error) -> bool {
     matches!(
         error,
         Error::DeviceMemory
@@ -234,7 +234,7 @@ pub(crate) fn files(
     let paths = expand_directories(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
     import_each(context, "file", &files, placing, false, |path, session| {
-        plan::import_items(session, placing, &read(path).map_err(Failure::from)?, &read::stem(path))
+        plan::import_items(session, placing, &read(path).map_err(Failure::from)?, &read::default_label_from_path(path))
     })
 }
 
@@ -281,7 +281,7 @@ fn import_each<T>(
                 Err(ImportError::Source(failure)) => failed("failed", failure),
                 Err(ImportError::NotExtractable(failure)) => failed(OUTCOME_NOT_EXTRACTABLE, failure),
                 Err(ImportError::Token(error)) => {
-                    stopped = is_fatal(error);
+                    stopped = is_fatal_to_all_imports(error);
                     failed("failed", error.into())
                 }
             },
@@ -370,7 +370,7 @@ impl Run for Command {
             Command::Pkcs12 { files: paths, password, placing } => {
                 let mut passwords = password.password_source();
                 files(context, paths, &["p12", "pfx"], placing, |path| {
-                    read::pkcs12_file(path, &mut passwords)
+                    read::read_pkcs12_file(path, &mut passwords)
                 })
             }
             #[cfg(unix)]
@@ -381,14 +381,14 @@ impl Run for Command {
                     SecretType::GenericSecret => CKK_GENERIC_SECRET,
                 };
                 files(context, paths, &["bin", "key", "hex"], placing, |path| {
-                    let value = read::secret(path, encoding.map(Into::into))?;
+                    let value = read::read_raw_secret_key(path, encoding.map(Into::into))?;
                     Ok(vec![KeyFileItem { kind: KeyFileContent::Secret(number, value), name: None }])
                 })
             }
             Command::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
                 let blob = read::file(file)?;
                 let session = context.user_session()?;
-                let unwrapping = transport::find_unexpired(&session, transport)?;
+                let unwrapping = transport::find_unexpired_transport_key(&session, transport)?;
                 if *delete_transport {
                     transport::require_transport_key(&session, unwrapping, transport)?;
                 }
@@ -396,7 +396,7 @@ impl Run for Command {
                 let name = transport;
                 let wrapped =
                     WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
-                let output = wrapped.import(&session, &read::stem(file))?;
+                let output = wrapped.import(&session, &read::default_label_from_path(file))?;
                 if *delete_transport {
                     transport::delete_transport_pair(&session, unwrapping)?;
                 }

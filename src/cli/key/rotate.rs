@@ -49,7 +49,7 @@ impl Rotate {
         let (key, key_argument) = (&self.key, argument(&self.key));
         let outcome = session.rotate_key(handle, mode).map_err(|error| self.explain_error(error))?;
         let (reason, advice) = match outcome {
-            RotationOutcome::Rotated(report) => return Ok(format_report(&report)),
+            RotationOutcome::Rotated(report) => return Ok(format_rotation_report(&report)),
             RotationOutcome::NeedsPublicKeyUse => {
                 let is_public_key_in_use = Some(self.ask_if_public_key_is_in_use()?);
                 return self.request_rotation(
@@ -112,7 +112,7 @@ impl Rotate {
     }
 }
 
-fn format_report(report: &RotationReport) -> Output {
+fn format_rotation_report(report: &RotationReport) -> Output {
     let RotationReport { old, new, version, .. } = report;
     let mut output = Output::message(
         describe_new_version(report),

@@ -129,7 +129,7 @@ impl WrapFor {
     /// Reads the key to wrap. Returns PKCS#8 for a private key, and the raw bytes for a secret key.
     fn read_key_to_wrap(&self) -> Result<Secret, Failure> {
         if self.secret {
-            return Ok(read::secret(&self.key, self.encoding.map(Into::into))?);
+            return Ok(read::read_raw_secret_key(&self.key, self.encoding.map(Into::into))?);
         }
         let found = read::keys(&self.key, &mut self.password.password_source())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {

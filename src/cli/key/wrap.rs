@@ -91,7 +91,7 @@ impl Run for Unwrap {
         let blob = read::file(&self.path)?;
         let session = context.user_session()?;
         let unwrapping = find_unique_key(&session, &self.unwrapping, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
-        let label = read::stem(&self.path);
+        let label = read::default_label_from_path(&self.path);
         let (method, kind, hashes, placing) = (self.method, self.key_type_class, &self.hashes, &self.placing);
         let name = &self.unwrapping;
         WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing }

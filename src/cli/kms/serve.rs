@@ -103,7 +103,7 @@ impl Serve {
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
-        let journal = AccessLog::new(output::print, output::service_log::is_within_limit);
+        let journal = AccessLog::new(output::print, output::service_log::is_within_log_rate_limit);
         let proxy = Arc::new(XksProxy::new(
             accounts,
             tls,

@@ -83,7 +83,7 @@ fn connect_with_timeout(address: &SocketAddr) -> io::Result<UnixStream> {
 }
 
 /// Connects to the process that caches the login for a token, if there is one.
-fn connect_to_cache(token: &str) -> Option<UnixStream> {
+fn connect_to_login_cache(token: &str) -> Option<UnixStream> {
     let session = TerminalSession::of_current_process()?;
     let stream = connect_with_timeout(&session.address(token).ok()?).ok()?;
     stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
@@ -92,7 +92,7 @@ fn connect_to_cache(token: &str) -> Option<UnixStream> {
 
 /// Fetches this terminal's cached login for a token.
 pub(crate) fn fetch_cached_login(token: &str) -> Option<TerminalLogin> {
-    let mut stream = connect_to_cache(token)?;
+    let mut stream = connect_to_login_cache(token)?;
     stream.write_all(&[GET_LOGIN_REQUEST_BYTE]).ok()?;
     let response = read_secret(stream).ok()?;
     let end = response.iter().position(|byte| *byte == b'\n')?;
@@ -115,7 +115,7 @@ fn read_secret(mut from: impl Read) -> io::Result<Secret> {
 
 /// Ends the login that this terminal has for a token. Returns whether there was one.
 pub(crate) fn end(token: &str) -> bool {
-    let Some(mut stream) = connect_to_cache(token) else { return false };
+    let Some(mut stream) = connect_to_login_cache(token) else { return false };
     // Wait until the login cache process closes the connection. It does so only after releasing its socket name, so a
     // new cache process can then bind that name.
     stream.write_all(&[END_LOGIN_REQUEST_BYTE]).and_then(|()| read_secret(stream)).is_ok()

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_replication::ReplicationError;
-use strongroom_replication::compare::{ComparisonFinding, RecordDifference, ResyncError, compare, resync};
+use strongroom_replication::compare::{ComparisonFinding, RecordDifference, ResyncError, compare_with_etcd, resync};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;
 
@@ -84,7 +84,7 @@ impl Run for Verify {
         let etcd = etcd_config(context)?;
         let token = context.require_ready_token()?;
         let mut progress = Progress::new("records");
-        let compared = compare(token, &etcd, &mut |done, all| progress.update(done, all));
+        let compared = compare_with_etcd(token, &etcd, &mut |done, all| progress.update(done, all));
         progress.finish();
         let compared = compared.map_err(map_not_a_member_error)?;
         let compared =

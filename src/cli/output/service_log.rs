@@ -62,7 +62,7 @@ pub(crate) fn log_line(line: &str) {
 
 /// Returns whether a log line of this kind may be written under the rate limit. A suppressed line is counted, and
 /// reported later as "suppressed N lines: `kind`".
-pub(crate) fn is_within_limit(kind: &str) -> bool {
+pub(crate) fn is_within_log_rate_limit(kind: &str) -> bool {
     let is_allowed = LIMITER.lock().allow(kind, Instant::now());
     if !is_allowed {
         SUPPRESSED_LINES_CONDVAR.notify_one();
@@ -74,7 +74,7 @@ pub(crate) fn is_within_limit(kind: &str) -> bool {
 /// this process is not running as a service.
 pub(super) fn write(record: &log::Record<'_>) -> bool {
     let Some(format) = FORMATTER.get() else { return false };
-    if is_within_limit(&rate_limit_key(record)) {
+    if is_within_log_rate_limit(&rate_limit_key(record)) {
         log_line(&format!("strongroom: {}", format(record)));
     }
     true

@@ -57,9 +57,9 @@ impl Logout {
             ))
             .next("run `strongroom doctor` to find out why the token cannot be written."),
         })?;
-        // Idle programs cache their session state for `IDLE_CHECK_INTERVAL`. Wait that long, so that C_GetSessionInfo
+        // Idle programs cache their session state for `IDLE_LOGIN_CHECK_INTERVAL`. Wait that long, so that C_GetSessionInfo
         // reports the logout once this command has ended.
-        std::thread::sleep(strongroom_client::pkcs11::IDLE_CHECK_INTERVAL);
+        std::thread::sleep(strongroom_client::pkcs11::IDLE_LOGIN_CHECK_INTERVAL);
         let name = &self.name;
         let next = "Restart or reload programs that do not log in again automatically, such as web servers.";
         let sentence = match count {

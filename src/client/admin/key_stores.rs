@@ -2,7 +2,7 @@
 //! `strongroom_xks` creates the key stores' objects.
 
 use super::Calls;
-use super::attributes::{read_flag, read_text};
+use super::attributes::{read_bool_attribute, read_text};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION};
@@ -14,7 +14,7 @@ use strongroom_model::token::Handle;
 
 /// If `key` is the credential with which AWS KMS authenticates to an external key store, returns that store's name. AWS
 /// KMS has a copy of such a key, so only `strongroom kms rotate-credentials` may replace it.
-pub(super) fn find_store_of_credential(token: &dyn Calls, key: Handle) -> Result<Option<String>> {
+pub(super) fn find_kms_store_using_credential(token: &dyn Calls, key: Handle) -> Result<Option<String>> {
     let label = read_text(token, key, CKA_LABEL)?;
     let parts = label.strip_prefix("AWS KMS ").and_then(|parts| parts.rsplit_once(' '));
     let Some((store, access_key_id)) = parts else { return Ok(None) };
@@ -23,7 +23,7 @@ pub(super) fn find_store_of_credential(token: &dyn Calls, key: Handle) -> Result
         text(CKA_APPLICATION, STORE_APPLICATION),
         text(CKA_LABEL, store),
     ];
-    for object in find_own_objects(token, template)? {
+    for object in find_objects_created_by_user(token, template)? {
         let settings = serde_json::from_str(&read_text(token, object, CKA_VALUE)?);
         if settings
             .is_ok_and(|settings: KeyStoreSettings| settings.credentials.iter().any(|id| id == access_key_id))
@@ -43,16 +43,16 @@ pub(super) fn is_used_by_kms(token: &dyn Calls, key: Handle) -> Result<bool> {
         text(CKA_APPLICATION, KEY_APPLICATION),
         text(CKA_VALUE, &first_version),
     ];
-    Ok(!find_own_objects(token, entry)?.is_empty())
+    Ok(!find_objects_created_by_user(token, entry)?.is_empty())
 }
 
 /// Finds the matching objects that the logged-in user created. Objects that other users created are excluded, because
 /// an attacker could plant a look-alike object by publishing, sharing or transferring it.
-fn find_own_objects(token: &dyn Calls, template: Template) -> Result<Vec<Handle>> {
+fn find_objects_created_by_user(token: &dyn Calls, template: Template) -> Result<Vec<Handle>> {
     let mut own = Vec::new();
     for object in token.find(template)? {
         let is_own = match token.is_own(object) {
-            Err(Error::FunctionNotSupported) => is_own_by_attributes(token, object)?,
+            Err(Error::FunctionNotSupported) => infer_user_created_object(token, object)?,
             result => result?,
         };
         own.extend(is_own.then_some(object));
@@ -63,10 +63,10 @@ fn find_own_objects(token: &dyn Calls, template: Template) -> Result<Vec<Handle>
 /// Infers from an object's attributes whether the logged-in user created it. This is the fallback for services that
 /// lack the `is_own` call. If the service does not record previous owners, a transferred object counts as the user's
 /// own.
-fn is_own_by_attributes(token: &dyn Calls, object: Handle) -> Result<bool> {
+fn infer_user_created_object(token: &dyn Calls, object: Handle) -> Result<bool> {
     let user = token.logged_in()?.map(|user| user.name);
     let previous_owner = read_text(token, object, CKA_STRONGROOM_GIVEN_BY).unwrap_or_default();
-    Ok(read_flag(token, object, CKA_PRIVATE)?
+    Ok(read_bool_attribute(token, object, CKA_PRIVATE)?
         && Some(read_text(token, object, CKA_STRONGROOM_OWNER)?) == user
         && previous_owner.is_empty())
 }

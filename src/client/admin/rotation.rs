@@ -6,7 +6,7 @@
 //! The token runs this policy as the single call `rotate_key`. It is written against the other [`Calls`], so that a client
 //! can run it for an older service that lacks that call.
 
-use super::attributes::{read_bytes, read_display_name, read_flag, read_text, read_value};
+use super::attributes::{read_bytes, read_display_name, read_bool_attribute, read_text, read_value};
 use super::{Calls, key_stores};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -20,10 +20,10 @@ use strongroom_model::token::{Handle, RotatedKey};
 
 /// Implements [`Calls::rotate_key`] with the other calls of `token`.
 pub fn decide_and_rotate(token: &dyn Calls, key: Handle, mode: RotationMode) -> Result<RotationOutcome> {
-    if let Some(store) = key_stores::find_store_of_credential(token, key)? {
+    if let Some(store) = key_stores::find_kms_store_using_credential(token, key)? {
         return Ok(RotationOutcome::KeyIsKmsCredential { store });
     }
-    if read_flag(token, key, CKA_STRONGROOM_RETIRED)? {
+    if read_bool_attribute(token, key, CKA_STRONGROOM_RETIRED)? {
         return rotate_retired_version(token, key, mode);
     }
     if let Some(active) = token.predecessor(key)? {
@@ -73,7 +73,7 @@ fn needs_pending_version(token: &dyn Calls, key: Handle) -> Result<Option<bool>>
         // The AWS KMS proxy decrypts with the version that encrypted, so its keys can be rotated at once.
         return Ok(Some(!key_stores::is_used_by_kms(token, key)?));
     }
-    Ok((!read_flag(token, key, CKA_SIGN)? || token.is_certified(key)?).then_some(true))
+    Ok((!read_bool_attribute(token, key, CKA_SIGN)? || token.is_certified(key)?).then_some(true))
 }
 
 fn is_key_pair(token: &dyn Calls, key: Handle) -> Result<bool> {
@@ -90,7 +90,7 @@ fn report_rotation(
 ) -> Result<RotationOutcome> {
     let (new, today) = (rotated.key, date_days_from_now(0));
     let (is_key_pair, old_end_date) = (is_key_pair(token, old)?, read_end_date(token, old)?);
-    let state = if read_flag(token, old, CKA_STRONGROOM_RETIRED)? {
+    let state = if read_bool_attribute(token, old, CKA_STRONGROOM_RETIRED)? {
         let is_in_grace_period = old_end_date >= Some(today) && can_protect_new_data(token, old)?;
         let grace_period_end = old_end_date.filter(|_| is_in_grace_period);
         NewVersionState::Active { grace_period_end, replaces_active_version: was_active }
@@ -98,20 +98,20 @@ fn report_rotation(
         NewVersionState::Pending { has_certificate: is_key_pair && token.is_certified(new)? }
     };
     Ok(RotationOutcome::Rotated(RotationReport {
-        old: read_names(token, old)?,
-        new: read_names(token, new)?,
+        old: read_key_version_names(token, old)?,
+        new: read_key_version_names(token, new)?,
         version: rotated.version,
         state,
         is_key_pair,
-        is_suspended: read_flag(token, new, CKA_STRONGROOM_SUSPENDED)?,
+        is_suspended: read_bool_attribute(token, new, CKA_STRONGROOM_SUSPENDED)?,
         replaces_expired_version: old_end_date.is_some_and(|end| end < today)
             && read_end_date(token, new)?.is_none(),
         // Private keys have no CKA_TRUSTED attribute, so a read error counts as false.
-        was_trusted: read_flag(token, old, CKA_TRUSTED).unwrap_or(false),
+        was_trusted: read_bool_attribute(token, old, CKA_TRUSTED).unwrap_or(false),
     }))
 }
 
-fn read_names(token: &dyn Calls, key: Handle) -> Result<KeyVersionNames> {
+fn read_key_version_names(token: &dyn Calls, key: Handle) -> Result<KeyVersionNames> {
     Ok(KeyVersionNames {
         display_name: read_display_name(token, key)?,
         key_id: read_bytes(token, key, CKA_ID)?,

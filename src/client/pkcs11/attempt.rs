@@ -10,7 +10,7 @@ use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::operations::CallResponse;
 use crate::pkcs11::recovery::AttemptResult;
-use crate::pkcs11::replay::{Replay, build_cancel_requests};
+use crate::pkcs11::replay::{OperationReplay, build_cancel_requests};
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
@@ -25,7 +25,7 @@ use strongroom_base::lock::locked;
 struct RoundTrip {
     check_allocation: AllocationCheck,
     cancellations: usize,
-    replay: Replay,
+    replay: OperationReplay,
     /// The value of the slot's `generation` counter before anything was sent. The counter changes when keys may have
     /// become unusable, for example at a logout.
     generation: u64,
@@ -44,7 +44,7 @@ impl RoundTrip {
         RoundTrip {
             check_allocation,
             cancellations: 0,
-            replay: Replay::default(),
+            replay: OperationReplay::default(),
             generation: 0,
             received: 0,
             code: CKR_OK,
@@ -149,8 +149,8 @@ impl Slot {
         }
         let result = result?;
         call.application = result.application;
-        let code = exchange.replay.error_for_call(call).unwrap_or(exchange.code);
-        self.apply_round_trip(call, route.host, (exchange, own), result.write_token);
+        let code = exchange.replay.error_code_if_replay_failed(call).unwrap_or(exchange.code);
+        self.update_state_from_round_trip(call, route.host, (exchange, own), result.write_token);
         if call.function == Function::C_DestroyObject && code == CKR_OK && call.uses_session_object {
             self.forget_object(call.request.words[1], call.application);
         }
@@ -197,7 +197,7 @@ impl Slot {
         if call.affects_operations && call.function != Function::C_SetOperationState {
             session.move_to_host(route.host);
         }
-        if call.is_exclusive() {
+        if call.needs_session_lock() {
             let present =
                 session.remote(route.host).filter(|present| present.application == remote.application);
             for request in
@@ -215,7 +215,7 @@ impl Slot {
 
     /// Updates the client's state after a round trip. `write_token` identifies what the call changed in the token, if
     /// anything.
-    fn apply_round_trip(
+    fn update_state_from_round_trip(
         &self,
         call: &mut Call<'_>,
         host: usize,
@@ -248,10 +248,10 @@ impl Slot {
             &replay,
             &CallResponse { code, message, body: &body, status, generation },
         );
-        session.cancel_at_host(stale);
+        session.schedule_cancellation_on_host(stale);
         // Another thread may have found in the meantime that the host has lost this session. In that case, mark the
         // session's operations to be rebuilt by replaying their requests.
-        if session.operations.at_host() != 0
+        if session.operations.active_on_host() != 0
             && session.remote(host).is_none_or(|now| now.application != call.application)
         {
             session.operations.mark_pending_replay(!0);

@@ -9,8 +9,8 @@ use crate::pkcs11::outage::{CircuitBreaker, MAX_OUTAGE_WAIT};
 use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::health;
-use crate::transport::incoming::ReceiveBuffer;
-use crate::transport::resolver::{self, LookupUrgency};
+use crate::transport::receive_buffer::ReceiveBuffer;
+use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use pooled::PooledConnection;
 use rustix::net::{SendFlags, send};
@@ -32,17 +32,17 @@ const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The timeout for connecting to a service that has just passed a health probe after a long outage.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+const POST_OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If opening an additional connection fails, the connection pool stops growing for a while. The pause is the duration
 /// of the failed attempt times this factor, clamped between `MIN_GROWTH_PAUSE` and `MAX_GROWTH_PAUSE`.
-const GROWTH_BACKOFF_FACTOR: u32 = 60;
+const POOL_GROWTH_BACKOFF_FACTOR: u32 = 60;
 const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns the index of the host that holds `application` (this client's sessions and login on one server). The host
 /// index is the application number modulo `MAX_HOSTS`.
-pub(crate) fn host_index_of(application: u64) -> usize {
+pub(crate) fn host_index_of_application(application: u64) -> usize {
     application as usize % MAX_HOSTS
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct ConnectionPool {
 #[derive(Default)]
 struct PoolState {
     /// Identifies the latest application (this client's sessions and login at the service). The number is never 0, and
-    /// is unique across hosts (see [`host_index_of`]). The service discards an application when the service exits or
+    /// is unique across hosts (see [`host_index_of_application`]). The service discards an application when the service exits or
     /// the application's last connection closes.
     number: u64,
     application: Option<ApplicationCredential>,
@@ -235,7 +235,7 @@ impl ConnectionPool {
     pub(crate) fn is_local(&self) -> bool {
         self.address
             .host()
-            .is_none_or(|host| resolver::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
+            .is_none_or(|host| dns_cache::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
     }
 
     /// Reports to the circuit breaker that the service is unresponsive. `since` is when the client began to wait for
@@ -305,9 +305,9 @@ impl ConnectionPool {
         // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
         // the full startup timeout.
         let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
-        match self.breaker.time_left() {
+        match self.breaker.remaining_outage_wait() {
             Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
-            None if self.breaker.is_open() && !may_be_starting => timeouts.capped_at(RECOVERY_TIMEOUT),
+            None if self.breaker.is_open() && !may_be_starting => timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT),
             _ => timeouts,
         }
     }
@@ -345,21 +345,21 @@ impl ConnectionPool {
         }
         if connection.stream.write_all(messages).is_err() {
             // The service closed the connection, or stopped reading, before it received the whole request.
-            self.mark_lost(number);
-            if let Some(since) = connection.stream.silent_since() {
+            self.mark_application_lost(number);
+            if let Some(since) = connection.stream.unresponsive_since() {
                 self.report_failure(since);
             }
             return Err(CallError::ApplicationEnded);
         }
         let write_token = connection.read_responses(count, on_response).map_err(|error| {
-            self.mark_lost(number);
+            self.mark_application_lost(number);
             let lost = Error::DeviceRemoved
                 .because(format!("the connection to the service at {} was lost: {error}", self.address));
             // The response was malformed. Do not retry, because the service would send the same response again.
             if error.kind() == io::ErrorKind::Other {
                 return CallError::Refused(lost);
             }
-            self.report_failure(connection.stream.silent_since().unwrap_or_else(Instant::now));
+            self.report_failure(connection.stream.unresponsive_since().unwrap_or_else(Instant::now));
             CallError::OutcomeUnknown(lost)
         })?;
         self.breaker.record_success();
@@ -387,12 +387,12 @@ impl ConnectionPool {
         drop(state);
         match connection.send_query(message, timeout, on_response) {
             Ok(()) => lease.release(connection, false),
-            Err(_) => self.mark_lost(number),
+            Err(_) => self.mark_application_lost(number),
         }
     }
 
     /// Records that the service has lost the application (this client's sessions and login) with this number.
-    pub(crate) fn mark_lost(&self, number: u64) {
+    pub(crate) fn mark_application_lost(&self, number: u64) {
         let mut state = locked(&self.state);
         if state.number == number {
             state.end();
@@ -415,7 +415,7 @@ impl ConnectionPool {
     }
 
     /// After a logout, closes the connections that were held open so that the server would keep the login resumable.
-    pub(crate) fn forget_login(&self) {
+    pub(crate) fn close_resumable_login_connections(&self) {
         let mut state = locked(&self.state);
         state.login_generation += 1;
         let idle = std::mem::take(&mut state.idle);
@@ -528,7 +528,7 @@ impl ConnectionPool {
         // Other connections are still open, so only stop the pool from growing. If the service has exited, those
         // connections will fail too.
         if state.has_connection() {
-            let pause = (start.elapsed() * GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
+            let pause = (start.elapsed() * POOL_GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
             drop(state);
             log::warn!(
@@ -542,7 +542,7 @@ impl ConnectionPool {
         self.report_failure(start);
         let reason = self
             .dialer
-            .identity_error()
+            .client_key_error_message()
             .unwrap_or_else(|| format!("no service responds at {address}: {error}"));
         Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }

@@ -2,16 +2,16 @@
 //! form.
 
 use crate::pkcs11::outage;
-use crate::transport::resolver;
+use crate::transport::dns_cache;
 use std::sync::MutexGuard;
 use strongroom_base::descriptors;
 
 pub struct ForkGuard {
     _descriptors: MutexGuard<'static, Vec<descriptors::Descriptor>>,
-    _names: MutexGuard<'static, Vec<resolver::DnsCacheEntry>>,
+    _names: MutexGuard<'static, Vec<dns_cache::DnsCacheEntry>>,
     _outages: MutexGuard<'static, Vec<outage::BreakerRecord>>,
 }
 
 pub fn guard() -> ForkGuard {
-    ForkGuard { _descriptors: descriptors::lock(), _names: resolver::lock(), _outages: outage::lock() }
+    ForkGuard { _descriptors: descriptors::lock(), _names: dns_cache::lock(), _outages: outage::lock() }
 }

@@ -12,7 +12,7 @@ pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
 
 /// The flags of the message-based operations (PKCS#11 3.0), each of which processes many messages. In these operations,
 /// an error ends only the current message.
-pub(crate) const MESSAGE_OPERATIONS: OperationSet =
+pub(crate) const MESSAGE_BASED_OPERATION_FLAGS: OperationSet =
     CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
 
 /// What a function does to an operation.

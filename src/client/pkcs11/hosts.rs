@@ -4,11 +4,11 @@
 //! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
 //! circuit breaker in `outage` decides which call probes them.
 
-use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of};
-use crate::pkcs11::outage::{Admission, CircuitBreaker, HostSet};
+use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of_application};
+use crate::pkcs11::outage::{CircuitBreakerDecision, CircuitBreaker, HostSet};
 use crate::transport::dial::Dialer;
 use crate::transport::health::{self, PROBE_TIMEOUT};
-use crate::transport::resolver::{self, LookupUrgency};
+use crate::transport::dns_cache::{self, LookupUrgency};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -74,7 +74,7 @@ fn generate_random_u64() -> u64 {
 
 impl LoadBalancer {
     pub(crate) fn new(slot: RemoteSlot, check_allocation: AllocationCheck) -> LoadBalancer {
-        resolver::prefetch(slot.service.iter().filter_map(Address::host));
+        dns_cache::prefetch(slot.service.iter().filter_map(Address::host));
         let breaker = CircuitBreaker::for_slot(&slot);
         LoadBalancer::with_dialer(
             Arc::new(Dialer::new(slot)),
@@ -135,7 +135,7 @@ impl LoadBalancer {
     ///
     /// NSS and Java check a non-removable token only once, so they keep their keys through a longer outage. A program
     /// that initializes during a long outage must see the token as absent, or NSS disables the slot permanently.
-    pub(crate) fn is_present(&self) -> bool {
+    pub(crate) fn is_token_present(&self) -> bool {
         // Avoid probing remote hosts if possible: programs check for the token often, and an unreachable host would
         // delay every check.
         self.dialer.slot.uses_tls() && self.should_wait_for_service()
@@ -153,7 +153,7 @@ impl LoadBalancer {
     pub(crate) fn is_any_reachable(&self) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred_host();
-            let is_reachable = self.is_admitted(host)
+            let is_reachable = self.circuit_breaker_allows_host(host)
                 && self.hosts[host].service.is_reachable(self.options(host, CallOptions::default()));
             self.record_health(host, is_reachable);
             is_reachable
@@ -161,7 +161,7 @@ impl LoadBalancer {
     }
 
     /// Whether the circuit breaker lets a call go to this host.
-    fn is_admitted(&self, host: usize) -> bool {
+    fn circuit_breaker_allows_host(&self, host: usize) -> bool {
         !self.breaker.is_failing()
             || self.hosts[host].service.current_application().is_some()
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
@@ -171,9 +171,9 @@ impl LoadBalancer {
     /// closed, so that all hosts are allowed. Probes the hosts if a probe is due.
     fn reachable(&self) -> Option<HostSet> {
         let timeout = match self.breaker.admit() {
-            Admission::All => return None,
-            Admission::Only(hosts) => return Some(hosts),
-            Admission::Probe(timeout) => timeout,
+            CircuitBreakerDecision::All => return None,
+            CircuitBreakerDecision::Only(hosts) => return Some(hosts),
+            CircuitBreakerDecision::Probe(timeout) => timeout,
         };
         let start = Instant::now();
         let reachable = match &self.dialer.slot.service[..] {
@@ -197,20 +197,20 @@ impl LoadBalancer {
             chosen.filter_map(|(host, service)| Some((host, service.address().host()?)))
         };
         let probe_cached = || {
-            let addresses: Vec<_> = names().flat_map(|(_, name)| resolver::cached_addresses(name)).collect();
+            let addresses: Vec<_> = names().flat_map(|(_, name)| dns_cache::cached_addresses(name)).collect();
             let (responded, mut reachable) = (health::probe(&addresses, timeout), 0);
             for (host, name) in names() {
                 if let Some(address) =
-                    resolver::cached_addresses(name).into_iter().find(|one| responded.contains(one))
+                    dns_cache::cached_addresses(name).into_iter().find(|one| responded.contains(one))
                 {
-                    resolver::promote_address(name, address);
+                    dns_cache::promote_address(name, address);
                     reachable |= 1 << host;
                 }
             }
             reachable
         };
         match probe_cached() {
-            0 if names().any(|(_, name)| resolver::refresh(name, need)) => probe_cached(),
+            0 if names().any(|(_, name)| dns_cache::refresh(name, need)) => probe_cached(),
             reachable => reachable,
         }
     }
@@ -231,7 +231,7 @@ impl LoadBalancer {
     /// Returns whether the host still holds `application` (this client's sessions and login there), as far as the
     /// client knows.
     pub(crate) fn has_application(&self, application: u64) -> bool {
-        self.hosts[host_index_of(application)].service.current_application() == Some(application)
+        self.hosts[host_index_of_application(application)].service.current_application() == Some(application)
     }
 
     /// Identifies the machine that currently holds this client's sessions for the configured host with index `host`.
@@ -314,8 +314,8 @@ impl LoadBalancer {
     /// Gives up the client's sessions and login on one host (identified by `application`), and puts that host into
     /// backoff.
     pub(crate) fn abandon_application(&self, application: u64, wasted: Duration) {
-        self.start_backoff(host_index_of(application), wasted);
-        self.hosts[host_index_of(application)].service.mark_lost(application);
+        self.start_backoff(host_index_of_application(application), wasted);
+        self.hosts[host_index_of_application(application)].service.mark_application_lost(application);
     }
 
     pub(crate) fn track_call(&self, host: usize) -> InFlightGuard<'_> {
@@ -336,14 +336,14 @@ impl LoadBalancer {
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
         let (host, application) = match to {
-            Destination::Host(host) if !self.is_admitted(host) => {
-                let reason = self.dialer.identity_error().unwrap_or_else(|| {
+            Destination::Host(host) if !self.circuit_breaker_allows_host(host) => {
+                let reason = self.dialer.client_key_error_message().unwrap_or_else(|| {
                     format!("no service responds at {}", self.dialer.slot.display_addresses())
                 });
                 return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }
             Destination::Host(host) => (host, None),
-            Destination::Application(application) => (host_index_of(application), Some(application)),
+            Destination::Application(application) => (host_index_of_application(application), Some(application)),
         };
         let responded =
             self.hosts[host].service.call(application, self.options(host, options), messages, on_response);

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The amount by which the idempotency counter grows per request. Object handles are derived from the counter, and one
 /// request may create several objects.
-const COUNTER_STEP: u64 = 256;
+const COUNTER_INCREMENT_PER_REQUEST: u64 = 256;
 
 /// Generates the idempotency keys of one slot in one process.
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl IdempotencyKeyGenerator {
     /// Returns the generator for a forked child, whose counter continues after the parent's.
     pub(crate) fn for_child(&self) -> IdempotencyKeyGenerator {
         let seed = self.seed.get().copied().flatten();
-        let counter = seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * COUNTER_STEP);
+        let counter = seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * COUNTER_INCREMENT_PER_REQUEST);
         IdempotencyKeyGenerator {
             inherited: counter.or(self.inherited),
             ..IdempotencyKeyGenerator::default()
@@ -50,7 +50,7 @@ impl IdempotencyKeyGenerator {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&prefix);
         key[..2].copy_from_slice(&group.to_be_bytes());
-        key[8..].copy_from_slice(&(start + count * COUNTER_STEP).to_be_bytes());
+        key[8..].copy_from_slice(&(start + count * COUNTER_INCREMENT_PER_REQUEST).to_be_bytes());
         Some(key)
     }
 

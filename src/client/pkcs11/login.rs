@@ -1,12 +1,12 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
-use crate::pkcs11::connection::{CallError, ConnectionPool, host_index_of};
+use crate::pkcs11::connection::{CallError, ConnectionPool, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
-    AttemptResult, RemoteApplication, SCRATCH_ADDRESS, build_request, build_request_with_input,
+    AttemptResult, RemoteApplication, PLACEHOLDER_BUFFER_ADDRESS, build_request, build_request_with_input,
 };
 use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
@@ -33,7 +33,7 @@ pub(crate) struct Login {
 }
 
 /// C_GetSessionInfo asks the service whether the login is still valid if no host has responded for this long.
-pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+pub const IDLE_LOGIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often C_GetSessionInfo asks the service whether the login is still valid, while the program keeps making other
 /// calls. The interval can be long, because calls that use a private key fail anyway once the login has ended.
 const BUSY_LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ impl LoginCheckSchedule {
 
     fn is_due(&self) -> bool {
         let now = Instant::now();
-        let due = (self.last_response + IDLE_CHECK_INTERVAL).min(self.last_check + BUSY_LOGIN_CHECK_INTERVAL);
+        let due = (self.last_response + IDLE_LOGIN_CHECK_INTERVAL).min(self.last_check + BUSY_LOGIN_CHECK_INTERVAL);
         now >= due.max(self.not_before)
     }
 }
@@ -105,10 +105,10 @@ impl ClientSlotState {
         let had_login = std::mem::replace(&mut application.login, number).is_some();
         self.objects.record_login_change(id, had_login);
         for session in
-            self.sessions.values_mut().filter(|session| had_login && session.host == host_index_of(id))
+            self.sessions.values_mut().filter(|session| had_login && session.host == host_index_of_application(id))
         {
             let left = session.operations.mark_pending_replay(session.operations.private());
-            session.cancel_at_host(left);
+            session.schedule_cancellation_on_host(left);
         }
     }
 }
@@ -203,7 +203,7 @@ impl Slot {
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
         state.store_objects(
             call,
-            resealed.map(|object| ReportedObject::from_sealed(object, self.check_allocation)).collect(),
+            resealed.map(|object| ReportedObject::from_encrypted_copy(object, self.check_allocation)).collect(),
             true,
         );
         Ok(CKR_OK)
@@ -211,7 +211,7 @@ impl Slot {
 
     /// Makes a host's login state match the program's: ends any outdated login there, then restores the current login.
     /// `id` identifies this client's state on that host. The caller must hold the `recovery` lock.
-    pub(crate) fn sync_login(&self, id: u64) -> AttemptResult<()> {
+    pub(crate) fn sync_login_to_host(&self, id: u64) -> AttemptResult<()> {
         let (application, login) = {
             let mut state = locked(&self.state);
             if state.is_login_in_sync(id) {
@@ -244,7 +244,7 @@ impl Slot {
                 state.application(id).into_iter().for_each(|remote| remote.login = Some(login.number));
             }
             // The user or their password has not been replicated to this host yet.
-            CKR_PENDING if self.hosts.can_fail_over(host_index_of(id)) => {
+            CKR_PENDING if self.hosts.can_fail_over(host_index_of_application(id)) => {
                 self.hosts.abandon_application(id, CATCH_UP_TIMEOUT);
                 return Err(CallError::ApplicationEnded);
             }
@@ -269,9 +269,9 @@ impl Slot {
         for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
             // Ignore errors: a failure means that the host has already discarded this client's state, including the
             // login.
-            let _ = self.sync_login(application.id);
+            let _ = self.sync_login_to_host(application.id);
         }
-        self.hosts.services().for_each(ConnectionPool::forget_login);
+        self.hosts.services().for_each(ConnectionPool::close_resumable_login_connections);
     }
 
     /// Implements C_Logout. Does not wait for unreachable services.
@@ -306,7 +306,7 @@ impl Slot {
 
     /// Like [`Slot::verify_login`], but for C_GetSessionInfo, which programs call often and rely on during an outage.
     /// It sends a request only when a check is due, never retries, and keeps the login if no host responds promptly.
-    pub(crate) fn refresh_login(&self, session: u64) {
+    pub(crate) fn verify_login_if_due(&self, session: u64) {
         let (number, applications) = {
             let state = &mut *locked(&self.state);
             let Some(login) = state.login.as_mut().filter(|login| login.check.is_due()) else { return };
@@ -323,7 +323,7 @@ impl Slot {
         };
         let connected = applications.into_iter().flatten().find(is_usable);
         if let Some(application) = connected
-            && let Some(service) = self.hosts.services().nth(host_index_of(application.id))
+            && let Some(service) = self.hosts.services().nth(host_index_of_application(application.id))
         {
             let mut message = Writer::default();
             build_session_info_request(application.anchor_session).write(&mut message);
@@ -363,13 +363,13 @@ impl Slot {
 fn build_session_info_request(remote_session: u64) -> Request<'static> {
     build_request(
         Function::C_GetSessionInfo,
-        vec![remote_session, SCRATCH_ADDRESS],
+        vec![remote_session, PLACEHOLDER_BUFFER_ADDRESS],
         size_of::<CK_SESSION_INFO>(),
     )
 }
 
 fn is_public_session_response(session_info: &Response<'_>) -> bool {
-    let info = session_info.output_at(SCRATCH_ADDRESS).unwrap_or_default();
+    let info = session_info.output_at(PLACEHOLDER_BUFFER_ADDRESS).unwrap_or_default();
     let state = info.get(std::mem::offset_of!(CK_SESSION_INFO, state)..).and_then(<[u8]>::first_chunk);
     matches!(
         state.map(|state| u64::from_le_bytes(*state)),

@@ -20,7 +20,7 @@ pub mod fork;
 pub mod function;
 mod hosts;
 mod idempotency;
-mod journal;
+mod operation_journal;
 mod login;
 mod objects;
 mod operation_state;
@@ -36,6 +36,6 @@ mod search;
 mod sessions;
 pub mod slot;
 
-pub use login::IDLE_CHECK_INTERVAL;
+pub use login::IDLE_LOGIN_CHECK_INTERVAL;
 pub use objects::is_session_object;
 pub use operations::InitArguments;

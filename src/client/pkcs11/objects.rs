@@ -3,7 +3,7 @@
 //! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
 //! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{CallError, CallOptions, host_index_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, build_request, build_request_with_input};
@@ -69,7 +69,7 @@ pub(crate) struct ReportedObject {
 }
 
 impl ReportedObject {
-    pub(crate) fn from_sealed(
+    pub(crate) fn from_encrypted_copy(
         object: &SealedObject<'_>,
         check_allocation: AllocationCheck,
     ) -> ReportedObject {
@@ -97,7 +97,7 @@ impl ReportedObject {
             return trailer
                 .objects
                 .iter()
-                .map(|object| ReportedObject::from_sealed(object, check_allocation))
+                .map(|object| ReportedObject::from_encrypted_copy(object, check_allocation))
                 .collect();
         }
         // An older service returns no encrypted copy of a new session object. For C_CreateObject and C_CopyObject, keep
@@ -116,12 +116,12 @@ impl ReportedObject {
 }
 
 impl SessionObject {
-    fn is_current_at(&self, application: u64) -> bool {
+    fn is_up_to_date_on_host(&self, application: u64) -> bool {
         self.replicas.contains(&(application, true))
     }
 
     fn set_replica(&mut self, application: u64, is_current: bool) {
-        self.replicas.retain(|(other, _)| host_index_of(*other) != host_index_of(application));
+        self.replicas.retain(|(other, _)| host_index_of_application(*other) != host_index_of_application(application));
         self.replicas.push((application, is_current));
     }
 }
@@ -134,15 +134,15 @@ impl SessionObjects {
         copy
     }
 
-    pub(crate) fn are_all_restored_in(&self, application: u64) -> bool {
-        self.all.is_empty() || self.complete[host_index_of(application)] == Some(application)
+    pub(crate) fn host_has_all_objects(&self, application: u64) -> bool {
+        self.all.is_empty() || self.complete[host_index_of_application(application)] == Some(application)
     }
 
     /// Records a session object that a call has just created or changed. `application` identifies this client's state
     /// on the host that ran the call. `session` is the owning session for a new object, and `None` for a changed one.
     fn store(&mut self, application: u64, session: Option<u64>, reported: ReportedObject) {
         let ReportedObject { handle, is_private, restore } = reported;
-        let was_complete = self.are_all_restored_in(application);
+        let was_complete = self.host_has_all_objects(application);
         if let Some(session) = session {
             self.remove(handle);
             self.by_session.insert((session, handle));
@@ -154,7 +154,7 @@ impl SessionObjects {
         object.replicas.iter_mut().for_each(|(_, is_current)| *is_current = false);
         object.set_replica(application, true);
         self.complete = Default::default();
-        self.complete[host_index_of(application)] = was_complete.then_some(application);
+        self.complete[host_index_of_application(application)] = was_complete.then_some(application);
         self.version += 1;
     }
 
@@ -185,7 +185,7 @@ impl SessionObjects {
         for object in self.all.values_mut().filter(|object| has_dropped_private && object.is_private) {
             object.replicas.retain(|(other, _)| *other != application);
         }
-        self.complete[host_index_of(application)] = None;
+        self.complete[host_index_of_application(application)] = None;
         self.version += 1;
     }
 
@@ -193,7 +193,7 @@ impl SessionObjects {
     /// that has not been replicated to it yet, so a later attempt can succeed.
     pub(crate) fn retry_refused_objects(&mut self, application: u64) {
         if self.has_refused {
-            self.complete[host_index_of(application)] = None;
+            self.complete[host_index_of_application(application)] = None;
         }
     }
 
@@ -261,11 +261,11 @@ impl Slot {
         let mut missing = BTreeMap::<u64, Vec<(u64, Arc<[u8]>)>>::new();
         let version = {
             let objects = &locked(&self.state).objects;
-            if objects.are_all_restored_in(application) {
+            if objects.host_has_all_objects(application) {
                 return Ok(());
             }
             for (handle, object) in
-                objects.all.iter().filter(|(_, object)| !object.is_current_at(application))
+                objects.all.iter().filter(|(_, object)| !object.is_up_to_date_on_host(application))
             {
                 let restore = object.restore.clone().map(|message| (*handle, message));
                 missing.entry(object.session).or_default().extend(restore);
@@ -275,7 +275,7 @@ impl Slot {
         for (session, objects) in missing {
             // Restore each object in the server-side session that corresponds to its owning session, so that closing
             // the session destroys the object.
-            match self.get_or_open_remote_session(session, host_index_of(application)) {
+            match self.get_or_open_remote_session(session, host_index_of_application(application)) {
                 Ok(remote) if remote.application == application => {
                     let restore = |batch| self.restore_batch(application, remote.handle, batch);
                     objects.chunks(RESTORE_BATCH_SIZE).try_for_each(restore)?;
@@ -288,7 +288,7 @@ impl Slot {
         }
         let objects = &mut locked(&self.state).objects;
         if objects.version == version {
-            objects.complete[host_index_of(application)] = Some(application);
+            objects.complete[host_index_of_application(application)] = Some(application);
         }
         Ok(())
     }

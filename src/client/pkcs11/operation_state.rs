@@ -4,10 +4,10 @@
 //! A host accepts only the states that it saved itself for this client. The client therefore keeps the requests that
 //! built the most recent states, so that another host can replay them and save an equivalent state.
 
-use crate::pkcs11::connection::host_index_of;
+use crate::pkcs11::connection::host_index_of_application;
 use crate::pkcs11::function::Function;
-use crate::pkcs11::operations::Operations;
-use crate::pkcs11::recovery::{SCRATCH_ADDRESS, build_request, build_request_with_input};
+use crate::pkcs11::operations::ClientSessionOperations;
+use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request, build_request_with_input};
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use crate::protocol::MemoryRegion;
 use cryptoki_sys::*;
@@ -20,17 +20,17 @@ const MAX_SAVED_STATES: usize = 16;
 /// The buffer size for a saved state, in bytes. It is larger than any state.
 const OPERATION_STATE_BUFFER_SIZE: u64 = 8192;
 
-pub(crate) struct SavedState {
+pub(crate) struct SavedOperationState {
     bytes: Vec<u8>,
     /// The application (this client's sessions and login on one host) in which the state was saved. `None` if the
     /// parent process saved the state before a fork.
     application: Option<u64>,
-    operations: Operations,
+    operations: ClientSessionOperations,
 }
 
-impl SavedState {
-    pub(crate) fn for_child(&self) -> SavedState {
-        SavedState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
+impl SavedOperationState {
+    pub(crate) fn for_child(&self) -> SavedOperationState {
+        SavedOperationState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
     }
 }
 
@@ -49,7 +49,7 @@ impl Slot {
             if state.saved.len() >= MAX_SAVED_STATES {
                 state.saved.pop_front();
             }
-            state.saved.push_back(Arc::new(SavedState {
+            state.saved.push_back(Arc::new(SavedOperationState {
                 bytes,
                 application: Some(call.application),
                 operations,
@@ -64,12 +64,12 @@ impl Slot {
         let input = call.request.first_input();
         let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == input).cloned();
         let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
-        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of);
+        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of_application);
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
             let (host, bytes) = self.replay_and_save_state(number, &saved)?;
             let mut words = call.request.words.clone();
-            words.splice(1..3, [SCRATCH_ADDRESS, bytes.len() as u64]);
+            words.splice(1..3, [PLACEHOLDER_BUFFER_ADDRESS, bytes.len() as u64]);
             let mut again = Call::new(
                 call.function,
                 build_request_with_input(call.function, words, &bytes),
@@ -88,7 +88,7 @@ impl Slot {
     /// no longer knows which host saved the state.
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let mut others =
-            self.hosts.services().filter_map(|service| service.current_application()).map(host_index_of);
+            self.hosts.services().filter_map(|service| service.current_application()).map(host_index_of_application);
         loop {
             let code = self.call(call, deliver)?;
             call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);
@@ -100,12 +100,12 @@ impl Slot {
 
     /// Recreates a saved operation state on the current host, by replaying its requests in session `number` and calling
     /// C_GetOperationState. Returns the host's index and the new state. The session's own operations are preserved.
-    fn replay_and_save_state(&self, number: u64, saved: &SavedState) -> Result<(usize, Vec<u8>)> {
+    fn replay_and_save_state(&self, number: u64, saved: &SavedOperationState) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
         let (function, capacity) = (Function::C_GetOperationState, OPERATION_STATE_BUFFER_SIZE.to_le_bytes());
         let mut save = build_request(
             function,
-            vec![0, SCRATCH_ADDRESS, LENGTH_ADDRESS],
+            vec![0, PLACEHOLDER_BUFFER_ADDRESS, LENGTH_ADDRESS],
             OPERATION_STATE_BUFFER_SIZE as usize,
         );
         save.memory.push(MemoryRegion {
@@ -116,12 +116,12 @@ impl Slot {
         let (mut call, mut bytes) = (Call::new(function, save, Some(number)), Vec::new());
         let own = locked(&self.state).session(number)?.replace_operations(saved.operations.clone());
         let returned = self.call(&mut call, &mut |response| {
-            bytes = response.output_at(SCRATCH_ADDRESS).unwrap_or_default().to_vec();
+            bytes = response.output_at(PLACEHOLDER_BUFFER_ADDRESS).unwrap_or_default().to_vec();
             Ok(())
         });
         locked(&self.state).session(number)?.replace_operations(own);
         match returned? {
-            CKR_OK => Ok((host_index_of(call.application), bytes)),
+            CKR_OK => Ok((host_index_of_application(call.application), bytes)),
             // The key handle was valid when the state was saved, so report that the key has changed.
             CKR_KEY_HANDLE_INVALID => Err(Error::KeyChanged),
             CKR_DEVICE_ERROR => Err(Error::SavedStateInvalid),

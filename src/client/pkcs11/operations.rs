@@ -1,7 +1,7 @@
 //! The client's view of one session's cryptographic operations.
 //!
 //! The service decides what a call does to an operation, and reports the result in each response ([`OperationStatus`]).
-//! The client keeps that status, and records the operation's requests in a [`Journal`]. An active operation either
+//! The client keeps that status, and records the operation's requests in a [`OperationJournal`]. An active operation either
 //! exists on the session's host, or is pending replay. In the second case, its recorded requests are resent together
 //! with its next call.
 //!
@@ -15,11 +15,11 @@
 //! destroys a key.
 
 use crate::pkcs11::function::{
-    Class, Function, MESSAGE_OPERATIONS, OperationSet, OperationStep, VERIFY_SIGNATURE,
+    Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
-use crate::pkcs11::journal::Journal;
-use crate::pkcs11::recovery::{SCRATCH_ADDRESS, build_request_with_input};
-use crate::pkcs11::replay::Replay;
+use crate::pkcs11::operation_journal::OperationJournal;
+use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
+use crate::pkcs11::replay::OperationReplay;
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::slot::Call;
 use crate::protocol::{Request, Writer};
@@ -39,12 +39,12 @@ pub struct InitArguments {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Operations {
+pub(crate) struct ClientSessionOperations {
     status: OperationStatus,
     /// The active operations that currently exist on the session's host. Any other active operation must first be
     /// rebuilt there by replaying its requests.
     at_host: OperationSet,
-    journal: Journal,
+    journal: OperationJournal,
     /// Whether a request of an active operation refers to a session object.
     pub(crate) uses_session_objects: bool,
     /// The value of the slot's key-change counter (`generation`) when `confirmed` and `accepted` were recorded. Those
@@ -98,9 +98,9 @@ impl Call<'_> {
     }
 }
 
-impl Operations {
+impl ClientSessionOperations {
     /// Returns the operations that exist on the session's host.
-    pub(crate) fn at_host(&self) -> OperationSet {
+    pub(crate) fn active_on_host(&self) -> OperationSet {
         self.at_host
     }
 
@@ -136,15 +136,15 @@ impl Operations {
     }
 
     /// Returns a copy of the session's operations, with all of them marked as not yet existing on any host.
-    pub(crate) fn snapshot(&self) -> Operations {
-        let mut copy = Operations { accepted: None, confirmed: 0, ..self.clone() };
+    pub(crate) fn snapshot(&self) -> ClientSessionOperations {
+        let mut copy = ClientSessionOperations { accepted: None, confirmed: 0, ..self.clone() };
         copy.mark_pending_replay(!0);
         copy
     }
 
     /// Replaces the client's record of the operations with `snapshot`, after C_SetOperationState has restored those
     /// operations on the host.
-    pub(crate) fn restore(&mut self, snapshot: &Operations) {
+    pub(crate) fn restore(&mut self, snapshot: &ClientSessionOperations) {
         self.journal = snapshot.journal.clone();
         self.journal.entries_for(!0).for_each(|entry| entry.is_sent = true);
         self.uses_session_objects = snapshot.uses_session_objects;
@@ -174,7 +174,7 @@ impl Operations {
     }
 
     /// Records a request that will be sent with its operation's next call. The caller must have checked
-    /// [`Operations::deferrable_operations`].
+    /// [`ClientSessionOperations::deferrable_operations`].
     pub(crate) fn defer(&mut self, operations: OperationSet, message: &[u8]) {
         if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
             (self.status, self.confirmed) = (*status, status.active);
@@ -184,7 +184,7 @@ impl Operations {
 
     /// Writes the operations' earlier requests that the host has not executed yet, and that must precede this call.
     /// Returns the responses to expect for them.
-    pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> Replay {
+    pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> OperationReplay {
         let status = self.status;
         // A context-specific login applies to whichever operation most recently asked for a PIN. So replay all
         // operations that await a PIN together, to preserve their order.
@@ -196,7 +196,7 @@ impl Operations {
             _ => (0, !0),
         };
         let operations = (essential | also) & status.active;
-        let mut replay = Replay { operations, essential, ..Replay::default() };
+        let mut replay = OperationReplay { operations, essential, ..OperationReplay::default() };
         let lost = operations & self.journal.truncated() & !self.at_host;
         replay.mark_failed(lost, CKR_DEVICE_ERROR);
         for entry in self.journal.entries_for(operations & !lost).filter(|entry| !entry.is_sent) {
@@ -211,7 +211,7 @@ impl Operations {
     pub(crate) fn update(
         &mut self,
         call: &mut Call<'_>,
-        replay: &Replay,
+        replay: &OperationReplay,
         outcome: &CallResponse<'_>,
     ) -> OperationSet {
         self.journal.entries_for(replay.operations).for_each(|entry| entry.is_sent = true);
@@ -235,7 +235,7 @@ impl Operations {
         }
         let reported = outcome
             .status
-            .unwrap_or_else(|| infer_status(self.status.restricted_to(self.at_host), call, outcome.code));
+            .unwrap_or_else(|| infer_operation_status(self.status.restricted_to(self.at_host), call, outcome.code));
         let rejected =
             replay.failed | replaceable & reported.active & !affected_operations(call, outcome.code);
         let mut stale = self.mark_pending_replay(rejected);
@@ -286,7 +286,7 @@ impl Operations {
         let mut recorded = continuing
             & affected_operations(call, outcome.code)
             & if advances { !0 } else { before.replaceable };
-        if continuing & MESSAGE_OPERATIONS & !reported.in_message != 0 && started == 0 {
+        if continuing & MESSAGE_BASED_OPERATION_FLAGS & !reported.in_message != 0 && started == 0 {
             self.journal.rewind(continuing);
             recorded = 0;
         }
@@ -326,7 +326,7 @@ impl Operations {
                     let plaintext = response.output_at(output).unwrap_or_default();
                     build_request_with_input(
                         half,
-                        vec![0, SCRATCH_ADDRESS, plaintext.len() as u64],
+                        vec![0, PLACEHOLDER_BUFFER_ADDRESS, plaintext.len() as u64],
                         plaintext,
                     )
                 }
@@ -372,7 +372,7 @@ fn affected_operations(call: &Call<'_>, code: CK_RV) -> OperationSet {
 
 /// Infers which operations are active after a call, for older services that do not report it. If in doubt, an operation
 /// counts as active, so that the service decides the result of its next call.
-fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
+fn infer_operation_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> OperationStatus {
     /// The operations that nearly always have a private or secret key.
     const PRIVATE_KEY_OPERATIONS: OperationSet =
         CKF_DECRYPT | CKF_SIGN | CKF_SIGN_RECOVER | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN;
@@ -401,7 +401,7 @@ fn infer_status(before: OperationStatus, call: &Call<'_>, code: CK_RV) -> Operat
         (Class::Operation(kinds, _), CKR_USER_NOT_LOGGED_IN) => {
             OperationStatus { replaceable: before.replaceable | kinds & before.active, ..before }
         }
-        (Class::Operation(kinds, _), _) if kinds.count_ones() == 1 && kinds & MESSAGE_OPERATIONS == 0 => {
+        (Class::Operation(kinds, _), _) if kinds.count_ones() == 1 && kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 => {
             if call.function == Function::C_DigestKey {
                 before
             } else {

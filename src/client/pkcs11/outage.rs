@@ -18,7 +18,7 @@ pub(crate) const MAX_OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
 /// The initial and the maximum backoff factor for health probes. The pause after a failed probe is the probe's duration
 /// times the current factor. The factor doubles after each failure.
-const BACKOFF_FACTORS: (u32, u32) = (4, 16);
+const PROBE_BACKOFF_FACTOR_RANGE: (u32, u32) = (4, 16);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The timeout of an occasional long probe. Without it, a host behind a slow link would never pass a probe.
@@ -73,7 +73,7 @@ impl Outage {
             is_open: false,
             reachable: 0,
             is_local_refusal: false,
-            backoff_factor: BACKOFF_FACTORS.0,
+            backoff_factor: PROBE_BACKOFF_FACTOR_RANGE.0,
             next_probe: since,
             next_long_probe: since,
         }
@@ -88,12 +88,12 @@ impl Outage {
     fn back_off(&mut self, cost: Duration, max_pause: Duration) {
         let pause = if self.is_local_refusal { Duration::ZERO } else { cost * self.backoff_factor };
         self.next_probe = Instant::now() + pause.min(max_pause);
-        self.backoff_factor = (self.backoff_factor * 2).min(BACKOFF_FACTORS.1);
+        self.backoff_factor = (self.backoff_factor * 2).min(PROBE_BACKOFF_FACTOR_RANGE.1);
     }
 }
 
 /// The circuit breaker's decision for one call.
-pub(crate) enum Admission {
+pub(crate) enum CircuitBreakerDecision {
     /// The breaker is closed, so the call may connect to any host.
     All,
     /// The circuit breaker is open, so the call may connect only to these hosts. The set may be empty.
@@ -150,7 +150,7 @@ impl CircuitBreaker {
     }
 
     /// How much longer calls wait in the current outage. `None` if there is no outage, or the breaker is open.
-    pub(crate) fn time_left(&self) -> Option<Duration> {
+    pub(crate) fn remaining_outage_wait(&self) -> Option<Duration> {
         let now = Instant::now();
         self.with_outage(|outage| {
             let is_waiting = !outage.is_open && !outage.is_stale(now);
@@ -209,17 +209,17 @@ impl CircuitBreaker {
         }
     }
 
-    pub(crate) fn admit(&self) -> Admission {
+    pub(crate) fn admit(&self) -> CircuitBreakerDecision {
         let admit = |outage: &mut Outage| {
             let now = Instant::now();
             if !outage.is_open {
-                return Admission::All;
+                return CircuitBreakerDecision::All;
             }
             if outage.reachable != 0 || now < outage.next_probe {
-                return Admission::Only(outage.reachable);
+                return CircuitBreakerDecision::Only(outage.reachable);
             }
             if outage.is_local_refusal {
-                return Admission::Probe(PROBE_TIMEOUT);
+                return CircuitBreakerDecision::Probe(PROBE_TIMEOUT);
             }
             // Postpone the next probe, so that other threads do not probe at the same time. An "in progress" flag would
             // not work, because no thread would clear it in a forked child.
@@ -230,12 +230,12 @@ impl CircuitBreaker {
                 outage.next_probe = now + MAX_PROBE_INTERVAL;
             }
             if now < outage.next_long_probe {
-                return Admission::Probe(PROBE_TIMEOUT);
+                return CircuitBreakerDecision::Probe(PROBE_TIMEOUT);
             }
             outage.next_long_probe = now + LONG_PROBE_INTERVAL;
-            Admission::Probe(LONG_PROBE_TIMEOUT)
+            CircuitBreakerDecision::Probe(LONG_PROBE_TIMEOUT)
         };
-        self.with_outage(admit).unwrap_or(Admission::All)
+        self.with_outage(admit).unwrap_or(CircuitBreakerDecision::All)
     }
 
     /// Records which hosts passed a probe. `cost` is the duration of the probe, and `is_local` says whether all hosts
@@ -274,15 +274,15 @@ mod tests {
     fn breaker_opens_when_all_hosts_fail_and_admits_one_probe() {
         let breaker = breaker("opens");
         breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, false);
-        assert!(matches!(breaker.admit(), Admission::All));
+        assert!(matches!(breaker.admit(), CircuitBreakerDecision::All));
         breaker.record_failure(1, Instant::now(), false);
-        assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Only(0)]));
+        assert!(matches!([breaker.admit(), breaker.admit()], [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Only(0)]));
         breaker.record_probe(0b10, PROBE_TIMEOUT, false);
-        assert!(matches!(breaker.admit(), Admission::Only(0b10)));
+        assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0b10)));
         breaker.record_failure(1, Instant::now() - MAX_OUTAGE_WAIT, false);
-        assert!(matches!(breaker.admit(), Admission::Only(0)));
+        assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0)));
         breaker.record_success();
-        assert!(matches!(breaker.admit(), Admission::All));
+        assert!(matches!(breaker.admit(), CircuitBreakerDecision::All));
     }
 
     #[test]
@@ -290,9 +290,9 @@ mod tests {
         let breaker = breaker("idle");
         (0..2).for_each(|host| breaker.record_failure(host, Instant::now() - MAX_OUTAGE_WAIT, false));
         breaker.with_outage(|outage| outage.next_probe -= MAX_OUTAGE_WAIT);
-        assert!(matches!([breaker.admit(), breaker.admit()], [Admission::Probe(_), Admission::Probe(_)]));
+        assert!(matches!([breaker.admit(), breaker.admit()], [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Probe(_)]));
         breaker.record_probe(0, PROBE_TIMEOUT, false);
-        assert!(matches!(breaker.admit(), Admission::Only(0)));
+        assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0)));
     }
 
     #[test]
@@ -312,8 +312,8 @@ mod tests {
         breaker.record_failure(0, Instant::now(), false);
         let long_ago = Instant::now() - MAX_OUTAGE_WAIT - Duration::from_secs(1);
         breaker.with_outage(|outage| (outage.since, outage.last_failure) = (long_ago, long_ago));
-        assert_eq!(breaker.time_left(), None);
+        assert_eq!(breaker.remaining_outage_wait(), None);
         (0..2).for_each(|host| breaker.record_failure(host, Instant::now(), false));
-        assert!(breaker.time_left().is_some_and(|left| left > MAX_OUTAGE_WAIT / 2));
+        assert!(breaker.remaining_outage_wait().is_some_and(|left| left > MAX_OUTAGE_WAIT / 2));
     }
 }

@@ -4,7 +4,7 @@
 //! call goes to another host, that host must have received the changes that these tokens identify. A host's changes
 //! replicate in order, so the client keeps only each host's latest token.
 
-use crate::pkcs11::connection::{CallError, host_index_of};
+use crate::pkcs11::connection::{CallError, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::build_request_with_input;
@@ -39,14 +39,14 @@ impl WriteTracker {
     pub(crate) fn add(&mut self, application: u64, write_token: Vec<u8>) {
         let had_all = self.is_caught_up(application);
         self.count += 1;
-        self.last[host_index_of(application)] = (self.count, write_token);
+        self.last[host_index_of_application(application)] = (self.count, write_token);
         if had_all {
-            self.replicated[host_index_of(application)] = (application, self.count);
+            self.replicated[host_index_of_application(application)] = (application, self.count);
         }
     }
 
     fn replicated_count(&self, application: u64) -> u64 {
-        let (known, count) = self.replicated[host_index_of(application)];
+        let (known, count) = self.replicated[host_index_of_application(application)];
         if known == application { count.max(self.abandoned) } else { self.abandoned }
     }
 
@@ -64,8 +64,8 @@ impl WriteTracker {
 impl Slot {
     /// Waits until a host has received the changes that the program made on other hosts. Returns `ApplicationEnded` if
     /// the host is still behind, and the caller should fail over to another one.
-    pub(crate) fn catch_up(&self, application: u64) -> Result<(), CallError> {
-        let (host, start) = (host_index_of(application), Instant::now());
+    pub(crate) fn wait_for_own_writes_on_host(&self, application: u64) -> Result<(), CallError> {
+        let (host, start) = (host_index_of_application(application), Instant::now());
         let (count, write_token) = {
             let state = locked(&self.state);
             (state.changes.count, state.changes.missing_write_tokens(application))

@@ -3,7 +3,7 @@
 //!
 //! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{CallError, CallOptions, host_index_of};
+use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::response::Response;
@@ -16,7 +16,7 @@ use strongroom_base::lock::locked;
 
 /// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
 /// by its address in the caller's memory, and these requests have no real buffer.
-pub(crate) const SCRATCH_ADDRESS: u64 = 1 << 40;
+pub(crate) const PLACEHOLDER_BUFFER_ADDRESS: u64 = 1 << 40;
 
 pub(crate) type AttemptResult<T> = std::result::Result<T, CallError>;
 
@@ -34,10 +34,10 @@ pub(crate) struct RemoteApplication {
 }
 
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request has
-/// an output buffer of `output_length` bytes at the placeholder address [`SCRATCH_ADDRESS`].
+/// an output buffer of `output_length` bytes at the placeholder address [`PLACEHOLDER_BUFFER_ADDRESS`].
 pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
     let memory = (output_length > 0).then_some(MemoryRegion {
-        address: SCRATCH_ADDRESS,
+        address: PLACEHOLDER_BUFFER_ADDRESS,
         length: output_length,
         content: None,
     });
@@ -45,9 +45,9 @@ pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: 
 }
 
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request
-/// carries `input` at the placeholder address [`SCRATCH_ADDRESS`].
+/// carries `input` at the placeholder address [`PLACEHOLDER_BUFFER_ADDRESS`].
 pub(crate) fn build_request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
-    let memory = MemoryRegion { address: SCRATCH_ADDRESS, length: input.len(), content: Some(input) };
+    let memory = MemoryRegion { address: PLACEHOLDER_BUFFER_ADDRESS, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
 
@@ -55,13 +55,13 @@ impl ClientSlotState {
     /// Returns the client's record of its state on one host, by application `id`. Returns `None` if the host has since
     /// lost that state and the client has created a new one.
     pub(crate) fn application(&mut self, id: u64) -> Option<&mut RemoteApplication> {
-        self.applications[host_index_of(id)].as_mut().filter(|application| application.id == id)
+        self.applications[host_index_of_application(id)].as_mut().filter(|application| application.id == id)
     }
 
-    fn is_up_to_date(&mut self, application: u64, needs_objects: bool) -> bool {
+    fn is_host_up_to_date(&mut self, application: u64, needs_objects: bool) -> bool {
         self.changes.is_caught_up(application)
             && self.is_login_in_sync(application)
-            && (!needs_objects || self.objects.are_all_restored_in(application))
+            && (!needs_objects || self.objects.host_has_all_objects(application))
     }
 }
 
@@ -101,15 +101,15 @@ impl Slot {
         {
             let mut state = locked(&self.state);
             if let Some(remote) = self.find_remote_session(&mut state, number, host)?
-                && state.is_up_to_date(remote.application, needs_objects)
+                && state.is_host_up_to_date(remote.application, needs_objects)
             {
                 return Ok(remote);
             }
         }
         let _recovery = locked(&self.recovery);
         let remote = self.get_or_open_remote_session(number, host)?;
-        self.catch_up(remote.application)?;
-        self.sync_login(remote.application)?;
+        self.wait_for_own_writes_on_host(remote.application)?;
+        self.sync_login_to_host(remote.application)?;
         if needs_objects {
             self.restore_objects(remote.application)?;
         }
@@ -162,7 +162,7 @@ impl Slot {
             let mut state = locked(&self.state);
             state.spare.retain(|(_, remote)| self.hosts.has_application(remote.application));
             let fits = |(spare, remote): &(CK_FLAGS, RemoteSession)| {
-                *spare == flags && host_index_of(remote.application) == host
+                *spare == flags && host_index_of_application(remote.application) == host
             };
             if let Some(index) = state.spare.iter().position(fits) {
                 return Ok(state.spare.swap_remove(index).1);
@@ -172,7 +172,7 @@ impl Slot {
                 .filter(|id| self.hosts.has_application(*id))
         };
         let open = |flags| {
-            let words = vec![self.config.service_slot, flags, 0, 0, SCRATCH_ADDRESS];
+            let words = vec![self.config.service_slot, flags, 0, 0, PLACEHOLDER_BUFFER_ADDRESS];
             Request { wants_trailer: true, ..build_request(Function::C_OpenSession, words, 8) }
         };
         // Open the anchor session (which keeps the login alive) as read-write, because PKCS#11 forbids an SO login
@@ -187,7 +187,7 @@ impl Slot {
                 if handles.is_empty() {
                     response.log_reasons();
                 }
-                let handle = response.word_at(SCRATCH_ADDRESS).filter(|_| response.code == CKR_OK);
+                let handle = response.word_at(PLACEHOLDER_BUFFER_ADDRESS).filter(|_| response.code == CKR_OK);
                 handles.push(handle.ok_or(Error::of(response.code)));
             },
         )?;

@@ -2,7 +2,7 @@
 //! the client. They cancel operations that have ended, and resend recorded requests that the host has not executed.
 
 use crate::pkcs11::function::{Class, Function, OperationSet, OperationStep, VERIFY_SIGNATURE};
-use crate::pkcs11::journal::fingerprint;
+use crate::pkcs11::operation_journal::response_checksum;
 use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::Call;
 use crate::protocol::Request;
@@ -27,7 +27,7 @@ pub(crate) fn build_cancel_requests(flags: CK_FLAGS) -> impl Iterator<Item = Req
 /// Tracks the earlier requests that are resent before one call to rebuild its operations on a host, and whether that
 /// succeeded.
 #[derive(Default)]
-pub(crate) struct Replay {
+pub(crate) struct OperationReplay {
     /// The active operations that the host must have for the call.
     pub operations: OperationSet,
     /// The subset of `operations` that the call itself uses. The call fails if one of these cannot be rebuilt.
@@ -41,7 +41,7 @@ pub(crate) struct Replay {
     pub error: Option<CK_RV>,
 }
 
-impl Replay {
+impl OperationReplay {
     /// Compares the response to the resent request at `index` with the original response, and marks its operation as
     /// failed if they differ. Returns `DataInvalid` if the response has output although none was expected.
     pub(crate) fn check_response(&mut self, index: usize, response: &Response<'_>) -> Result<()> {
@@ -49,7 +49,7 @@ impl Replay {
         if expected.is_none() && response.output().next().is_some() {
             return Err(Error::DataInvalid);
         }
-        if !expected.map_or(response.code == CKR_OK, |first| first == fingerprint(response.body)) {
+        if !expected.map_or(response.code == CKR_OK, |first| first == response_checksum(response.body)) {
             if operation & self.essential != 0 && self.error.is_none() {
                 response.log_reasons();
             }
@@ -70,7 +70,7 @@ impl Replay {
 
     /// If the call's operation could not be rebuilt on the host, returns the error code to report instead of the host's
     /// response. Returns `None` if the rebuild succeeded.
-    pub(crate) fn error_for_call(&self, call: &Call<'_>) -> Option<CK_RV> {
+    pub(crate) fn error_code_if_replay_failed(&self, call: &Call<'_>) -> Option<CK_RV> {
         let code = self.error?;
         Some(match (call.argument_error, call.function.class()) {
             (Some(error), _) => error.code(),

@@ -37,7 +37,7 @@ impl Slot {
             // If the session objects cannot be copied between hosts, an operation that uses them must move to the host
             // that has them.
             let must_move = needs_objects && objects_are_pinned;
-            bound = (session.operations.at_host() != 0 && !must_move).then_some(session.host);
+            bound = (session.operations.active_on_host() != 0 && !must_move).then_some(session.host);
         }
         // C_GetSessionValidationFlags reports on the session's last call, so it must go to the host that executed that
         // call.

@@ -1,9 +1,9 @@
 //! Object searches. C_FindObjectsInit fetches all results, so a search survives a restart of the service or a failover.
 
-use crate::pkcs11::connection::{CallError, host_index_of};
+use crate::pkcs11::connection::{CallError, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::recovery::{AttemptResult, SCRATCH_ADDRESS, build_request};
+use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, build_request};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::RetryBackoff;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
@@ -25,7 +25,7 @@ const MAX_SEARCH_RESULTS: usize = 1 << 28;
 fn build_find_objects_request(session: u64, batch: usize) -> Request<'static> {
     let mut find = build_request(
         Function::C_FindObjects,
-        vec![session, SCRATCH_ADDRESS, batch as u64, RESULT_COUNT_ADDRESS],
+        vec![session, PLACEHOLDER_BUFFER_ADDRESS, batch as u64, RESULT_COUNT_ADDRESS],
         8 * batch,
     );
     find.memory.push(MemoryRegion { address: RESULT_COUNT_ADDRESS, length: 8, content: None });
@@ -62,7 +62,7 @@ impl Slot {
     fn fetch_all_results(&self, call: &Call<'_>, number: u64) -> AttemptResult<Vec<u64>> {
         let remote = {
             let mut state = locked(&self.state);
-            let remote = state.session(number)?.remote(host_index_of(call.application));
+            let remote = state.session(number)?.remote(host_index_of_application(call.application));
             let remote = remote
                 .filter(|remote| remote.application == call.application)
                 .ok_or(CallError::ApplicationEnded)?;
@@ -93,7 +93,7 @@ impl Slot {
         if response.code != CKR_OK {
             return Err(Error::of(response.code));
         }
-        let list = || response.output().filter(|(address, _)| *address >= SCRATCH_ADDRESS);
+        let list = || response.output().filter(|(address, _)| *address >= PLACEHOLDER_BUFFER_ADDRESS);
         let count = list().map(|(_, bytes)| bytes.len() / 8).sum();
         if found.len() + count > MAX_SEARCH_RESULTS {
             return Err(

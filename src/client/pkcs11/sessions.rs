@@ -1,10 +1,10 @@
 //! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
 //! opened at a host when a call first needs it (see `recovery`).
 
-use crate::pkcs11::connection::{CallError, host_index_of};
+use crate::pkcs11::connection::{CallError, host_index_of_application};
 use crate::pkcs11::function::{Function, OperationSet};
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::operations::Operations;
+use crate::pkcs11::operations::ClientSessionOperations;
 use crate::pkcs11::recovery::build_request;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
@@ -34,7 +34,7 @@ pub(crate) struct Session {
     pub host: usize,
     /// The host that responded to the session's last call.
     pub(crate) last_host: usize,
-    pub operations: Operations,
+    pub operations: ClientSessionOperations,
     /// The search results that the program has not fetched yet, in reverse order.
     pub(crate) search_results: Option<Vec<u64>>,
     /// Whether this session may own session objects that the client does not know about, because an older service does
@@ -54,13 +54,13 @@ pub struct SessionInfo {
 
 impl Session {
     fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
-        let host = remote.map_or(0, |remote| host_index_of(remote.application));
+        let host = remote.map_or(0, |remote| host_index_of_application(remote.application));
         Session {
             flags,
             remotes: remote.into_iter().collect(),
             host,
             last_host: host,
-            operations: Operations::default(),
+            operations: ClientSessionOperations::default(),
             search_results: None,
             has_unknown_objects: false,
             calls: Arc::default(),
@@ -74,13 +74,13 @@ impl Session {
     }
 
     pub(crate) fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
-        self.remotes.iter_mut().find(|remote| host_index_of(remote.application) == host)
+        self.remotes.iter_mut().find(|remote| host_index_of_application(remote.application) == host)
     }
 
     /// Forgets the server-side sessions that their hosts have lost, for example in a restart.
     pub(crate) fn retain_live_remote_sessions(&mut self, is_alive: impl Fn(u64) -> bool) {
         self.remotes.retain(|remote| is_alive(remote.application));
-        if self.operations.at_host() != 0 && self.remote(self.host).is_none() {
+        if self.operations.active_on_host() != 0 && self.remote(self.host).is_none() {
             self.operations.mark_pending_replay(!0);
         }
     }
@@ -90,7 +90,7 @@ impl Session {
     pub(crate) fn move_to_host(&mut self, host: usize) {
         if host != self.host {
             let left = self.operations.mark_pending_replay(!0);
-            self.cancel_at_host(left);
+            self.schedule_cancellation_on_host(left);
             self.host = host;
         }
     }
@@ -98,18 +98,18 @@ impl Session {
     /// Ends operations in the client, and schedules their cancellation at the host.
     pub(crate) fn end_operations(&mut self, operations: OperationSet) {
         let left = self.operations.end(operations);
-        self.cancel_at_host(left);
+        self.schedule_cancellation_on_host(left);
     }
 
     /// Replaces the session's operations with `pending`, and returns the previous ones. The previous operations are
     /// cancelled on the host, and must be replayed before they are used again.
-    pub(crate) fn replace_operations(&mut self, pending: Operations) -> Operations {
+    pub(crate) fn replace_operations(&mut self, pending: ClientSessionOperations) -> ClientSessionOperations {
         let left = self.operations.mark_pending_replay(!0);
-        self.cancel_at_host(left);
+        self.schedule_cancellation_on_host(left);
         std::mem::replace(&mut self.operations, pending)
     }
 
-    pub(crate) fn cancel_at_host(&mut self, operations: OperationSet) {
+    pub(crate) fn schedule_cancellation_on_host(&mut self, operations: OperationSet) {
         if operations != 0
             && let Some(remote) = self.remote(self.host)
         {
@@ -122,7 +122,7 @@ impl Session {
     fn is_reusable(&self) -> bool {
         let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
         let is_in_call = Arc::strong_count(&self.calls) > 1;
-        self.operations.at_host() == 0 && !has_stale_operations && !self.has_unknown_objects && !is_in_call
+        self.operations.active_on_host() == 0 && !has_stale_operations && !self.has_unknown_objects && !is_in_call
     }
 }
 
@@ -178,7 +178,7 @@ impl Slot {
             let has_objects = state.objects.has_objects_of_session(number);
             let session = state.session(number)?;
             // The session is closing, so discard the calls that the client has buffered but not yet sent.
-            session.end_operations(!session.operations.at_host());
+            session.end_operations(!session.operations.active_on_host());
             has_objects && !is_last
         };
         if may_destroy_shared_keys {
@@ -236,14 +236,14 @@ impl Slot {
             if let Some(application) = service.current_application() {
                 let _ = self.send_request(Destination::Application(application), &close);
             }
-            service.forget_login();
+            service.close_resumable_login_connections();
         }
     }
 
     /// Implements C_GetSessionInfo.
     pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
         let flags = locked(&self.state).session(number)?.flags;
-        self.refresh_login(number);
+        self.verify_login_if_due(number);
         let state = match (locked(&self.state).user_type(), flags & CKF_RW_SESSION != 0) {
             (None, false) => CKS_RO_PUBLIC_SESSION,
             (None, true) => CKS_RW_PUBLIC_SESSION,

@@ -9,7 +9,7 @@ use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
 use crate::pkcs11::objects::SessionObjects;
-use crate::pkcs11::operation_state::SavedState;
+use crate::pkcs11::operation_state::SavedOperationState;
 use crate::pkcs11::operations::InitArguments;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RemoteApplication, build_request};
@@ -65,7 +65,7 @@ pub struct ClientSlotState {
     pub(crate) generation: u64,
     pub(crate) changes: WriteTracker,
     /// The latest results of C_GetOperationState, the newest last.
-    pub(crate) saved: VecDeque<Arc<SavedState>>,
+    pub(crate) saved: VecDeque<Arc<SavedOperationState>>,
     /// Whether a service was reachable when the program first checked for the token.
     was_initially_present: Option<bool>,
 }
@@ -120,7 +120,7 @@ impl<'a> Call<'a> {
 
     /// Returns whether the call uses its session's operation or search state on the host. Only one such call may run at
     /// a time in a session.
-    pub(crate) fn is_exclusive(&self) -> bool {
+    pub(crate) fn needs_session_lock(&self) -> bool {
         self.affects_operations || self.function == Function::C_FindObjectsInit
     }
 
@@ -199,7 +199,7 @@ impl Slot {
 
     /// Returns whether the token is present. The token stays present while its service restarts.
     pub fn is_present(&self) -> bool {
-        let is_present = self.hosts.is_present();
+        let is_present = self.hosts.is_token_present();
         locked(&self.state).was_initially_present.get_or_insert(is_present);
         is_present
     }
@@ -238,7 +238,7 @@ impl Slot {
         ) {
             self.send_deferred_calls();
         }
-        let _exclusive = calls.as_deref().filter(|_| call.is_exclusive()).map(locked);
+        let _exclusive = calls.as_deref().filter(|_| call.needs_session_lock()).map(locked);
         match call.function {
             Function::C_Login | Function::C_LoginUser => self.log_in(call, deliver),
             Function::C_Logout => self.log_out(),
@@ -250,14 +250,14 @@ impl Slot {
             Function::C_InitToken if self.session_counts().0 > 0 => {
                 Err(call.argument_error.unwrap_or(Error::SessionExists))
             }
-            _ if self.defer(call)? => Ok(CKR_OK),
+            _ if self.try_defer_call(call)? => Ok(CKR_OK),
             _ => self.call(call, deliver),
         }
     }
 
     /// Buffers a call instead of sending it, if the service is certain to accept it. The call is then sent with its
     /// operation's next request. Returns whether the call was buffered.
-    fn defer(&self, call: &Call<'_>) -> Result<bool> {
+    fn try_defer_call(&self, call: &Call<'_>) -> Result<bool> {
         let (Some(number), Class::Operation(_, OperationStep::Init | OperationStep::Absorb)) =
             (call.session, call.function.class())
         else {

@@ -2,7 +2,7 @@
 
 use crate::transport::health::{self, HealthMonitor};
 use crate::transport::identity::ClientIdentity;
-use crate::transport::resolver::{self, LookupUrgency};
+use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use crate::transport::tls::{self, PublicKey};
 use crate::transport::{polling, socket};
@@ -95,7 +95,7 @@ impl Dialer {
     /// Returns an error message if the program cannot read its client key, and so cannot reach any host. Returns `None`
     /// if it can, or needs no key.
     #[cfg(unix)]
-    pub(crate) fn identity_error(&self) -> Option<String> {
+    pub(crate) fn client_key_error_message(&self) -> Option<String> {
         let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
         Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
     }
@@ -113,7 +113,7 @@ impl Dialer {
             (Address::Unix(path), _) => self.connect_unix_socket(path, timeouts),
             (Address::Tls(host), AddressChoice::Any(urgency)) => self.host(host, urgency, timeouts),
             (Address::Tls(host), AddressChoice::Pinned(peer)) => {
-                self.connect_to_any(host, &mut vec![peer], timeouts)
+                self.connect_tls_to_any_address(host, &mut vec![peer], timeouts)
             }
         }
     }
@@ -134,9 +134,9 @@ impl Dialer {
             let peer = address.host().zip(dialed.as_ref().ok().and_then(Stream::peer));
             let result = handshake(dialed);
             let (Err(_), Some((host, peer))) = (&result, peer) else { return result };
-            resolver::demote_address(host, peer);
+            dns_cache::demote_address(host, peer);
             let is_last =
-                refused.contains(&peer) || refused.len() + 1 >= resolver::cached_addresses(host).len();
+                refused.contains(&peer) || refused.len() + 1 >= dns_cache::cached_addresses(host).len();
             if is_last || matches!(target, AddressChoice::Pinned(_)) {
                 return result;
             }
@@ -147,14 +147,14 @@ impl Dialer {
     /// Connects to a host name's cached IP addresses. If all fail and no other host is available, repeats the DNS
     /// lookup and tries the new addresses.
     fn host(&self, host: &str, urgency: LookupUrgency, timeouts: ConnectionTimeouts) -> io::Result<Stream> {
-        let mut addresses = resolver::addresses(host, urgency)?;
+        let mut addresses = dns_cache::addresses(host, urgency)?;
         // If the host's IP address has changed, the old address often drops packets instead of refusing the connection.
         // So use a short connect timeout first, to leave time for a new DNS lookup.
-        let first = match urgency == LookupUrgency::Urgent && resolver::is_lookup_due(host, urgency) {
+        let first = match urgency == LookupUrgency::Urgent && dns_cache::is_lookup_due(host, urgency) {
             true => timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect),
             false => timeouts.connect,
         };
-        let error = match self.connect_to_any(
+        let error = match self.connect_tls_to_any_address(
             host,
             &mut addresses,
             ConnectionTimeouts { connect: first, ..timeouts },
@@ -162,8 +162,8 @@ impl Dialer {
             Err(error) if urgency == LookupUrgency::Urgent => error,
             result => return result,
         };
-        if resolver::refresh(host, urgency) {
-            return self.connect_to_any(host, &mut resolver::cached_addresses(host), timeouts);
+        if dns_cache::refresh(host, urgency) {
+            return self.connect_tls_to_any_address(host, &mut dns_cache::cached_addresses(host), timeouts);
         }
         if first < timeouts.connect && error.kind() == ErrorKind::TimedOut && !addresses.is_empty() {
             let rest = ConnectionTimeouts {
@@ -171,14 +171,14 @@ impl Dialer {
                 handshake: timeouts.handshake - first,
                 ..timeouts
             };
-            return self.connect_to_any(host, &mut addresses, rest);
+            return self.connect_tls_to_any_address(host, &mut addresses, rest);
         }
         Err(error)
     }
 
     /// Opens a TLS connection to one of `addresses`. Addresses whose handshake fails are removed from the list. If all
     /// fail, returns the first handshake error.
-    fn connect_to_any(
+    fn connect_tls_to_any_address(
         &self,
         host: &str,
         addresses: &mut Vec<SocketAddr>,
@@ -196,12 +196,12 @@ impl Dialer {
             stream.monitor(HealthMonitor::for_host(host, peer, timeouts.health_check))?;
             stream.set_deadline(Some(deadline))?;
             let Err(error) = stream.connect_tls(tls) else {
-                resolver::promote_address(host, peer);
+                dns_cache::promote_address(host, peer);
                 return Ok(stream);
             };
-            resolver::demote_address(host, peer);
+            dns_cache::demote_address(host, peer);
             // Reload the addresses, because health probes during the handshake may have reordered them.
-            *addresses = resolver::cached_addresses(host)
+            *addresses = dns_cache::cached_addresses(host)
                 .into_iter()
                 .filter(|one| *one != peer && addresses.contains(one))
                 .collect();

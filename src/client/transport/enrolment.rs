@@ -5,7 +5,7 @@
 //! code, so it cannot be redeemed at two hosts.
 
 pub mod checksum;
-pub mod pasted;
+pub mod line_parser;
 
 use crate::admin::{ConnectError, Connection};
 use crate::transport::dial::Dialer;

@@ -5,7 +5,7 @@
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
 use crate::transport::polling::{ConnectAttempt, wait_for_next_attempt};
-use crate::transport::resolver;
+use crate::transport::dns_cache;
 use crate::transport::socket::open;
 use crate::transport::stream::{NO_SIGPIPE, Stream};
 use rustix::event::PollFlags;
@@ -132,7 +132,7 @@ impl HealthMonitor {
 fn is_address_responsive(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
     // Probe twice, because a packet may be lost.
     let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
-    let mut others = resolver::cached_addresses(host);
+    let mut others = dns_cache::cached_addresses(host);
     others.retain(|other| *other != address);
     if !others.is_empty() && timeout > FAILOVER_HEALTH_CHECK_TIMEOUT {
         if responds(FAILOVER_HEALTH_CHECK_TIMEOUT) {
@@ -144,15 +144,15 @@ fn is_address_responsive(host: &str, address: SocketAddr, mut timeout: Duration)
             return true;
         }
         if let Some(other) = responsive.first() {
-            resolver::demote_address(host, address);
-            resolver::promote_address(host, *other);
+            dns_cache::demote_address(host, address);
+            dns_cache::promote_address(host, *other);
             return false;
         }
         timeout = timeout.saturating_sub(FAILOVER_HEALTH_CHECK_TIMEOUT + PROBE_TIMEOUT);
     }
     let is_alive = responds(timeout);
     if !is_alive {
-        resolver::demote_address(host, address);
+        dns_cache::demote_address(host, address);
     }
     is_alive
 }

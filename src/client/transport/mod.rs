@@ -11,9 +11,9 @@ pub(crate) mod dial;
 pub mod enrolment;
 pub mod health;
 pub mod identity;
-pub mod incoming;
+pub mod receive_buffer;
 pub(crate) mod polling;
-pub mod resolver;
+pub mod dns_cache;
 pub mod stream;
 pub mod tls;
 #[cfg(unix)]

@@ -144,7 +144,7 @@ impl Stream {
     /// If a read or write failed because the service is hung, returns the time since which the service has sent
     /// nothing.
     #[cfg(unix)]
-    pub(crate) fn silent_since(&self) -> Option<Instant> {
+    pub(crate) fn unresponsive_since(&self) -> Option<Instant> {
         self.wire.silent_since
     }
 

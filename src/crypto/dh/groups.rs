@@ -45,7 +45,7 @@ const PI: &str = "\
 
 /// For each prime size in bits, the offset that RFC 7919 adds to the digits of e, and the one that RFC 3526 adds to
 /// those of π.
-const PRIMES: [(usize, u32, u32); 5] = [
+const PRIME_SIZES_AND_OFFSETS: [(usize, u32, u32); 5] = [
     (2048, 560_316, 124_476),
     (3072, 2_625_351, 1_690_314),
     (4096, 5_736_041, 240_904),
@@ -78,7 +78,7 @@ const fn hex_digit_value(digit: u8) -> u8 {
 
 /// Returns whether `number` (big-endian, without leading zeros) is an RFC 7919 or RFC 3526 prime.
 pub fn is_known(number: &[u8]) -> bool {
-    let of_length = PRIMES.iter().filter(|(bits, ..)| bits / 8 == number.len());
+    let of_length = PRIME_SIZES_AND_OFFSETS.iter().filter(|(bits, ..)| bits / 8 == number.len());
     of_length
         .flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)])
         .any(|prime| prime == number)
@@ -87,5 +87,5 @@ pub fn is_known(number: &[u8]) -> bool {
 /// Returns all supported primes, shortest first. For each length, the RFC 7919 prime precedes the RFC 3526 prime.
 #[cfg(any(test, feature = "testing"))]
 pub fn all() -> Vec<Vec<u8>> {
-    PRIMES.iter().flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)]).collect()
+    PRIME_SIZES_AND_OFFSETS.iter().flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)]).collect()
 }

@@ -32,7 +32,7 @@ impl InputGenerator {
         (0..length).map(|_| (self.next_u64() >> 32) as u8).collect()
     }
     /// Returns up to `max` random bytes.
-    fn up_to(&mut self, max: usize) -> Vec<u8> {
+    fn bytes_up_to(&mut self, max: usize) -> Vec<u8> {
         let length = self.next_below(max + 1);
         self.bytes(length)
     }
@@ -54,14 +54,14 @@ impl InputGenerator {
     }
 }
 
-fn setting(name: &str) -> Option<u64> {
+fn read_env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
 fn run(name: &str, case: fn(&mut InputGenerator)) {
     let clock = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
-    let seed = setting("DIFFERENTIAL_SEED").unwrap_or(clock % 1_000_000_007);
-    let (max, begun) = (setting("DIFFERENTIAL_CASES"), Instant::now());
+    let seed = read_env_number("DIFFERENTIAL_SEED").unwrap_or(clock % 1_000_000_007);
+    let (max, begun) = (read_env_number("DIFFERENTIAL_CASES"), Instant::now());
     println!("{name}: DIFFERENTIAL_SEED={seed}");
     let mut cases = 0;
     while max.map_or(cases < 3 || begun.elapsed() < Duration::from_millis(300), |max| cases < max) {

@@ -33,19 +33,19 @@ use strongroom_base::error::{Error, Result};
 #[global_allocator]
 static HEAP: Heap = Heap;
 
-const PAGE: usize = 4096;
+const PAGE_SIZE: usize = 4096;
 const ARENA_COUNT: usize = 16;
 const SEGMENT_SIZE: usize = 1 << 20;
 /// Larger blocks get a separate mapping. A segment can hold a block of this size at any alignment up to it.
 const MAX_ARENA_BLOCK: usize = 64 << 10;
 /// The offset within a page at which a large block starts if it came from `malloc` because `mmap` failed. Mapped blocks
 /// start at offset 0, so `free_large` can tell the two kinds apart.
-const FALLBACK_OFFSET: usize = PAGE / 2;
+const FALLBACK_OFFSET: usize = PAGE_SIZE / 2;
 /// The size of the emergency reserve: one segment per arena. It is never written, so it uses only address space.
 const RESERVE_SIZE: usize = ARENA_COUNT * SEGMENT_SIZE;
 
 /// The address of the emergency reserve, or null while there is no reserve.
-static RESERVED: AtomicPtr<u8> = AtomicPtr::new(null_mut());
+static EMERGENCY_RESERVE: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 
 static ALL_ARENAS: [Arena; ARENA_COUNT] = {
     let mut all = [const { Arena::new(0) }; ARENA_COUNT];
@@ -139,7 +139,7 @@ unsafe impl dlmalloc::Allocator for Segments {
     }
 
     fn page_size(&self) -> usize {
-        PAGE
+        PAGE_SIZE
     }
 }
 
@@ -149,22 +149,22 @@ fn segment_header(inside: *mut u8) -> *mut SegmentHeader {
 }
 
 /// Maps zeroed pages, excluded from core dumps if the kernel allows. Returns null on failure.
-fn map(length: usize) -> *mut u8 {
+fn map_pages_or_use_reserve(length: usize) -> *mut u8 {
     #[cfg(test)]
     if tests::FAIL_MMAP.get() {
         return null_mut();
     }
-    let start = map_once(length);
+    let start = try_map_pages(length);
     if !start.is_null() || length > RESERVE_SIZE {
         return start;
     }
     // Out of memory: release the emergency reserve and retry. Retry even if the reserve is already gone, because
     // another thread may have just released it.
     release_reserve();
-    map_once(length)
+    try_map_pages(length)
 }
 
-fn map_once(length: usize) -> *mut u8 {
+fn try_map_pages(length: usize) -> *mut u8 {
     let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: the kernel chooses the address of the anonymous mapping, and `madvise` affects only that mapping.
     unsafe {
@@ -183,7 +183,7 @@ fn unmap_reserve(start: *mut u8) {
 }
 
 fn release_reserve() {
-    let start = RESERVED.swap(null_mut(), Ordering::AcqRel);
+    let start = EMERGENCY_RESERVE.swap(null_mut(), Ordering::AcqRel);
     if !start.is_null() {
         unmap_reserve(start);
     }
@@ -193,21 +193,21 @@ fn release_reserve() {
 /// reserve exists or can be recreated. Large allocations still need their own check.
 #[inline]
 pub fn has_reserve() -> bool {
-    quota::can_allocate(0) && has_space()
+    quota::can_allocate(0) && ensure_emergency_reserve()
 }
 
 #[inline]
-fn has_space() -> bool {
-    !RESERVED.load(Ordering::Relaxed).is_null() || make_reserve()
+fn ensure_emergency_reserve() -> bool {
+    !EMERGENCY_RESERVE.load(Ordering::Relaxed).is_null() || make_reserve()
 }
 
 #[cold]
 fn make_reserve() -> bool {
-    let start = map_once(RESERVE_SIZE);
+    let start = try_map_pages(RESERVE_SIZE);
     if start.is_null() {
         return false;
     }
-    let empty = RESERVED.compare_exchange(null_mut(), start, Ordering::AcqRel, Ordering::Relaxed);
+    let empty = EMERGENCY_RESERVE.compare_exchange(null_mut(), start, Ordering::AcqRel, Ordering::Relaxed);
     if empty.is_err() {
         unmap_reserve(start);
     }
@@ -221,7 +221,7 @@ pub fn check_allocation(length: usize) -> Result<()> {
         return Err(Error::HostMemory);
     }
     if length > MAX_ARENA_BLOCK {
-        let start = map_once(length);
+        let start = try_map_pages(length);
         if start.is_null() {
             return Err(Error::HostMemory);
         }
@@ -257,7 +257,7 @@ pub fn try_zeroed_vec(length: usize) -> Result<Vec<u8>> {
 fn map_aligned(length: usize) -> *mut u8 {
     // The kernel usually places a mapping directly below the previous one. So after one aligned mapping, the following
     // ones are usually aligned on the first try.
-    let start = map(length);
+    let start = map_pages_or_use_reserve(length);
     if start.is_null() || start.addr().is_multiple_of(length) {
         return start;
     }
@@ -265,7 +265,7 @@ fn map_aligned(length: usize) -> *mut u8 {
     // the larger one.
     unsafe {
         libc::munmap(start.cast(), length);
-        let start = map(2 * length);
+        let start = map_pages_or_use_reserve(2 * length);
         if start.is_null() {
             return start;
         }
@@ -317,8 +317,8 @@ impl Heap {
     #[cold]
     #[inline(never)]
     fn alloc_large(size: usize) -> *mut u8 {
-        let Some(length) = size.checked_next_multiple_of(PAGE) else { return null_mut() };
-        let start = map(length);
+        let Some(length) = size.checked_next_multiple_of(PAGE_SIZE) else { return null_mut() };
+        let start = map_pages_or_use_reserve(length);
         if !start.is_null() {
             return start;
         }
@@ -336,8 +336,8 @@ impl Heap {
         // SAFETY: a block from `alloc_large`, freed once. The kernel wipes unmapped pages. If munmap fails, as it can
         // in the middle of a mapping, they are wiped here and leaked.
         unsafe {
-            if start.addr().is_multiple_of(PAGE) {
-                if libc::munmap(start.cast(), size.next_multiple_of(PAGE)) != 0 {
+            if start.addr().is_multiple_of(PAGE_SIZE) {
+                if libc::munmap(start.cast(), size.next_multiple_of(PAGE_SIZE)) != 0 {
                     wipe(start, size);
                 }
             } else if let Some(layout) = fallback_layout(size) {
@@ -349,7 +349,7 @@ impl Heap {
 }
 
 fn fallback_layout(size: usize) -> Option<Layout> {
-    Layout::from_size_align(size.checked_add(FALLBACK_OFFSET)?, PAGE).ok()
+    Layout::from_size_align(size.checked_add(FALLBACK_OFFSET)?, PAGE_SIZE).ok()
 }
 
 // SAFETY: blocks are as long and as aligned as asked for, and owned by one caller at a time.
@@ -386,7 +386,7 @@ unsafe impl GlobalAlloc for Heap {
                 return System.alloc_zeroed(layout);
             }
             let start = self.alloc(layout);
-            let zero = layout.size() > MAX_ARENA_BLOCK && start.addr().is_multiple_of(PAGE);
+            let zero = layout.size() > MAX_ARENA_BLOCK && start.addr().is_multiple_of(PAGE_SIZE);
             if !start.is_null() && !zero {
                 start.write_bytes(0, layout.size());
             }
@@ -416,8 +416,8 @@ unsafe impl GlobalAlloc for Heap {
             layout.size() > MAX_ARENA_BLOCK && size > MAX_ARENA_BLOCK && layout.align() <= FALLBACK_OFFSET;
         // SAFETY: the caller guarantees that the new size is valid for this alignment.
         unsafe {
-            if large && start.addr().is_multiple_of(PAGE) {
-                let lengths = [layout.size(), size].map(|size| (size + TAG_SIZE).next_multiple_of(PAGE));
+            if large && start.addr().is_multiple_of(PAGE_SIZE) {
+                let lengths = [layout.size(), size].map(|size| (size + TAG_SIZE).next_multiple_of(PAGE_SIZE));
                 quota::untag_block(start, layout.size());
                 let moved = libc::mremap(start.cast(), lengths[0], lengths[1], libc::MREMAP_MAYMOVE);
                 if moved != libc::MAP_FAILED {

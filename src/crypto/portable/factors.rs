@@ -4,7 +4,7 @@ use crypto_bigint::modular::{BoxedMontyForm, BoxedMontyParams};
 use crypto_bigint::{BoxedUint, ConcatenatingMul, Gcd, NonZero, Odd, Resize};
 
 /// The bases to try when factoring n from e and d. Each one reveals the primes with a probability of at least 1/2.
-const BASES: [u8; 32] = [
+const FACTORING_BASES: [u8; 32] = [
     2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37, 41, 43, 47, 53, 59, 61, 67, 71, 73, 79, 83, 89, 97, 101, 103,
     107, 109, 113, 127, 131,
 ];
@@ -21,7 +21,7 @@ pub(crate) fn factors(n: &BoxedUint, e: &BoxedUint, d: &BoxedUint) -> Option<[Bo
     }
     let halvings = multiple.trailing_zeros();
     let rest = multiple.shr(halvings);
-    for base in BASES {
+    for base in FACTORING_BASES {
         let base = BoxedUint::from(base).resize_unchecked(n.bits_precision());
         let mut root = BoxedMontyForm::new(base, &params).pow(&rest);
         let mut squared = root.square();

@@ -70,7 +70,7 @@ fn decode_verifying_key<P: MlDsaParams + Send + Sync + 'static>(
 
 /// Returns whether all coefficients of the secret vectors s1 and s2 in an expanded ML-DSA key lie within ±η. The
 /// vectors start at byte 128. Each coefficient is stored as η minus its value, in three or four bits.
-fn in_range(set: Set, expanded: &[u8]) -> bool {
+fn are_secret_coefficients_in_range(set: Set, expanded: &[u8]) -> bool {
     let (bits, max, polynomials) = match set {
         Set::MlDsa44 => (3, 4, 4 + 4),
         Set::MlDsa65 => (4, 8, 5 + 6),
@@ -98,7 +98,7 @@ impl PrivateKey {
     /// Parses an expanded key. Returns `AttributeValueInvalid` if its components are inconsistent. Wrong coefficients
     /// of s2 or wrong low bits of t are detected only if they affect a trial signature.
     pub fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
-        if expanded.len() != set.private_length() || !in_range(set, expanded) {
+        if expanded.len() != set.private_length() || !are_secret_coefficients_in_range(set, expanded) {
             return Err(Error::AttributeValueInvalid);
         }
         let key = Self::from_checked(set, expanded)?;

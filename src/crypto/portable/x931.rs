@@ -12,11 +12,11 @@ use strongroom_base::error::{Error, Result};
 
 /// The primality test for RSA primes: trial division, a Lucas test, and 8 Miller-Rabin rounds, which is more than FIPS
 /// 186-4 table C.3 requires.
-const ROUNDS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
-const ROUNDS_FOR_FACTORS: FipsOptions = FipsOptions::with_mr_iterations(64).with_trial_division_test();
+const RSA_PRIME_TEST_OPTIONS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
+const AUXILIARY_PRIME_TEST_OPTIONS: FipsOptions = FipsOptions::with_mr_iterations(64).with_trial_division_test();
 
 /// Returns the size in bits of the auxiliary primes for a modulus size (FIPS 186-5, table A.1).
-fn factor_bits(modulus_bits: u32) -> u32 {
+fn auxiliary_prime_bits(modulus_bits: u32) -> u32 {
     match modulus_bits {
         4096.. => 201,
         3072.. => 171,
@@ -47,7 +47,7 @@ fn find_prime(start: BoxedUint, step: &BoxedUint, rounds: FipsOptions) -> Option
 fn auxiliary_prime(bits: u32) -> Result<BoxedUint> {
     loop {
         let ends = BoxedUint::one_with_precision(bits).shl(bits - 1) | BoxedUint::one_with_precision(bits);
-        let found = find_prime(random(bits)? | ends, &BoxedUint::from(2u8), ROUNDS_FOR_FACTORS);
+        let found = find_prime(random(bits)? | ends, &BoxedUint::from(2u8), AUXILIARY_PRIME_TEST_OPTIONS);
         if let Some(prime) = found.filter(|prime| prime.bit_width() == bits) {
             return Ok(prime);
         }
@@ -64,7 +64,7 @@ struct Prime {
 impl Prime {
     fn new(bits: u32, exponent: &BoxedUint) -> Result<Self> {
         Self::with_factors(
-            [auxiliary_prime(factor_bits(2 * bits))?, auxiliary_prime(factor_bits(2 * bits))?],
+            [auxiliary_prime(auxiliary_prime_bits(2 * bits))?, auxiliary_prime(auxiliary_prime_bits(2 * bits))?],
             bits,
             exponent,
         )
@@ -92,7 +92,7 @@ impl Prime {
             }
             let ahead = residue.sub_mod(&start.rem(&modulus), &modulus);
             let first = start.checked_add(&ahead).into_option();
-            let found = first.and_then(|first| find_prime(first, &step, ROUNDS));
+            let found = first.and_then(|first| find_prime(first, &step, RSA_PRIME_TEST_OPTIONS));
             if let Some(value) = found.filter(|value| value.wrapping_sub(&one).gcd(exponent) == one) {
                 return Ok(Prime { value, start });
             }
@@ -133,7 +133,7 @@ mod tests {
         let exponent = BoxedUint::from(65537u32).resize_unchecked(1024);
         let one = BoxedUint::one_with_precision(1024);
         let factors =
-            [auxiliary_prime(factor_bits(2048)).unwrap(), auxiliary_prime(factor_bits(2048)).unwrap()];
+            [auxiliary_prime(auxiliary_prime_bits(2048)).unwrap(), auxiliary_prime(auxiliary_prime_bits(2048)).unwrap()];
         let Prime { value, start } = Prime::with_factors(factors.clone(), 1024, &exponent).unwrap();
         assert!(value >= start && value.bit_width() == 1024);
         for (beside, factor) in [value.wrapping_sub(&one), value.wrapping_add(&one)].iter().zip(factors) {

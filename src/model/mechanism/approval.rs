@@ -134,7 +134,7 @@ fn hash_strength(mechanism: u64) -> Option<u64> {
 /// Returns whether the hash is FIPS-approved for key derivation and key transport. SHA-1 is still approved for
 /// everything except new signatures.
 fn is_approved_kdf_hash(hash: Hash) -> bool {
-    hash.is_nist() || hash == Hash::Sha1
+    hash.is_sha2_or_sha3() || hash == Hash::Sha1
 }
 
 /// Returns whether the hash is approved for the TLS 1.2 KDF (SP 800-135 §4.2.2).
@@ -147,7 +147,7 @@ fn check_params(params: &Params, usage: u64) -> ApprovalResult {
     let new = applies_protection(usage);
     let (is_approved, reason) = match params {
         Params::MacLength(length) => (*length >= 4, "a MAC must have at least 32 bits"),
-        Params::Pss { hash, mgf, .. } if new && !(hash.is_nist() && mgf.is_nist()) => {
+        Params::Pss { hash, mgf, .. } if new && !(hash.is_sha2_or_sha3() && mgf.is_sha2_or_sha3()) => {
             (false, "signatures must use SHA-2 or SHA-3")
         }
         Params::Pss { hash, salt_length, .. } => {

@@ -50,7 +50,7 @@ pub mod strength;
 pub mod table;
 pub mod tls12;
 mod triple_des;
-pub mod weakness;
+pub mod rsa_weakness;
 mod xcbc;
 
 pub use key::Key;

@@ -6,7 +6,7 @@ use cryptoki_sys::*;
 use strongroom_crypto::Hash;
 
 /// The maximum length, in bytes, of signature input in which [`extract_digest`] can recognise a digest.
-pub const MAX_INPUT_BYTES: usize = 128;
+pub const MAX_PREHASHED_INPUT_LENGTH: usize = 128;
 
 /// Returns the digest in a signature's `input`, which is either a bare digest or a DigestInfo (RFC 8017 §9.2). Returns
 /// `None` if the mechanism signs whole messages, or if the input cannot be a digest.

@@ -96,7 +96,7 @@ fn start_decryption(
             if data.len() != length {
                 return Err(Error::EncryptedDataLenRange);
             }
-            let plain = f(key.rsa_private()?, data).map_err(to_ciphertext_error)?;
+            let plain = f(key.rsa_private()?, data).map_err(map_to_encrypted_data_error)?;
             out.get_mut(..plain.len()).ok_or(Error::GeneralError)?.copy_from_slice(&plain);
             Ok(plain.len())
         },
@@ -105,7 +105,7 @@ fn start_decryption(
 
 /// Maps `DataInvalid` and `DataLenRange` to `EncryptedDataInvalid` and `EncryptedDataLenRange`. Other errors are
 /// unchanged.
-fn to_ciphertext_error(error: Error) -> Error {
+fn map_to_encrypted_data_error(error: Error) -> Error {
     match error {
         Error::DataInvalid => Error::EncryptedDataInvalid,
         Error::DataLenRange => Error::EncryptedDataLenRange,
@@ -141,7 +141,7 @@ fn pkcs1_unwrap(key: &Arc<Key>, wrapped: &[u8], lengths: &[usize]) -> Result<Sec
     if wrapped.len() != private.length() {
         return Err(Error::EncryptedDataLenRange);
     }
-    private.decrypt_pkcs1(wrapped, lengths).map_err(to_ciphertext_error)
+    private.decrypt_pkcs1(wrapped, lengths).map_err(map_to_encrypted_data_error)
 }
 
 fn start_raw_cipher(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
@@ -169,7 +169,7 @@ fn start_oaep_cipher(key: Arc<Key>, params: Params, direction: Direction) -> Res
     }
 }
 
-fn pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
+fn start_pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     start_verification(key, |key, data, signature| {
         if data.len() + 11 > key.length() {
             return Err(Error::DataLenRange);
@@ -179,7 +179,7 @@ fn pkcs1_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
 }
 
 /// Recovers the signed block from a raw RSA signature.
-fn recover_raw(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
+fn recover_raw_signature_data(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
     if signature.len() != key.length() {
         return Err(Error::SignatureLenRange);
     }
@@ -188,9 +188,9 @@ fn recover_raw(key: &rsa::PublicKey, signature: &[u8]) -> Result<Vec<u8>> {
     Ok(opened)
 }
 
-fn raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
+fn start_raw_verify(key: Arc<Key>, _: Params) -> Result<Box<dyn Verifier>> {
     start_verification(key, |key, data, signature| {
-        let opened = recover_raw(key, signature)?;
+        let opened = recover_raw_signature_data(key, signature)?;
         if opened == pad_left(data, key.length())? { Ok(()) } else { Err(Error::SignatureInvalid) }
     })
 }
@@ -227,12 +227,12 @@ fn validate_pss_params(key: &Key, params: Params, fixed: Option<Hash>) -> Result
     }
 }
 
-fn pss_sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
+fn start_pss_sign(key: Arc<Key>, params: Params) -> Result<Box<dyn Transform>> {
     let (hash, mgf, salt) = validate_pss_params(&key, params, None)?;
     start_private_operation(key, move |key, digest, out| key.sign_pss(hash, mgf, salt, digest, out))
 }
 
-fn pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
+fn start_pss_verify(key: Arc<Key>, params: Params) -> Result<Box<dyn Verifier>> {
     let (hash, mgf, salt) = validate_pss_params(&key, params, None)?;
     start_verification(key, move |key, digest, signature| key.verify_pss(hash, mgf, salt, digest, signature))
 }
@@ -297,7 +297,7 @@ const BASIC_MECHANISM_GROUPS: [[Mechanism; 1]; 7] = [
         generate_pair: |_, public, _| generate_pair(public, generate_x931))],
     [row!(CKM_RSA_PKCS, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false,
         sign: |key, _| start_private_operation(key, |key, data, out| key.sign_pkcs1(data, out)),
-        verify: pkcs1_verify,
+        verify: start_pkcs1_verify,
         recover: |key, _| start_verify_recover(key, 11, rsa::PublicKey::recover_pkcs1),
         cipher: start_pkcs1_cipher,
         wrap: |key, params, plain| run_transform(start_pkcs1_cipher(Arc::clone(key), params, Direction::Encrypt)?, plain),
@@ -306,8 +306,8 @@ const BASIC_MECHANISM_GROUPS: [[Mechanism; 1]; 7] = [
         unwrap_needs: AllowSwitch::UnauthenticatedWrap)],
     [row!(CKM_RSA_X_509, ParamShape::None, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false,
         sign: |key, _| start_private_operation(key, |key, data, out| key.raw(&pad_left(data, key.length())?, out)),
-        verify: raw_verify,
-        recover: |key, _| start_verify_recover(key, 0, recover_raw),
+        verify: start_raw_verify,
+        recover: |key, _| start_verify_recover(key, 0, recover_raw_signature_data),
         cipher: start_raw_cipher)],
     [row!(CKM_RSA_PKCS_OAEP, ParamShape::Oaep, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, true,
         cipher: start_oaep_cipher,
@@ -317,7 +317,7 @@ const BASIC_MECHANISM_GROUPS: [[Mechanism; 1]; 7] = [
         row!(CKM_RSA_AES_KEY_WRAP, ParamShape::RsaAes, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, true, wrap: rsa_aes::wrap, unwrap: rsa_aes::unwrap),
     ],
     [
-        row!(CKM_RSA_PKCS_PSS, ParamShape::Pss, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false, sign: pss_sign, verify: pss_verify),
+        row!(CKM_RSA_PKCS_PSS, ParamShape::Pss, KEY_TYPES, ACCEPTED_KEY_SIZE_RANGE, false, sign: start_pss_sign, verify: start_pss_verify),
     ],
 ];
 

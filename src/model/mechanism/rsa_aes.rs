@@ -36,14 +36,14 @@ pub(crate) fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<S
         .filter(|(_, rest)| rest.len() >= 16 && rest.len().is_multiple_of(8))
         .ok_or(Error::EncryptedDataLenRange)?;
     // Every decryption failure returns the same error, to avoid an oracle.
-    let aes_key = private.decrypt_oaep(hash, mgf, &label, first).map_err(to_uniform_error)?;
+    let aes_key = private.decrypt_oaep(hash, mgf, &label, first).map_err(hide_decryption_failure_cause)?;
     if !matches!(aes_key.len(), 16 | 24 | 32) {
         return Err(Error::EncryptedDataInvalid);
     }
-    aes::key_wrap::unwrap(&aes_key, true, rest).map_err(to_uniform_error)
+    aes::key_wrap::unwrap(&aes_key, true, rest).map_err(hide_decryption_failure_cause)
 }
 
-fn to_uniform_error(error: Error) -> Error {
+fn hide_decryption_failure_cause(error: Error) -> Error {
     match error {
         Error::DataInvalid | Error::DataLenRange | Error::EncryptedDataLenRange => {
             Error::EncryptedDataInvalid

@@ -17,7 +17,7 @@ fn bits(params: &Params) -> Result<usize> {
 }
 
 /// A running SHA-512/t digest or HMAC operation. Finishing it consumes the hash state.
-struct SingleUseHash<S> {
+struct Sha512TOperation<S> {
     /// The hash state, or `None` once the operation has finished.
     state: Option<S>,
     length: usize,
@@ -25,7 +25,7 @@ struct SingleUseHash<S> {
     finish: fn(S, &mut [u8]),
 }
 
-impl<S: Send> Transform for SingleUseHash<S> {
+impl<S: Send> Transform for Sha512TOperation<S> {
     fn update(&mut self, input: &[u8], _: &mut [u8]) -> Result<usize> {
         (self.update)(self.state.as_mut().ok_or(Error::GeneralError)?, input);
         Ok(0)
@@ -44,13 +44,13 @@ fn digest(params: &Params) -> Result<Box<dyn Transform>> {
     let state = Context::new(bits(params)?)?;
     let length = state.length();
     let finish = |mut state: Context, out: &mut [u8]| state.finish(out);
-    Ok(Box::new(SingleUseHash { state: Some(state), length, update: Context::update, finish }))
+    Ok(Box::new(Sha512TOperation { state: Some(state), length, update: Context::update, finish }))
 }
 
 fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     let state = key.sha512_t_hmac(bits(params)?)?;
     let length = state.length();
-    Ok(Box::new(SingleUseHash { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
+    Ok(Box::new(Sha512TOperation { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
 }
 
 /// Derives a key by hashing the base key's value with SHA-512/t.

@@ -35,7 +35,7 @@ pub fn default_check_value(object: &Object) -> Value {
 /// Validates the CKA_CHECK_VALUE of a new secret key, or computes it for a token key if it was omitted. Returns
 /// `AttributeValueInvalid` if the caller supplied a wrong value. An empty value means that the caller wants none, and
 /// is kept.
-pub(crate) fn validate_or_set(object: &mut Object) -> Result<()> {
+pub(crate) fn validate_or_compute_check_value(object: &mut Object) -> Result<()> {
     let supplied = object.get(CKA_CHECK_VALUE);
     if object.class() != CKO_SECRET_KEY || supplied.and_then(Value::bytes).is_some_and(<[u8]>::is_empty) {
         return Ok(());

@@ -38,7 +38,7 @@ fn borrow_attributes(template: &Template) -> Vec<(AttributeType, &Value)> {
 fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
     let size = attributes.iter().map(|(_, value)| 13 + value.bytes().map_or(16, <[u8]>::len)).sum::<usize>();
     // Reserve the full capacity up front, because reallocation leaves copies of secrets behind.
-    let mut out = Vec::with_capacity(size + 4 + nested_size(attributes));
+    let mut out = Vec::with_capacity(size + 4 + encoded_size_of_nested_values(attributes));
     out.extend_from_slice(&(attributes.len() as u32).to_le_bytes());
     for (kind, value) in attributes {
         let mut append = |tag: u8, body: &[u8]| {
@@ -62,7 +62,7 @@ fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
     out
 }
 
-fn nested_size(attributes: &[(AttributeType, &Value)]) -> usize {
+fn encoded_size_of_nested_values(attributes: &[(AttributeType, &Value)]) -> usize {
     let nested = |value: &Value| match value {
         Value::Mechanisms(numbers) => 8 * numbers.len(),
         Value::Template(template) => encode(&borrow_attributes(template)).len(),

@@ -110,7 +110,7 @@ impl Object {
 
     /// Adds boolean attributes that the object does not have yet. `all` is the bit mask of the attributes to add, and
     /// `set` is the mask of those whose value is true.
-    fn add_flags(&mut self, (all, set): (u32, u32)) {
+    fn add_missing_flags(&mut self, (all, set): (u32, u32)) {
         self.set |= set & !self.present_flags;
         self.present_flags |= all;
     }

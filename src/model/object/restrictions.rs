@@ -17,7 +17,7 @@ mod legacy_attributes;
 mod tests;
 
 pub use history::ActiveVersion;
-pub use legacy_attributes::{apply_restriction_changes, has_liftable_restriction};
+pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
 
 use super::attribute::{
     AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_SUSPENDED,
@@ -110,7 +110,7 @@ pub fn copy_stricter_restrictions(from: &Object, to: &mut Object) {
 
 /// The target of a restriction statement: an attribute, a user and a key version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct StatementSubject {
+struct RestrictionTarget {
     kind: AttributeType,
     /// For CKA_STRONGROOM_SHARED_WITH, the user whose access is granted or revoked. Otherwise `WILDCARD_ID`.
     user: RawId,
@@ -118,9 +118,9 @@ struct StatementSubject {
     version: RawId,
 }
 
-impl StatementSubject {
-    fn for_all_versions(kind: AttributeType, user: RawId) -> StatementSubject {
-        StatementSubject { kind, user, version: WILDCARD_ID }
+impl RestrictionTarget {
+    fn for_all_versions(kind: AttributeType, user: RawId) -> RestrictionTarget {
+        RestrictionTarget { kind, user, version: WILDCARD_ID }
     }
 }
 
@@ -137,7 +137,7 @@ struct ActiveVersionRecord {
 /// increases monotonically on that host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RestrictionStatement {
-    subject: StatementSubject,
+    subject: RestrictionTarget,
     author: RawId,
     number: u64,
     value: Vec<u8>,
@@ -148,7 +148,7 @@ struct RestrictionStatement {
 
 /// Returns the exception list for a new restriction statement: only `WRITTEN_TO_VERSIONS_MARKER` if `kind` is a
 /// restriction attribute, otherwise empty.
-fn initial_exceptions(kind: AttributeType) -> Vec<RawId> {
+fn initial_exempt_versions(kind: AttributeType) -> Vec<RawId> {
     is_restriction(kind).then_some(WRITTEN_TO_VERSIONS_MARKER).into_iter().collect()
 }
 
@@ -174,7 +174,7 @@ impl Restrictions {
     fn add_statement(
         &mut self,
         writer: StatementAuthor,
-        subject: StatementSubject,
+        subject: RestrictionTarget,
         value: &[u8],
         except: Vec<RawId>,
     ) {
@@ -187,8 +187,8 @@ impl Restrictions {
 
     /// Returns the restriction statements that apply to the key version in `subject`, including those that cover all
     /// versions and do not exempt it.
-    fn statements_for(&self, subject: StatementSubject) -> impl Iterator<Item = &RestrictionStatement> {
-        let all = StatementSubject { version: WILDCARD_ID, ..subject };
+    fn statements_for(&self, subject: RestrictionTarget) -> impl Iterator<Item = &RestrictionStatement> {
+        let all = RestrictionTarget { version: WILDCARD_ID, ..subject };
         self.statements.iter().filter(move |one| {
             one.subject == subject || one.subject == all && !one.except.contains(&subject.version)
         })
@@ -196,13 +196,13 @@ impl Restrictions {
 
     /// Returns the strictest value among the statements that apply to `subject` (an attribute of a key version), or
     /// `None` if there are none.
-    fn strictest_value(&self, stricter: StricterValue, subject: StatementSubject) -> Option<&[u8]> {
+    fn strictest_value(&self, stricter: StricterValue, subject: RestrictionTarget) -> Option<&[u8]> {
         self.statements_for(subject)
             .map(|one| &one.value[..])
             .reduce(|one, other| stricter.pick_stricter(one, other))
     }
 
-    fn has_statement_for(&self, kind: AttributeType, user: RawId) -> bool {
+    fn has_recorded_value(&self, kind: AttributeType, user: RawId) -> bool {
         self.statements.iter().any(|one| (one.subject.kind, one.subject.user) == (kind, user))
     }
 
@@ -217,9 +217,9 @@ impl Restrictions {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
         self.add_statement(
             writer,
-            StatementSubject::for_all_versions(kind, user),
+            RestrictionTarget::for_all_versions(kind, user),
             value,
-            initial_exceptions(kind),
+            initial_exempt_versions(kind),
         );
     }
 
@@ -249,13 +249,13 @@ impl Restrictions {
         value: &[u8],
     ) {
         self.except(writer, version, |one| (one.subject.kind, one.subject.user) == (kind, user));
-        let subject = StatementSubject { kind, user, version };
+        let subject = RestrictionTarget { kind, user, version };
         self.statements.retain(|one| one.subject != subject);
-        self.add_statement(writer, subject, value, initial_exceptions(kind));
+        self.add_statement(writer, subject, value, initial_exempt_versions(kind));
     }
 
     /// Exempts the key version `new` from every restriction statement from which its predecessor `old` is exempt.
-    pub fn inherit_exceptions(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
+    pub fn inherit_version_exemptions(&mut self, writer: StatementAuthor, old: RawId, new: RawId) {
         self.except(writer, new, |one| one.except.contains(&old));
     }
 
@@ -290,14 +290,14 @@ impl Restrictions {
         version: Option<RawId>,
     ) {
         let subject = (CKA_STRONGROOM_SHARED_WITH, user);
-        if !shared || self.has_statement_for(subject.0, user) {
+        if !shared || self.has_recorded_value(subject.0, user) {
             self.set_value(writer, subject, version, &[u8::from(shared)]);
         }
     }
 
     /// Returns whether the key's owner revoked `user`'s access to the key version `version`.
     pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
-        let subject = StatementSubject { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
+        let subject = RestrictionTarget { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
         self.strictest_value(StricterValue::Less, subject) == Some(&[0])
     }
 
@@ -321,7 +321,7 @@ impl Restrictions {
     fn active_record(&self) -> Option<ActiveVersionRecord> {
         let recorded = self.strictest_value(
             StricterValue::Greater,
-            StatementSubject::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID),
+            RestrictionTarget::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID),
         )?;
         let (number, rest) = recorded.split_first_chunk()?;
         let (version, ended_below) = rest.split_first_chunk()?;
@@ -353,20 +353,20 @@ impl Restrictions {
 
     /// Returns whether the key version `object` has been superseded by the active version and must be retired. This
     /// includes the losing version when two hosts rotated the key concurrently.
-    fn is_replaced(&self, object: &Object, id: RawId) -> bool {
+    fn is_superseded_version(&self, object: &Object, id: RawId) -> bool {
         self.active_record().is_some_and(|active_record| {
             let own = version::number(object);
             let other =
                 own < active_record.number || own == active_record.number && active_record.version != id;
             other
                 && (!version::is_retired(object)
-                    || version::is_in_grace_period(object) && own < active_record.ended_below)
+                    || version::is_retired_key_in_grace_period(object) && own < active_record.ended_below)
         })
     }
 
     /// Returns the recorded value of the restriction `rule` for a key version, or `None` if none is recorded.
     fn value(&self, rule: &RestrictionRule, version: RawId) -> Option<&[u8]> {
-        self.strictest_value(rule.stricter, StatementSubject { kind: rule.kind, user: WILDCARD_ID, version })
+        self.strictest_value(rule.stricter, RestrictionTarget { kind: rule.kind, user: WILDCARD_ID, version })
     }
 
     /// Whether the owner suspended this version.
@@ -377,7 +377,7 @@ impl Restrictions {
 
     /// Sets CKA_END_DATE of `object` to the end date that is recorded for the key version `id`, if there is one.
     pub fn apply_end_date(&self, object: &mut Object, id: RawId) {
-        let subject = StatementSubject { kind: CKA_END_DATE, user: WILDCARD_ID, version: id };
+        let subject = RestrictionTarget { kind: CKA_END_DATE, user: WILDCARD_ID, version: id };
         if let Some(last) = self.strictest_value(StricterValue::Less, subject).filter(|last| !last.is_empty())
         {
             set_attribute_bytes(object, CKA_END_DATE, last);
@@ -399,7 +399,7 @@ impl Restrictions {
                 if is_permanent { rule.stricter.pick_stricter(recorded, &own) } else { recorded },
             );
         }
-        if self.is_replaced(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
+        if self.is_superseded_version(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
             *object = version::retire(object);
         }
     }
@@ -464,7 +464,7 @@ impl Restrictions {
         }
         while !rest.is_empty() {
             let kind = u64::from_le_bytes(take(&mut rest)?);
-            let subject = StatementSubject { kind, user: take(&mut rest)?, version: take(&mut rest)? };
+            let subject = RestrictionTarget { kind, user: take(&mut rest)?, version: take(&mut rest)? };
             let (author, number) = (take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
             let [length] = take(&mut rest)?;
             let (value, after) = rest.split_at_checked(usize::from(length))?;

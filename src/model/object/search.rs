@@ -84,7 +84,7 @@ pub fn search_terms_for_template(template: &Template) -> Vec<SearchTerm> {
 
 /// Returns whether `value` and `wanted` encode the same big integer or EC point, ignoring leading zeros and DER
 /// wrapping.
-fn is_equivalent(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
+fn encodes_same_value(object: &Object, kind: AttributeType, value: &[u8], wanted: &[u8]) -> bool {
     // CKA_VALUE is a number in Diffie-Hellman and elliptic curve keys, and in no others.
     if kind == CKA_VALUE && matches!(object.key_type(), Some(CKK_DH | CKK_EC)) {
         return trim_leading_zeros(value) == trim_leading_zeros(wanted);
@@ -99,7 +99,7 @@ pub fn matches(object: &Object, template: &Template) -> bool {
     template.iter().all(|(kind, wanted)| {
         let Ok(value) = rows.read_borrowed(object, *kind) else { return false };
         match (value.bytes(), wanted.bytes()) {
-            (Some(value), Some(wanted)) => value == wanted || is_equivalent(object, *kind, value, wanted),
+            (Some(value), Some(wanted)) => value == wanted || encodes_same_value(object, *kind, value, wanted),
             _ => *value == *wanted,
         }
     })

@@ -73,8 +73,8 @@ fn resolve_class_or_type(
     }
 }
 
-fn check_settable(rule: &AttributeRule, value: &Value, origin: Origin, caller: CallerRole) -> Result<()> {
-    if rule.has(rules::COMPUTED) {
+fn check_attribute_allowed_in_template(rule: &AttributeRule, value: &Value, origin: Origin, caller: CallerRole) -> Result<()> {
+    if rule.has(rules::COMPUTED_BY_TOKEN) {
         return Err(Error::AttributeReadOnly);
     }
     if rule.has(rules::SET_BY_MECHANISM) && origin != Origin::Created {
@@ -103,8 +103,8 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
         Origin::Generated => rules::REQUIRED_ON_GENERATE,
         Origin::Unwrapped | Origin::Derived { .. } => 0,
     };
-    object.add_flags(rows.fixed_flags());
-    for rule in rows.other_defaults() {
+    object.add_missing_flags(rows.boolean_default_masks());
+    for rule in rows.rules_evaluated_per_object() {
         let needed = rule.has(needs) && !(origin == Origin::Generated && rule.has(rules::SET_BY_MECHANISM));
         if rule.default == Default::Absent && !needed || object.has_attribute(rule) {
             continue;
@@ -130,7 +130,7 @@ fn fill_defaults(object: &mut Object, rows: AttributeRules, origin: Origin) -> R
 /// derivation.
 ///
 /// Generated keys stay private by default, so a program that forgot to log in gets an error.
-fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
+fn default_private_to_false_without_login(object: &mut Object, origin: Origin, caller: CallerRole) {
     let is_specified = object.get(CKA_PRIVATE).is_some() || object.flag(CKA_ALWAYS_AUTHENTICATE);
     if caller == CallerRole::Public && origin != Origin::Generated && !object.is_token() && !is_specified {
         object.set(CKA_PRIVATE, Value::Bool(false));
@@ -140,7 +140,7 @@ fn default_to_public(object: &mut Object, origin: Origin, caller: CallerRole) {
 /// Makes an imported secret session key with CKA_DERIVE readable (non-sensitive and extractable), unless its template
 /// asks for protection. The program already knows the key's value, and keys derived from an unreadable key would be
 /// unreadable too.
-fn default_to_readable(object: &mut Object) {
+fn make_imported_derivation_key_readable(object: &mut Object) {
     let protects = [(CKA_SENSITIVE, true), (CKA_EXTRACTABLE, false), (CKA_WRAP_WITH_TRUSTED, true)]
         .iter()
         .any(|(kind, protecting)| object.get(*kind) == Some(&Value::Bool(*protecting)));
@@ -214,14 +214,14 @@ impl ObjectBuilder {
             if template[..position].iter().any(|(earlier, _)| earlier == kind) {
                 return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
             }
-            check_settable(rule, value, origin, caller).map_err(attribute_error_mapper(*kind))?;
+            check_attribute_allowed_in_template(rule, value, origin, caller).map_err(attribute_error_mapper(*kind))?;
         }
         template.into_iter().for_each(|(kind, value)| object.set(kind, value));
         if matches!(class, CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
-            default_to_public(&mut object, origin, caller);
+            default_private_to_false_without_login(&mut object, origin, caller);
         }
         if class == CKO_SECRET_KEY && origin == Origin::Created {
-            default_to_readable(&mut object);
+            make_imported_derivation_key_readable(&mut object);
         }
         if class == CKO_TRUST {
             trust::apply_trust_defaults(&mut object, caller);
@@ -293,7 +293,7 @@ impl ObjectBuilder {
             }
             self.object.set(kind, value);
         }
-        check_value::validate_or_set(&mut self.object).map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
+        check_value::validate_or_compute_check_value(&mut self.object).map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
         set_default_key_id(&mut self.object);
         Ok(self.object)
     }
@@ -308,7 +308,7 @@ fn is_read_only(object: &Object, caller: CallerRole) -> bool {
 
 /// Checks whether one attribute may be changed to the value `to`. `how` is [`rules::MODIFIABLE`] for
 /// C_SetAttributeValue, or [`rules::MODIFIABLE_ON_COPY`] for C_CopyObject.
-fn check_change(
+fn check_attribute_change(
     object: &Object,
     rule: &AttributeRule,
     how: u32,
@@ -325,10 +325,10 @@ fn check_change(
         return Ok(());
     }
     let officer = caller == CallerRole::Officer;
-    let one_way = rule.has(rules::STAYS_TRUE) && *to == Value::Bool(true)
-        || rule.has(rules::STAYS_FALSE) && *to == Value::Bool(false);
-    let reverts_one_way_flag = rule.has(rules::STAYS_TRUE | rules::STAYS_FALSE) && !one_way;
-    let erased = rule.has(rules::ERASABLE) && to.bytes().is_some_and(<[u8]>::is_empty);
+    let one_way = rule.has(rules::READ_ONLY_ONCE_TRUE) && *to == Value::Bool(true)
+        || rule.has(rules::READ_ONLY_ONCE_FALSE) && *to == Value::Bool(false);
+    let reverts_one_way_flag = rule.has(rules::READ_ONLY_ONCE_TRUE | rules::READ_ONLY_ONCE_FALSE) && !one_way;
+    let erased = rule.has(rules::MAY_BE_SET_TO_EMPTY) && to.bytes().is_some_and(<[u8]>::is_empty);
     // An officer's CKA_TRUSTED covers only the usages that the key had at that time, so only an officer may add a usage
     // to a trusted key. Nobody may add a usage to a key that rotation has retired.
     let new_use = rule.has(rules::IS_KEY_USAGE) && *to == Value::Bool(true);
@@ -336,7 +336,7 @@ fn check_change(
     // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in CKA_TOKEN, or by
     // being more strictly protected.
     let bypasses_modifiable =
-        is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::ERASABLE) && !one_way;
+        is_read_only(object, caller) && rule.has(rules::MODIFIABLE | rules::MAY_BE_SET_TO_EMPTY) && !one_way;
     let needs_officer = rule.has(rules::OFFICER_ONLY) || new_use && trusted;
     let extends_end_date = rule.kind == CKA_END_DATE && !version::can_set_end_date(object, to);
     // Copying a key must not turn off the auditing of its use.
@@ -361,7 +361,7 @@ fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRol
         if changes[..position].iter().any(|(earlier, _)| earlier == kind) {
             return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
         }
-        check_change(object, rule, how, value, caller).map_err(attribute_error_mapper(*kind))?;
+        check_attribute_change(object, rule, how, value, caller).map_err(attribute_error_mapper(*kind))?;
         // Store secret values as plain bytes. This is safe because key material is never modifiable: the only such
         // value here is CKA_VALUE of a data object.
         result.set(

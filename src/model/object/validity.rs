@@ -20,7 +20,7 @@ pub struct Validity {
 }
 
 /// The usages that remain allowed after a key's end date.
-const RECIPIENT_USAGES: [AttributeType; 5] =
+const USAGES_ALLOWED_AFTER_EXPIRY: [AttributeType; 5] =
     [CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_DECRYPT, CKA_UNWRAP, CKA_DECAPSULATE];
 
 /// Why a key cannot be used today.
@@ -53,7 +53,7 @@ impl Validity {
     pub fn check_usage_on(&self, usage: AttributeType, today: Day) -> std::result::Result<(), ValidityError> {
         if today < self.from {
             Err(ValidityError::NotYetValid)
-        } else if today > self.until && !RECIPIENT_USAGES.contains(&usage) {
+        } else if today > self.until && !USAGES_ALLOWED_AFTER_EXPIRY.contains(&usage) {
             Err(ValidityError::Expired)
         } else {
             Ok(())
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_inclusive_and_recipient_usages_outlast_them() {
+    fn dates_are_inclusive_and_expired_key_still_verifies_and_decrypts() {
         let validity = Validity::of(&key(Some(b"20300101"), Some(b"20300131"))).unwrap();
         let on = |date| day(date).unwrap();
         for usage in [CKA_SIGN, CKA_ENCRYPT, CKA_WRAP, CKA_DERIVE, CKA_SIGN_RECOVER, 0] {
@@ -135,7 +135,7 @@ mod tests {
             assert_eq!(validity.check_usage_on(usage, on(b"20300131")), Ok(()));
             assert_eq!(validity.check_usage_on(usage, on(b"20300201")), Err(ValidityError::Expired));
         }
-        for usage in RECIPIENT_USAGES {
+        for usage in USAGES_ALLOWED_AFTER_EXPIRY {
             assert_eq!(validity.check_usage_on(usage, on(b"20291231")), Err(ValidityError::NotYetValid));
             assert_eq!(validity.check_usage_on(usage, on(b"20300201")), Ok(()));
         }

@@ -11,7 +11,7 @@
 use super::attribute::{
     AttributeType, CKA_NSS_DB, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
 };
-use super::rules::{AttributeRules, COMPUTED, OFFICER_ONLY, SECRET_MATERIAL, SET_BY_MECHANISM};
+use super::rules::{AttributeRules, COMPUTED_BY_TOKEN, OFFICER_ONLY, SECRET_MATERIAL, SET_BY_MECHANISM};
 use super::{Object, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -19,7 +19,7 @@ use strongroom_base::error::Result;
 /// The usages that protect new data, which a key version loses when rotation retires it. CKA_DERIVE is kept, because
 /// decrypting old data may need it (for ECDH, or to derive a data key from a master key), and a removed usage can never
 /// be restored.
-const ORIGINATOR_USAGES: [AttributeType; 5] =
+const USAGES_LOST_ON_RETIREMENT: [AttributeType; 5] =
     [CKA_SIGN, CKA_SIGN_RECOVER, CKA_ENCRYPT, CKA_WRAP, CKA_ENCAPSULATE];
 
 /// Attributes that the next version does not inherit.
@@ -27,7 +27,7 @@ const PER_VERSION_ATTRIBUTES: [AttributeType; 3] = [CKA_ID, CKA_PUBLIC_KEY_INFO,
 
 /// Returns whether an object is a key that rotation can give new versions: a private or secret key stored on the token.
 /// A public key is rotated together with its private key.
-pub fn is_versioned(object: &Object) -> bool {
+pub fn is_rotatable_key(object: &Object) -> bool {
     matches!(object.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) && object.is_token()
 }
 
@@ -80,7 +80,7 @@ pub fn series(object: &Object) -> Vec<u8> {
 /// version number as a suffix.
 pub fn retire(object: &Object) -> Object {
     let mut old = object.clone();
-    for usage in ORIGINATOR_USAGES {
+    for usage in USAGES_LOST_ON_RETIREMENT {
         if old.flag(usage) {
             old.set(usage, Value::Bool(false));
         }
@@ -104,7 +104,7 @@ pub fn retire(object: &Object) -> Object {
 pub fn retire_immediately(object: &Object) -> Object {
     let mut old = retire(object);
     if object.class() == CKO_SECRET_KEY {
-        inherit_id(&mut old, object);
+        copy_cka_id_from_replaced_key(&mut old, object);
     }
     old
 }
@@ -118,7 +118,7 @@ pub fn has_same_public_key(one: &Object, other: &Object) -> bool {
 /// If `original` is a retired key version, disables in `copy` each usage (such as CKA_SIGN or CKA_ENCRYPT) that
 /// `original` no longer has.
 pub fn remove_retired_usages(original: &Object, copy: &mut Object) {
-    for usage in ORIGINATOR_USAGES {
+    for usage in USAGES_LOST_ON_RETIREMENT {
         if is_retired(original) && copy.flag(usage) && !original.flag(usage) {
             copy.set(usage, Value::Bool(false));
         }
@@ -127,8 +127,8 @@ pub fn remove_retired_usages(original: &Object, copy: &mut Object) {
 
 /// Returns whether a key version is retired but still in its grace period, during which running programs can keep
 /// signing, encrypting or wrapping with it.
-pub fn is_in_grace_period(object: &Object) -> bool {
-    is_retired(object) && ORIGINATOR_USAGES.iter().any(|usage| object.flag(*usage))
+pub fn is_retired_key_in_grace_period(object: &Object) -> bool {
+    is_retired(object) && USAGES_LOST_ON_RETIREMENT.iter().any(|usage| object.flag(*usage))
 }
 
 /// The attributes by which programs look up an object.
@@ -153,7 +153,7 @@ pub fn strip_version_suffix(name: &[u8]) -> Option<&[u8]> {
 }
 
 /// Copies the CKA_ID of a replaced key, if it has one, to its replacement.
-pub fn inherit_id(object: &mut Object, replaced: &Object) {
+pub fn copy_cka_id_from_replaced_key(object: &mut Object, replaced: &Object) {
     let id = replaced.bytes(CKA_ID);
     if !id.is_empty() {
         object.set(CKA_ID, Value::Bytes(id.to_vec()));
@@ -162,7 +162,7 @@ pub fn inherit_id(object: &mut Object, replaced: &Object) {
 
 /// Returns a copy of the key with CKA_STRONGROOM_SERIES set. This attribute is the ID that all versions of a key share,
 /// so it links the key to its pending next version.
-pub fn with_series(object: &Object) -> Object {
+pub fn with_version_series_id(object: &Object) -> Object {
     let mut old = object.clone();
     old.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(object)));
     old
@@ -176,7 +176,7 @@ pub fn retire_with_grace_period(object: &Object, until: [u8; 8]) -> Object {
     if starts_later {
         return old;
     }
-    for usage in ORIGINATOR_USAGES {
+    for usage in USAGES_LOST_ON_RETIREMENT {
         if object.flag(usage) {
             old.set(usage, Value::Bool(true));
         }
@@ -196,7 +196,7 @@ pub fn next_version_template(object: &Object, today: [u8; 8]) -> Result<Template
     let chosen = |(kind, value): &(AttributeType, &Value)| {
         let declined = *kind != CKA_CHECK_VALUE || value.bytes().is_some_and(<[u8]>::is_empty);
         let own = |rule: &super::rules::AttributeRule| {
-            rule.has(COMPUTED | SET_BY_MECHANISM | SECRET_MATERIAL | OFFICER_ONLY)
+            rule.has(COMPUTED_BY_TOKEN | SET_BY_MECHANISM | SECRET_MATERIAL | OFFICER_ONLY)
         };
         let new = PER_VERSION_ATTRIBUTES.contains(kind) || has_expired && *kind == CKA_END_DATE;
         declined && !new && rules.find(*kind).is_some_and(|rule| !own(rule))
@@ -244,7 +244,7 @@ pub fn public_key_template(private: &Object) -> Template {
 }
 
 /// Makes the key `new` the next version of `old`: sets its version number and series ID, and sets its CKA_ID to `id`.
-pub fn make_successor(old: &Object, new: &mut Object, id: &[u8]) {
+pub fn mark_as_next_version(old: &Object, new: &mut Object, id: &[u8]) {
     new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number(old) + 1));
     new.set(CKA_STRONGROOM_SERIES, Value::Bytes(series(old)));
     new.set(CKA_ID, Value::Bytes(id.to_vec()));

@@ -1,6 +1,6 @@
 //! The parameters of key derivation: HKDF, SP 800-108, PBKDF2.
 
-use super::{bounded_usize, copy_bytes, find_hash, hash_from_mechanism, prf_from_mechanism, read_struct};
+use super::{to_usize_within_param_limit, copy_bytes, find_hash, hash_from_mechanism, prf_from_mechanism, read_struct};
 use crate::attributes::{TemplatePurpose, read_template};
 use crate::memory::{bytes, read, read_if_mapped, write};
 use crate::remote::declare_output;
@@ -137,7 +137,7 @@ pub(crate) fn parse_integer_format(
     bits: CK_ULONG,
     max_bytes: usize,
 ) -> Result<IntegerFormat> {
-    let bytes = bounded_usize(bits)? / 8;
+    let bytes = to_usize_within_param_limit(bits)? / 8;
     if bits.is_multiple_of(8) && (1..=max_bytes).contains(&bytes) {
         return Ok(IntegerFormat { little_endian: little != 0, bytes });
     }

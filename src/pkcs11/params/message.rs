@@ -1,10 +1,10 @@
 //! The per-message parameters of AEAD mechanisms. They point to a nonce and a tag in the caller's memory, which are
 //! read before the operation and written after it.
 
-use super::{bounded_usize, copy_bytes, read_chacha20_nonce, read_struct};
+use super::{to_usize_within_param_limit, copy_bytes, read_chacha20_nonce, read_struct};
 use crate::memory::{output_buffer, read};
 use crate::remote::{declare_in_out, declare_output};
-use crate::{describe, trace};
+use crate::{trace_format, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Mechanism, MessageParams, MessageParamsType};
@@ -21,7 +21,7 @@ struct MessageBuffers {
     data_length: CK_ULONG,
 }
 
-unsafe fn read_buffers(
+unsafe fn read_nonce_and_tag_pointers(
     shape: MessageParamsType,
     pointer: *const u8,
     length: CK_ULONG,
@@ -40,7 +40,7 @@ unsafe fn read_buffers(
                     fixed_bits: input.ulIvFixedBits,
                     generator: input.ivGenerator,
                     tag: input.pTag,
-                    tag_length: bounded_usize(input.ulTagBits)? / 8,
+                    tag_length: to_usize_within_param_limit(input.ulTagBits)? / 8,
                     data_length: 0,
                 }
             }
@@ -52,7 +52,7 @@ unsafe fn read_buffers(
                     fixed_bits: input.ulNonceFixedBits,
                     generator: input.nonceGenerator,
                     tag: input.pMAC,
-                    tag_length: bounded_usize(input.ulMACLen)?,
+                    tag_length: to_usize_within_param_limit(input.ulMACLen)?,
                     data_length: input.ulDataLen,
                 }
             }
@@ -89,18 +89,18 @@ pub(crate) unsafe fn read_message_params(
     const MAX_TAG_LENGTH: usize = 16;
     // SAFETY: the caller guarantees that the parameter and the pointers in it are valid.
     unsafe {
-        let buffers = read_buffers(shape, pointer, length)?;
+        let buffers = read_nonce_and_tag_pointers(shape, pointer, length)?;
         if buffers.nonce.is_null() || buffers.tag.is_null() || buffers.tag_length > MAX_TAG_LENGTH {
             return Err(Error::MechanismParamInvalid);
         }
-        bounded_usize(buffers.nonce_length)?;
+        to_usize_within_param_limit(buffers.nonce_length)?;
         if encrypts {
             declare_output(buffers.tag, buffers.tag_length);
         }
         let fixed_bits =
             if encrypts { fixed_nonce_bits(buffers.generator, buffers.fixed_bits)? } else { None };
         if fixed_bits.is_some() {
-            declare_in_out(buffers.nonce, bounded_usize(buffers.nonce_length)?);
+            declare_in_out(buffers.nonce, to_usize_within_param_limit(buffers.nonce_length)?);
         }
         let tag_length = buffers.tag_length as CK_ULONG;
         Ok(MessageParams {
@@ -125,7 +125,7 @@ pub(crate) unsafe fn read_message_mechanism(
     unsafe {
         let address = input;
         let input = read(address)?;
-        trace::annotate_input(address, || describe::mechanism_name(input.mechanism));
+        trace::annotate_input(address, || trace_format::mechanism_name(input.mechanism));
         let row = mechanism::find(input.mechanism)?;
         let shape = row.message.ok_or(Error::MechanismInvalid)?;
         let message = read_message_params(shape, input.pParameter.cast(), input.ulParameterLen, encrypts)?;
@@ -161,7 +161,7 @@ pub(crate) unsafe fn read_wrap_params(
                     input.ulIvFixedBits,
                     input.ivGenerator,
                     aad,
-                    bounded_usize(input.ulTagBits)?,
+                    to_usize_within_param_limit(input.ulTagBits)?,
                     shape,
                 )
             }
@@ -175,13 +175,13 @@ pub(crate) unsafe fn read_wrap_params(
                     input.ulNonceFixedBits,
                     input.nonceGenerator,
                     aad,
-                    8 * bounded_usize(input.ulMACLen)?,
+                    8 * to_usize_within_param_limit(input.ulMACLen)?,
                     shape,
                 )
             }
             _ => return Ok(None),
         };
-        trace::annotate_input(address, || describe::mechanism_name(row.id));
+        trace::annotate_input(address, || trace_format::mechanism_name(row.id));
         if tag_bits > 128 || !tag_bits.is_multiple_of(8) {
             return Err(Error::MechanismParamInvalid);
         }
@@ -218,7 +218,7 @@ pub(crate) unsafe fn write_wrap_nonce(message: &MessageParams, input: *const CK_
 fn fixed_nonce_bits(generator: CK_GENERATOR_FUNCTION, fixed: CK_ULONG) -> Result<Option<usize>> {
     match generator {
         CKG_NO_GENERATE => Ok(None),
-        CKG_GENERATE | CKG_GENERATE_RANDOM => bounded_usize(fixed).map(Some),
+        CKG_GENERATE | CKG_GENERATE_RANDOM => to_usize_within_param_limit(fixed).map(Some),
         _ => Err(Error::MechanismParamInvalid),
     }
 }
@@ -252,7 +252,7 @@ pub(crate) unsafe fn write_nonce_and_tag(
     // SAFETY: the caller guarantees that the parameter is valid, and the nonce and the tag have the lengths that it
     // specifies.
     unsafe {
-        let buffers = read_buffers(message.shape, pointer, length)?;
+        let buffers = read_nonce_and_tag_pointers(message.shape, pointer, length)?;
         if message.fixed_bits.is_some() {
             output_buffer(buffers.nonce, message.nonce.len() as CK_ULONG)?.copy_from_slice(&message.nonce);
         }

@@ -1,6 +1,6 @@
 //! The parameters of TLS 1.2's mechanisms, and the results that a derivation writes into them.
 
-use super::{bounded_usize, copy_bytes, hash_from_mechanism, read_struct};
+use super::{to_usize_within_param_limit, copy_bytes, hash_from_mechanism, read_struct};
 use crate::memory::{output_buffer, read, write};
 use crate::remote::{declare_in_out, declare_output};
 use cryptoki_sys::*;
@@ -15,7 +15,7 @@ const TLS_RANDOM_LENGTH: CK_ULONG = 32;
 /// Returns the hash for TLS 1.2's pseudo-random function, or `MechanismParamInvalid` for SHA-1, BLAKE2 and unknown
 /// hashes.
 fn prf_hash(id: CK_MECHANISM_TYPE) -> Result<Hash> {
-    hash_from_mechanism(id).ok().filter(|hash| hash.is_nist()).ok_or(Error::MechanismParamInvalid)
+    hash_from_mechanism(id).ok().filter(|hash| hash.is_sha2_or_sha3()).ok_or(Error::MechanismParamInvalid)
 }
 
 /// Reads the TLS client random and server random, and returns them in that order.
@@ -96,7 +96,7 @@ pub(crate) unsafe fn read_tls_params(
             }
             ParamShape::TlsMac => {
                 let input: CK_TLS_MAC_PARAMS = read_struct(pointer, length)?;
-                let length = bounded_usize(input.ulMacLength)?;
+                let length = to_usize_within_param_limit(input.ulMacLength)?;
                 if !(12..=64).contains(&length) || !matches!(input.ulServerOrClient, 1 | 2) {
                     return Err(Error::MechanismParamInvalid);
                 }
@@ -111,7 +111,7 @@ pub(crate) unsafe fn read_tls_params(
 /// Converts the size of a TLS key or IV from bits to bytes. Fails unless it is a multiple of 8 and at most 512 bits,
 /// which no cipher suite exceeds.
 fn bits_to_bytes(bits: CK_ULONG) -> Result<usize> {
-    match bounded_usize(bits)? {
+    match to_usize_within_param_limit(bits)? {
         bits @ 0..=512 if bits.is_multiple_of(8) => Ok(bits / 8),
         _ => Err(Error::MechanismParamInvalid),
     }

@@ -1,8 +1,8 @@
 //! Forwards C calls on remote slots to `strongroom-client`. A remote slot is one whose token is hosted by a Strongroom
 //! service.
 
-use super::record::{self, RecordedRegion};
-use super::{Argument, results, space};
+use super::memory_recording::{self, RecordedRegion};
+use super::{Argument, response_validation, client_memory};
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
@@ -116,8 +116,8 @@ pub fn initialize(slots: Vec<RemoteSlot>) {
     if !slots.is_empty() {
         intercept_calls();
         #[cfg(target_env = "gnu")]
-        strongroom_client::transport::resolver::set_short_timeout_wrapper(
-            crate::resolver::with_short_timeout,
+        strongroom_client::transport::dns_cache::set_short_timeout_wrapper(
+            crate::dns_timeout::with_short_dns_timeout,
         );
         install_client(RemoteClient::new(slots.into_iter()), null_mut());
     }
@@ -154,7 +154,7 @@ pub(crate) fn forward_if_remote(
     arguments: &[Argument],
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Option<CK_RV> {
-    if record::is_recording() || space::is_serving_client() {
+    if memory_recording::is_recording() || client_memory::is_serving_client() {
         return None;
     }
     let client = RemoteClient::current()?;
@@ -184,12 +184,12 @@ fn call(
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
-    if let Some(result) = handle_locally((slot_index, slot), function, arguments) {
+    if let Some(result) = handle_from_client_state((slot_index, slot), function, arguments) {
         return result.map(|()| CKR_OK);
     }
     // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
     // reports the same errors with their reasons.
-    let (dry_run, mut regions) = record::record_dry_run(|| without_error_logging(run_locally));
+    let (dry_run, mut regions) = memory_recording::record_dry_run(|| without_error_logging(run_locally));
     let pointers = arguments.iter().filter(|argument| argument.pointee_size > 0 && argument.word != 0);
     regions.extend(pointers.map(|one| RecordedRegion {
         address: one.word,
@@ -198,7 +198,7 @@ fn call(
     }));
     let words = arguments.iter().map(|argument| argument.word).collect();
     let memory =
-        regions.iter().filter(|region| region.is_sent()).map(RecordedRegion::as_wire_region).collect();
+        regions.iter().filter(|region| region.must_be_sent_to_service()).map(RecordedRegion::as_wire_region).collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
     call.init = extract_init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
@@ -210,7 +210,7 @@ fn call(
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
     let code = slot
-        .execute(&mut call, &mut |response| results::copy_response_to_caller(function, response, &regions))?;
+        .execute(&mut call, &mut |response| response_validation::copy_response_to_caller(function, response, &regions))?;
     if function == Function::C_GetTokenInfo && code == CKR_OK {
         let (all, can_write) = slot.session_counts();
         let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
@@ -225,7 +225,7 @@ fn call(
 
 /// Handles the session and search calls that the client can answer from its own state, without contacting the service.
 /// Returns `None` if the call must go to the service.
-fn handle_locally(
+fn handle_from_client_state(
     (position, slot): (u64, &Slot),
     function: Function,
     arguments: &[Argument],

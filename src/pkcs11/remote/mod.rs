@@ -16,19 +16,19 @@
 
 mod by_name;
 mod client;
-mod record;
-mod results;
-mod space;
+mod memory_recording;
+mod response_validation;
+mod client_memory;
 
 pub(crate) use client::{after_fork, before_fork, forward_if_remote, record_fork, slot_presence_flags};
 pub use client::{finalize, initialize, slots};
-pub(crate) use record::is_recording;
-pub(crate) use space::is_serving_client;
-pub use space::reply;
+pub(crate) use memory_recording::is_recording;
+pub(crate) use client_memory::is_serving_client;
+pub use client_memory::reply;
 
 use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_BYTE, CK_NOTIFY, CK_ULONG};
-use record::{OutputList, RegionRole};
+use memory_recording::{OutputList, RegionRole};
 use std::os::raw::c_void;
 use strongroom_base::error::Result;
 
@@ -52,14 +52,14 @@ pub(crate) fn translate_address<T>(pointer: *const T, length: usize, access: Mem
     if !calls_are_intercepted() {
         return Ok(pointer.cast_mut());
     }
-    translate_intercepted(pointer.cast(), length, access).map(<*mut u8>::cast)
+    record_and_translate_address(pointer.cast(), length, access).map(<*mut u8>::cast)
 }
 
 #[cold]
 #[inline(never)]
-fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
-    record::record_access(pointer as u64, length, access);
-    space::translate_client_address(pointer, length, access)
+fn record_and_translate_address(pointer: *const u8, length: usize, access: MemoryAccess) -> Result<*mut u8> {
+    memory_recording::record_memory_access(pointer as u64, length, access);
+    client_memory::translate_client_address(pointer, length, access)
 }
 
 /// Marks `length` bytes at `pointer` as an output of the current PKCS#11 call, so that a remote service's response may
@@ -67,7 +67,7 @@ fn translate_intercepted(pointer: *const u8, length: usize, access: MemoryAccess
 #[inline(always)]
 pub(crate) fn declare_output<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::record_access(pointer as u64, length, MemoryAccess::Output);
+        memory_recording::record_memory_access(pointer as u64, length, MemoryAccess::Output);
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn declare_output<T>(pointer: *const T, length: usize) {
 #[inline(always)]
 pub(crate) fn declare_in_out<T>(pointer: *const T, length: usize) {
     if calls_are_intercepted() && !pointer.is_null() {
-        record::record_access(pointer as u64, length, MemoryAccess::InOut);
+        memory_recording::record_memory_access(pointer as u64, length, MemoryAccess::InOut);
     }
 }
 
@@ -83,9 +83,9 @@ pub(crate) fn declare_in_out<T>(pointer: *const T, length: usize) {
 /// space for `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the
 /// items actually sent. A `size` of 0 skips that comparison, for items that may stay unchanged.
 #[inline(always)]
-pub(crate) fn declare_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
+pub(crate) fn declare_output_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
     if calls_are_intercepted() && !list.is_null() {
-        record::record_count(count as u64, OutputList { address: list as u64, capacity, size });
+        memory_recording::record_output_count_location(count as u64, OutputList { address: list as u64, capacity, size });
     }
 }
 

@@ -124,7 +124,7 @@ impl Template {
 
     /// Reads a template whose attributes have values.
     pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
-        Template::read_with(exchange, 0, read_value)
+        Template::read_with(exchange, 0, read_attribute_with_value)
     }
 
     /// Reads the template of a C_GetAttributeValue request, which describes output buffers. p11-kit versions encode
@@ -156,7 +156,7 @@ impl Template {
 }
 
 /// Builds an attribute that points into `memory`.
-fn attribute_with_storage(
+fn build_attribute_pointing_to_storage(
     kind: CK_ATTRIBUTE_TYPE,
     mut memory: AttributeStorage,
 ) -> (CK_ATTRIBUTE, AttributeStorage) {
@@ -171,7 +171,7 @@ fn attribute_with_storage(
 }
 
 /// Reads an attribute with its value.
-fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_ATTRIBUTE, AttributeStorage)> {
+fn read_attribute_with_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_ATTRIBUTE, AttributeStorage)> {
     let version = exchange.version;
     let request = &mut exchange.request;
     let kind = request.uint32()? as CK_ATTRIBUTE_TYPE;
@@ -195,7 +195,7 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
             cut(&bytes).ok_or(RequestError::Malformed)?
         }
         WireFormat::Template => {
-            AttributeStorage::Template(Template::read_with(exchange, depth + 1, read_value)?)
+            AttributeStorage::Template(Template::read_with(exchange, depth + 1, read_attribute_with_value)?)
         }
         WireFormat::Bytes => {
             let bytes = request.array()?;
@@ -212,7 +212,7 @@ fn read_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_A
             return Ok((entry, AttributeStorage::Nothing));
         }
     };
-    Ok(attribute_with_storage(kind, memory))
+    Ok(build_attribute_pointing_to_storage(kind, memory))
 }
 
 /// How a p11-kit client describes the output buffer for a nested template such as CKA_WRAP_TEMPLATE: with or without a
@@ -250,7 +250,7 @@ fn read_output_buffer(
     } else {
         AttributeStorage::Nothing
     };
-    Ok(attribute_with_storage(kind, memory))
+    Ok(build_attribute_pointing_to_storage(kind, memory))
 }
 
 /// For per-attribute errors such as CKR_ATTRIBUTE_SENSITIVE, the response still carries the template, followed by the
@@ -274,13 +274,13 @@ impl Template {
             exchange.response.uint32(entry.type_ as usize);
             let is_valid = entry.ulValueLen != CK_UNAVAILABLE_INFORMATION;
             exchange.response.byte(is_valid.into());
-            if is_valid { write_value(entry, memory, exchange) } else { Ok(()) }
+            if is_valid { write_attribute_value(entry, memory, exchange) } else { Ok(()) }
         })
     }
 }
 
 /// Writes an attribute's length and value. For a length query, the value is empty.
-fn write_value(
+fn write_attribute_value(
     entry: &CK_ATTRIBUTE,
     memory: &AttributeStorage,
     exchange: &mut Exchange<'_, '_, '_>,

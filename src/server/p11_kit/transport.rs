@@ -3,7 +3,7 @@
 
 use super::wire::{Reader, Writer};
 use std::io::{Error, ErrorKind, Result, Write};
-use strongroom_client::transport::incoming::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
+use strongroom_client::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Socket;
 use strongroom_crypto::guarded::heap;
 

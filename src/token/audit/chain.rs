@@ -1,7 +1,7 @@
 //! Verification of the audit log's hash chain and signed checkpoints.
 //!
 //! A checkpoint is an ordinary entry whose details hold the token id, the token's public key (Ed25519, 32 bytes) and a
-//! signature over [`checkpoint_statement`]. Through the hash of the preceding line, the signature covers all earlier
+//! signature over [`format_checkpoint_statement`]. Through the hash of the preceding line, the signature covers all earlier
 //! entries. A pruned log starts with a checkpoint, and a later entry records the pruning. An export can be verified
 //! with only the public key, without the token.
 
@@ -17,7 +17,7 @@ const MAX_LINE_LENGTH: u64 = 1 << 20;
 
 /// Returns the text that a checkpoint signs to attest the log up to `tip`. It has four newline-terminated lines: the
 /// purpose, the token id, the last sequence number, and the last line's hash in hex.
-pub(crate) fn checkpoint_statement(token: &str, tip: &AuditTip) -> String {
+pub(crate) fn format_checkpoint_statement(token: &str, tip: &AuditTip) -> String {
     format!("strongroom audit checkpoint 1\n{token}\n{}\n{}\n", tip.sequence, hex(&tip.hash))
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn create_signed_checkpoint(
     tip: &AuditTip,
 ) -> Result<PendingAuditEntry> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
-    key.sign(checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
+    key.sign(format_checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
     let entry =
         PendingAuditEntry::of(Event::Checkpoint).detail("token", token).detail("key", hex(&key.public()));
     Ok(entry.detail("signature", hex(&signature)))
@@ -178,7 +178,7 @@ impl ChainVerifier {
             ));
         };
         let sequence = entry.sequence.saturating_sub(1);
-        let signed_text = checkpoint_statement(&token, &AuditTip { sequence, hash });
+        let signed_text = format_checkpoint_statement(&token, &AuditTip { sequence, hash });
         if key.verify(signed_text.as_bytes(), &signature).is_err() {
             return self
                 .report_fault(format!("checkpoint {} was not signed by this token's key", entry.sequence));
@@ -227,7 +227,7 @@ impl ChainVerifier {
 }
 
 /// Checks an exported log, line by line, with the token's public key. Fails only if the file cannot be read.
-pub fn check_export(mut export: impl BufRead, key: [u8; 32]) -> std::io::Result<AuditChainReport> {
+pub fn verify_exported_audit_log(mut export: impl BufRead, key: [u8; 32]) -> std::io::Result<AuditChainReport> {
     let mut chain = ChainVerifier::for_excerpt(key);
     let mut line = Vec::new();
     while {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     fn verify_lines(lines: &[Vec<u8>]) -> AuditChainReport {
-        check_export(&lines.join(&b"\n"[..])[..], test_public_key()).unwrap()
+        verify_exported_audit_log(&lines.join(&b"\n"[..])[..], test_public_key()).unwrap()
     }
 
     #[test]
@@ -291,7 +291,7 @@ mod tests {
     fn export_with_bom_and_crlf_verifies() {
         let lines = build_signed_log(&SIGNING_KEY_SEED, "a");
         let text = [&b"\xef\xbb\xbf"[..], &lines.join(&b"\r\n"[..]), b"\r\n\r\n"].concat();
-        assert_eq!(check_export(&text[..], test_public_key()).unwrap(), verify_lines(&lines));
+        assert_eq!(verify_exported_audit_log(&text[..], test_public_key()).unwrap(), verify_lines(&lines));
     }
 
     #[test]

@@ -316,7 +316,7 @@ thread_local! {
     /// The client whose request this service thread is handling. `ManuallyDrop` avoids a thread-local destructor,
     /// because other libraries may still call this library during thread exit.
     static CURRENT_CLIENT: RefCell<ManuallyDrop<Option<AuditProcess>>> = const { RefCell::new(ManuallyDrop::new(None)) };
-    /// The details that [`with_details`] adds to this thread's audit entries. The variable has no destructor, because
+    /// The details that [`with_audit_details`] adds to this thread's audit entries. The variable has no destructor, because
     /// other libraries may still call into this library during thread exit.
     static EXTRA_AUDIT_DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
@@ -326,7 +326,7 @@ pub(crate) type AuditDetails = Vec<(&'static str, String)>;
 
 /// Runs `f`, and adds `details` to every audit entry that this thread writes during `f`. The details are copied only if
 /// an entry is written.
-pub fn with_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
+pub fn with_audit_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
     let swap = |details: &mut AuditDetails| {
         EXTRA_AUDIT_DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
     };

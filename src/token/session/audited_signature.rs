@@ -53,7 +53,7 @@ impl AuditedSignature {
     fn hash_input(&mut self, input: &[u8]) {
         self.input_hash.update(input);
         match &mut self.short_input {
-            Some(kept) if kept.len() + input.len() <= prehashed::MAX_INPUT_BYTES => {
+            Some(kept) if kept.len() + input.len() <= prehashed::MAX_PREHASHED_INPUT_LENGTH => {
                 kept.extend_from_slice(input)
             }
             _ => self.short_input = None,

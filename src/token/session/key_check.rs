@@ -136,17 +136,17 @@ impl Library {
     ) -> Result<MutexGuard<'_, SessionState>> {
         let state = self.lock_session_state(session)?;
         let token = &state.session()?.slot.token;
-        if state.operations.is_key_check_current(purpose, token) {
+        if state.operations.can_skip_key_revalidation(purpose, token) {
             Ok(state)
         } else {
-            Self::revalidate_state(state, purpose)
+            Self::revalidate_operation_key(state, purpose)
         }
     }
 
     /// Checks that the operation's key is still usable. The session lock is released during the check, so a new guard
     /// is returned.
     #[cold]
-    fn revalidate_state(
+    fn revalidate_operation_key(
         mut state: MutexGuard<'_, SessionState>,
         purpose: Purpose,
     ) -> Result<MutexGuard<'_, SessionState>> {
@@ -165,7 +165,7 @@ impl Library {
         let outcome = revalidate_key(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;
         // Another thread may have ended the operation while the session lock was released.
-        let Some(operation) = state.operations.active_with_origin(&origin) else { return Ok(state) };
+        let Some(operation) = state.operations.find_matching_active_operation(&origin) else { return Ok(state) };
         match outcome {
             Ok(Revalidation::Usable { key, recorded }) => {
                 operation.refresh_key(origin.generation, key, recorded)

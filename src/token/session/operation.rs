@@ -273,7 +273,7 @@ impl Library {
         let mut state = self.lock_session_state(session)?;
         let flags =
             if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
-        state.operations.drop_if(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
+        state.operations.end_operations_matching(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
         if flags & CKF_FIND_OBJECTS != 0 {
             state.search = None;
         }

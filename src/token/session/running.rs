@@ -340,7 +340,7 @@ impl SessionOperations {
     }
 
     /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
-    pub(crate) fn is_key_check_current(&self, purpose: Purpose, token: &Token) -> bool {
+    pub(crate) fn can_skip_key_revalidation(&self, purpose: Purpose, token: &Token) -> bool {
         let Some(Some(operation)) = self.by_purpose.get(purpose as usize) else { return true };
         match operation.key_check {
             KeyRevalidationMode::Never => true,
@@ -352,7 +352,7 @@ impl SessionOperations {
 
     /// Returns the active operation that has the kind, mechanism and key in `origin`, or `None` if there is no such
     /// operation.
-    pub(crate) fn active_with_origin(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
+    pub(crate) fn find_matching_active_operation(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
         self.operation_for(origin.purpose)
@@ -396,7 +396,7 @@ impl SessionOperations {
         status
     }
 
-    pub(crate) fn drop_if(&mut self, ends: impl Fn(&Operation) -> bool) {
+    pub(crate) fn end_operations_matching(&mut self, ends: impl Fn(&Operation) -> bool) {
         self.by_purpose
             .iter_mut()
             .filter(|entry| entry.as_ref().is_some_and(&ends))
@@ -420,7 +420,7 @@ impl SessionOperations {
 
     /// Ends the operations with private keys and clears the key cache. Called at logout.
     pub(crate) fn end_private_key_operations(&mut self) {
-        self.drop_if(|operation| operation.private || !operation.is_active());
+        self.end_operations_matching(|operation| operation.private || !operation.is_active());
         self.cached_key = None;
     }
 
@@ -462,7 +462,7 @@ impl SessionOperations {
     /// Caches a key that was just looked up. Finished operations that were kept for reuse with the previous key are
     /// dropped.
     pub(crate) fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
-        self.drop_if(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
+        self.end_operations_matching(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
         self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 

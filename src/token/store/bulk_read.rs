@@ -32,7 +32,7 @@ impl Store {
             // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
             // the token file itself.
             let rows = self.read(|connection| {
-                self.check_root(connection)?;
+                self.verify_digest_root(connection)?;
                 // Discard the cached integrity check of the last digest bucket, because other connections may have
                 // changed it since the previous transaction.
                 checked = None;
@@ -58,7 +58,7 @@ impl Store {
         let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
         let bucket = bucket.as_ref().map_err(|error| *error)?;
         let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
-            digest::check_absent(connection, kind, id)?;
+            digest::check_record_is_absent(connection, kind, id)?;
             return Ok(None);
         };
         bucket.check_contains(id, &element)?;
@@ -67,7 +67,7 @@ impl Store {
             terms: read_search_terms(connection, id)?,
             record,
         };
-        digest::check_row_element(&self.keys, &row, &element)?;
+        digest::verify_loaded_row_hmac(&self.keys, &row, &element)?;
         Ok(Some((row, row_id)))
     }
 

@@ -25,14 +25,14 @@ thread_local! {
 
 /// Returns whether this thread's wait for a lock has timed out. `attempts` is the number of polls so far; 0 starts a
 /// new wait. Measures elapsed time, because polls take longer on a loaded machine.
-pub(crate) fn has_timed_out(attempts: i32) -> bool {
+pub(crate) fn has_lock_wait_timed_out(attempts: i32) -> bool {
     let since = WAIT_STARTED_AT.get().filter(|_| attempts > 0).unwrap_or_else(Instant::now);
     WAIT_STARTED_AT.set(Some(since));
     since.elapsed() >= BUSY_TIMEOUT.get()
 }
 
 /// Runs a write that can be postponed, with a busy timeout of one second instead of ten.
-pub fn with_short_timeout<T>(change: impl FnOnce() -> T) -> T {
+pub fn with_short_busy_timeout<T>(change: impl FnOnce() -> T) -> T {
     struct RestoreTimeout(Duration);
     impl Drop for RestoreTimeout {
         fn drop(&mut self) {

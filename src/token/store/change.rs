@@ -193,7 +193,7 @@ impl WriteTransaction<'_> {
                 Some(bucket) => bucket.check_contains(id, &element)?,
                 None => digest::check_element_is_indexed(self.connection, id, &element)?,
             }
-            digest::check_element(self.connection, self.keys, &record, &element)?;
+            digest::verify_record_hmac(self.connection, self.keys, &record, &element)?;
         }
         Ok(Some((record, element)))
     }
@@ -406,7 +406,7 @@ impl WriteTransaction<'_> {
 
     /// Stores a named value in this token file's `meta` table. The value is neither replicated nor covered by the
     /// integrity digest, and the caller must encrypt it.
-    pub fn set_local(&mut self, name: &str, value: &[u8]) -> Result<()> {
+    pub fn set_local_value(&mut self, name: &str, value: &[u8]) -> Result<()> {
         let insert = "INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)";
         self.connection.execute(insert, params![name, value]).map_err(sql_error)?;
         Ok(())

@@ -27,7 +27,7 @@ pub(crate) static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 /// it.
 pub(crate) fn wait_for_writer(attempts: i32) -> bool {
     let pause = match attempts {
-        _ if busy::has_timed_out(attempts) => return false,
+        _ if busy::has_lock_wait_timed_out(attempts) => return false,
         0..20 => 100,
         20..2_000 => 500,
         _ => 2_000,

@@ -250,7 +250,7 @@ impl Connector {
         let needs_index =
             files.has_wal_content() && files.has_wal_index() && attempt < MAX_WAL_INDEX_ATTEMPTS;
         if !needs_index && files.is_next_change_detectable() {
-            return Ok(Some(Reader::with_file_stamps(
+            return Ok(Some(Reader::with_metadata_snapshot(
                 &self.resolved_path,
                 self.connect_without_locks(files.has_wal_content())?,
                 files,

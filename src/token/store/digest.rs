@@ -8,7 +8,7 @@
 //! invalidates the root. A write updates one element, one sum and the root.
 
 use super::connection::{read_meta, sql_error};
-use super::encryption::{StoreKeys, header_bytes};
+use super::encryption::{StoreKeys, encode_record_header};
 use super::export::RecordRow;
 use super::{Id, Record, RecordKind};
 use crate::audit::AuditTip;
@@ -127,7 +127,7 @@ impl AttachmentHasher {
     fn compute_element(mut self, keys: &StoreKeys, record: &Record) -> Result<DigestSum> {
         let mut attached = [0; 32];
         self.0.finish(&mut attached);
-        let header = header_bytes(&record.header);
+        let header = encode_record_header(&record.header);
         DigestSum::from_bytes(&keys.digest.sha256(&[b"record", &header, &attached, &record.body]))
     }
 }
@@ -219,7 +219,7 @@ pub(crate) fn check_element_is_indexed(connection: &Connection, id: Id, stored: 
 
 /// Confirms through a second index that a record really does not exist, so that a corrupt primary key index cannot hide
 /// it.
-pub(crate) fn check_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
+pub(crate) fn check_record_is_absent(connection: &Connection, kind: RecordKind, id: Id) -> Result<()> {
     let query =
         "SELECT 1 FROM records INDEXED BY records_by_bucket WHERE bucket = ? AND +kind = ? AND +id = ?";
     let mut statement = connection.prepare_cached(query).map_err(sql_error)?;
@@ -232,7 +232,7 @@ pub(crate) fn check_absent(connection: &Connection, kind: RecordKind, id: Id) ->
 }
 
 /// Recomputes a record's HMAC (digest element), and returns `DeviceError` if it differs from `stored`.
-pub(crate) fn check_element(
+pub(crate) fn verify_record_hmac(
     connection: &Connection,
     keys: &StoreKeys,
     record: &Record,
@@ -246,7 +246,7 @@ pub(crate) fn check_element(
 
 /// Recomputes the HMAC of a record whose wrapped keys and search terms are already in memory. Returns `DeviceError` if
 /// it differs from `stored`.
-pub(crate) fn check_row_element(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
+pub(crate) fn verify_loaded_row_hmac(keys: &StoreKeys, row: &RecordRow, stored: &[u8]) -> Result<()> {
     if compute_row_element(keys, row)? != DigestSum::from_bytes(stored)? {
         return Err(Error::DeviceError.because(format_args!("record {} was altered", row.record.header.id)));
     }

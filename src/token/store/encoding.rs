@@ -6,7 +6,7 @@ use strongroom_base::error::Result;
 impl RecordHeader {
     /// Serialises the header into the 65 bytes that are authenticated with the record's body.
     pub fn to_bytes(&self) -> [u8; 65] {
-        encryption::header_bytes(self)
+        encryption::encode_record_header(self)
     }
 
     pub fn from_bytes(bytes: &[u8; 65]) -> Result<RecordHeader> {

@@ -93,7 +93,7 @@ impl StoreKeys {
 }
 
 /// Serialises the header fields in a fixed order and width.
-pub(crate) fn header_bytes(header: &RecordHeader) -> [u8; 65] {
+pub(crate) fn encode_record_header(header: &RecordHeader) -> [u8; 65] {
     let mut out = [0; 65];
     out[0] = header.kind as u8;
     out[1..17].copy_from_slice(&header.id.0);
@@ -125,7 +125,7 @@ fn derive_record_cipher(base: &Secret, salt: &[u8]) -> Result<GcmKey> {
 }
 
 fn build_record_aad(keys: &StoreKeys, header: &RecordHeader) -> Vec<u8> {
-    [&keys.token.0[..], &header_bytes(header)].concat()
+    [&keys.token.0[..], &encode_record_header(header)].concat()
 }
 
 /// Encrypts the body of a record.

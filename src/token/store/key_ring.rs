@@ -138,7 +138,7 @@ impl StoreKeys {
 
     /// Returns whether a record is still encrypted under an old epoch (generation of cluster keys), and so needs
     /// re-encryption.
-    fn is_stale(&self, header: &RecordHeader) -> bool {
+    fn needs_reencryption(&self, header: &RecordHeader) -> bool {
         uses_epoch_key(header) && header.epoch < self.ring().current_epoch()
     }
 
@@ -245,7 +245,7 @@ impl WriteTransaction<'_> {
         limit: usize,
     ) -> Result<Option<ReencryptCursor>> {
         let current_epoch = self.keys.ring().current_epoch();
-        let found = stale_records(self.connection, from, current_epoch, limit)?;
+        let found = records_needing_reencryption(self.connection, from, current_epoch, limit)?;
         found.iter().try_for_each(|(_, kind, id)| self.reencrypt_record(*kind, *id))?;
         Ok(found.last().map(|(row, ..)| ReencryptCursor(*row)))
     }
@@ -253,7 +253,7 @@ impl WriteTransaction<'_> {
     /// Re-encrypts one record under the current cluster key, if it still uses an older one.
     pub fn reencrypt_record(&mut self, kind: RecordKind, id: Id) -> Result<()> {
         let Some(record) = self.load(kind, id)? else { return Ok(()) };
-        if !self.keys.is_stale(&record.header) {
+        if !self.keys.needs_reencryption(&record.header) {
             return Ok(());
         }
         let header = RecordHeader { epoch: self.keys.ring().current_epoch(), ..record.header };
@@ -270,7 +270,7 @@ impl WriteTransaction<'_> {
     pub fn drop_old_epochs(&mut self) -> Result<Vec<u32>> {
         let mut ring = self.ring()?;
         let current_epoch = ring.current_epoch();
-        if !stale_records(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
+        if !records_needing_reencryption(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
             return Ok(Vec::new());
         }
         let dropped = ring.epochs.keys().copied().filter(|number| *number != current_epoch).collect();
@@ -281,7 +281,7 @@ impl WriteTransaction<'_> {
     }
 }
 
-fn stale_records(
+fn records_needing_reencryption(
     connection: &Connection,
     from: ReencryptCursor,
     current_epoch: u32,
@@ -328,7 +328,7 @@ impl Store {
     }
 
     /// Counts the records that are still encrypted under an old epoch (generation of cluster keys).
-    pub fn stale_records(&self) -> Result<u64> {
+    pub fn records_needing_reencryption(&self) -> Result<u64> {
         if self.keys.ring().epochs.len() < 2 {
             return Ok(0);
         }
@@ -342,8 +342,8 @@ impl Store {
 
     /// Returns whether a record is still encrypted under an old epoch (generation of cluster keys), and so needs
     /// re-encryption.
-    pub fn is_stale(&self, header: &RecordHeader) -> bool {
-        self.keys.is_stale(header)
+    pub fn needs_reencryption(&self, header: &RecordHeader) -> bool {
+        self.keys.needs_reencryption(header)
     }
 
     /// Returns whether this token file has the generation of cluster keys (epoch) needed to decrypt a record. True for

@@ -102,7 +102,7 @@ impl LibraryClaim {
         if claim.as_ref().is_some_and(|claim| claim.name == name && claim.marker.is_open()) {
             return Ok(());
         }
-        release(claim.take(), |_| {});
+        release_claim(claim.take(), |_| {});
         let mut held = locked(&HELD_CLAIM_MARKERS);
         let known = held.iter().find(|(known, marker)| *known == name && marker.is_open());
         let marker = match known.map(|(_, marker)| Arc::clone(marker)) {
@@ -148,13 +148,13 @@ fn try_claim(name: &str) -> std::io::Result<Option<Marker>> {
 impl Drop for LibraryClaim {
     fn drop(&mut self) {
         // This library's SQLite connections through this claim are already closed, so the final WAL checkpoint can run.
-        release(self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take(), checkpoint_if_unused);
+        release_claim(self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take(), checkpoint_if_unused);
     }
 }
 
 /// Releases one reference to a claim on a token file. The last release calls `on_last_close` and then closes the marker
 /// memfd. Both happen under the `HELD_CLAIM_MARKERS` lock, so no other thread can reuse the marker in between.
-fn release(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
+fn release_claim(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
     let Some(ClaimRef { name, marker, path }) = claim else { return };
     let mut held = locked(&HELD_CLAIM_MARKERS);
     // A count of 2 means that this is the last claim: one reference is being released, and the other belongs to

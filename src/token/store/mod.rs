@@ -53,7 +53,7 @@ mod tests;
 
 pub(crate) use audit_table::AuditLine;
 pub(crate) use bulk_read::skip_if_tampered;
-pub use busy::{other_processes_using, with_short_timeout};
+pub use busy::{other_processes_using, with_short_busy_timeout};
 pub(crate) use change::WriteEffects;
 pub use change::WriteTransaction;
 pub(crate) use connection::{FORK_LOCK, io_error as file_error, without_disk_full_logging};
@@ -72,7 +72,7 @@ pub use real_path::real_path;
 pub(crate) use record::IndexTerm;
 pub use record::{BodyKey, Record, RecordHeader, RecordKind};
 pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
-pub use reserve::free_space;
+pub use reserve::free_disk_space;
 pub use seals::SealState;
 pub(crate) use seals::{SealInfo, SealRotation};
 pub(crate) use search::RowId;
@@ -205,14 +205,14 @@ impl Store {
         let _gate = FORK_LOCK.read();
         let mut slot = self.reader.lock();
         for _ in 0..MAX_READ_ATTEMPTS {
-            slot.take_if(|reader| reader.has_revoked_descriptors());
+            slot.take_if(|reader| reader.has_externally_closed_descriptors());
             if slot.is_none() {
                 *slot = Some(self.connector.reader()?);
                 self.reader_serial.store(next_connection_serial(), Ordering::Relaxed);
             }
             if let Some(reader) = slot.as_ref()
                 && let Some(result) = attempt(reader)
-                && (result.is_ok() || !reader.has_revoked_descriptors())
+                && (result.is_ok() || !reader.has_externally_closed_descriptors())
             {
                 return result;
             }
@@ -238,19 +238,19 @@ impl Store {
     ) -> Result<Option<(Record, RowId)>> {
         let record = select_record_with_row_id(connection, kind, id)?;
         let bucket = digest::check_bucket(connection, id)?;
-        self.check_root(connection)?;
+        self.verify_digest_root(connection)?;
         let Some((record, element, row)) = record else {
-            digest::check_absent(connection, kind, id)?;
+            digest::check_record_is_absent(connection, kind, id)?;
             return Ok(None);
         };
         bucket.check_contains(id, &element)?;
-        digest::check_element(connection, &self.keys, &record, &element)?;
+        digest::verify_record_hmac(connection, &self.keys, &record, &element)?;
         Ok(Some((record, row)))
     }
 
     /// Verifies the token file's integrity hash (the state digest root) against the `digest` table. Skips the check if
     /// the hash is unchanged since the last one.
-    fn check_root(&self, connection: &Connection) -> Result<()> {
+    fn verify_digest_root(&self, connection: &Connection) -> Result<()> {
         let root = digest::StateRow::load(connection, &self.keys)?.root;
         if *self.verified_root.lock() != Some(root) {
             if digest::compute_root_from_table(connection, &self.keys)? != root {

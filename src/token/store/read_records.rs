@@ -47,7 +47,7 @@ pub trait ReadRecords: RecordSource {
             return Ok(None);
         };
         if !self.is_modified_in_transaction(full_record.record.header.kind, id) {
-            digest::check_row_element(self.keys(), &full_record, &element)?;
+            digest::verify_loaded_row_hmac(self.keys(), &full_record, &element)?;
         }
         Ok(Some(full_record))
     }
@@ -110,7 +110,7 @@ pub trait ReadRecords: RecordSource {
         })
     }
 
-    /// Reads a value stored with [`WriteTransaction::set_local`](super::WriteTransaction::set_local).
+    /// Reads a value stored with [`WriteTransaction::set_local_value`](super::WriteTransaction::set_local).
     fn local_value(&self, name: &str) -> Result<Option<Vec<u8>>> {
         self.with_connection(|connection| read_meta(connection, name))
     }

@@ -154,7 +154,7 @@ impl Reader {
         }
     }
 
-    pub(crate) fn with_file_stamps(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
+    pub(crate) fn with_metadata_snapshot(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
         Reader { connection, path: path.to_owned(), detection: ChangeDetection::FileMetadata(files) }
     }
 
@@ -171,7 +171,7 @@ impl Reader {
     }
 
     /// Returns whether the application has closed a descriptor that this reader depends on.
-    pub(crate) fn has_revoked_descriptors(&self) -> bool {
+    pub(crate) fn has_externally_closed_descriptors(&self) -> bool {
         super::vfs::is_revoked(&self.connection)
     }
 

@@ -74,7 +74,7 @@ pub(super) fn load_row_by_id(connection: &Connection, id: Id) -> Result<Option<(
 /// Loads the record with this ID, whatever its kind, and verifies its HMAC.
 fn load_verified_row_by_id(connection: &Connection, keys: &StoreKeys, id: Id) -> Result<Option<RecordRow>> {
     let Some((record_row, element)) = load_row_by_id(connection, id)? else { return Ok(None) };
-    super::digest::check_row_element(keys, &record_row, &element)?;
+    super::digest::verify_loaded_row_hmac(keys, &record_row, &element)?;
     Ok(Some(record_row))
 }
 
@@ -98,7 +98,7 @@ impl WriteTransaction<'_> {
 
     /// Makes this file a cluster member, and queues all existing records for replication.
     pub fn join_cluster(&mut self, member: Id) -> Result<()> {
-        self.set_local("peer", &member.0)?;
+        self.set_local_value("peer", &member.0)?;
         self.member = Some(member);
         let all = "INSERT OR IGNORE INTO outbox (id) SELECT id FROM records";
         self.connection.execute(all, []).map_err(sql_error)?;
@@ -215,7 +215,7 @@ impl WriteTransaction<'_> {
     /// locally since then, it stays queued.
     pub fn mark_replicated(&mut self, expected: &RecordRow) -> Result<()> {
         let id = expected.record.header.id;
-        if self.is_unchanged(expected)? {
+        if self.is_stored_record_unchanged(expected)? {
             self.connection
                 .prepare_cached("DELETE FROM outbox WHERE id = ?")
                 .and_then(|mut statement| statement.execute([id.0]))
@@ -225,7 +225,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Returns `true` if the stored record is identical to `expected`, or if no record with that ID exists.
-    fn is_unchanged(&mut self, expected: &RecordRow) -> Result<bool> {
+    fn is_stored_record_unchanged(&mut self, expected: &RecordRow) -> Result<bool> {
         let id = expected.record.header.id;
         if RecordKind::ALL.iter().any(|kind| self.modified_ids.contains(&(*kind, id))) {
             return Ok(self.full_record(id)?.is_none_or(|now| now == *expected));
@@ -251,9 +251,9 @@ impl WriteTransaction<'_> {
     }
 
     /// Stores the etcd revision up to which this host has applied the other members' writes.
-    pub fn set_position(&mut self, position: ReplicationPosition) -> Result<()> {
+    pub fn set_replication_position(&mut self, position: ReplicationPosition) -> Result<()> {
         let row = [position.etcd_cluster_id.to_le_bytes(), position.revision.to_le_bytes()].concat();
-        self.set_local("position", &row)
+        self.set_local_value("position", &row)
     }
 
     /// Returns whether this transaction has changes to replicate.

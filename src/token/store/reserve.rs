@@ -102,13 +102,13 @@ impl DiskReserve {
 }
 
 /// Returns the free bytes on this file's file system, or `None` if unknown.
-pub fn free_space(file: &Path) -> Option<u64> {
+pub fn free_disk_space(file: &Path) -> Option<u64> {
     let disk = statvfs(file).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 fn has_space_for_reserve(token: &Path) -> bool {
-    free_space(token).is_some_and(|free| free >= MIN_FREE_SPACE_FOR_RESERVE)
+    free_disk_space(token).is_some_and(|free| free >= MIN_FREE_SPACE_FOR_RESERVE)
 }
 
 impl Store {
@@ -127,14 +127,14 @@ impl Store {
     /// Returns whether a failed login could be recorded now, because reserve or free space remains. Refills the reserve
     /// if possible.
     pub(crate) fn can_record_failed_login(&self) -> bool {
-        self.renew_reserve();
+        self.refill_disk_reserve();
         self.connector.disk_reserve().length() > 0
-            || free_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
+            || free_disk_space(self.connector.resolved_path()).is_none_or(|free| free >= RESERVE_SIZE)
     }
 
     /// Refills the file that sets aside disk space for recording failed logins. Returns `false` if the disk is too
     /// full.
-    pub fn renew_reserve(&self) -> bool {
+    pub fn refill_disk_reserve(&self) -> bool {
         self.connector.disk_reserve().grow(self.connector.resolved_path(), RESERVE_SIZE)
     }
 

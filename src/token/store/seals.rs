@@ -277,7 +277,7 @@ impl SealRotation {
 
     /// Returns whether the new key file may already have replaced the old one, in which case its key slot must not be
     /// deleted. To be safe, it also returns `true` if the key file cannot be read.
-    pub(crate) fn may_be_installed(&self, config: &SealConfig) -> bool {
+    pub(crate) fn may_have_installed_new_key(&self, config: &SealConfig) -> bool {
         let Some(staged_key) = &self.staged_key else { return false };
         provider::load_key_material(config).map_or(true, |now| now == staged_key.material)
     }

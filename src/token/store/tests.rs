@@ -189,7 +189,7 @@ fn tampered_record_is_rejected_and_others_stay_readable() {
 }
 
 #[test]
-fn rollback_of_row_and_bucket_is_detected() {
+fn rollback_of_record_and_its_digest_is_detected() {
     let (_directory, config, store) = create_test_store();
     put_text_record(&store, 1, 1, "old").unwrap();
     let connection = open_raw_connection(&config);

@@ -162,7 +162,7 @@ impl Token {
         rotation: &SealRotation,
         number: u32,
     ) {
-        if rotation.may_be_installed(&self.config.seal) {
+        if rotation.may_have_installed_new_key(&self.config.seal) {
             return;
         }
         let _ = self.write(store, WriteDurability::OnDisk, |change| {

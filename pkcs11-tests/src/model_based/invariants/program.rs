@@ -4,7 +4,7 @@ use super::state::KeyState;
 use crate::keys::{number, sign, yes};
 use crate::model_based::environment::PASSWORD_VARIABLES;
 use crate::model_based::model::{KeyUse, Slot};
-use crate::model_based::user::{crypt_block, hex, open, text};
+use crate::model_based::user::{crypt_block, hex, open_session_on_slot, text};
 use crate::role::{self, Role};
 use crate::{Module, call};
 use cryptoki_sys::*;
@@ -61,7 +61,7 @@ impl Client {
     fn log_in(&mut self, config: &str, slot: CK_SLOT_ID, user: &str) -> crate::Result<()> {
         call!(self.module, C_Finalize, null_mut());
         self.module.initialize(Path::new(config))?;
-        self.session = open(&self.module, slot);
+        self.session = open_session_on_slot(&self.module, slot);
         self.module.login(
             self.session,
             CKU_USER,
@@ -138,7 +138,7 @@ impl Client {
 }
 
 /// The main loop of a [`Program`]'s process.
-pub fn play() {
+pub fn run_application_process() {
     let mut client =
         Client { module: Module::load(), session: 0, label: String::new(), keys: Vec::new(), session_key: 0 };
     role::serve_requests(|request, rest| match request {

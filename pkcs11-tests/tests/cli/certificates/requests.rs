@@ -13,7 +13,7 @@ fn create_token_with_ca() -> CliFixture {
     vault
 }
 
-const SIGN_COMMAND: [&str; 4] = ["certificate", "sign", "ca", "request"];
+const SIGN_CSR_ARGS: [&str; 4] = ["certificate", "sign", "ca", "request"];
 
 /// Encodes a DER element from a tag and the concatenation of `parts`.
 fn encode_der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -49,15 +49,15 @@ fn every_secure_signature_algorithm_is_accepted() {
         "brainpoolP256r1",
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        vault.write("leaf.pem", vault.checked_output(&SIGN_COMMAND));
+        vault.write("leaf.pem", vault.checked_output(&SIGN_CSR_ARGS));
         vault.openssl("verify -CAfile ca.pem leaf.pem");
         let der = vault.openssl("req -in request -outform der");
         let name = der.windows(4).position(|part| part == b"leaf").expect("the subject name in the request");
         vault.write("request", [&der[..name], b"LEAF", &der[name + 4..]].concat());
-        assert!(vault.expect_failure(1, &SIGN_COMMAND).contains("signature is invalid"), "{options}");
+        assert!(vault.expect_failure(1, &SIGN_CSR_ARGS).contains("signature is invalid"), "{options}");
     }
     vault.run_shell("strongroom key create pq --type ML-DSA-44; strongroom certificate request pq >request");
-    vault.checked_output(&SIGN_COMMAND);
+    vault.checked_output(&SIGN_CSR_ARGS);
 
     // Build a request with three quirks that must be tolerated: the version number that old certbot wrote, no
     // attributes field, and sha256WithRSAEncryption without its NULL parameter.
@@ -71,7 +71,7 @@ fn every_secure_signature_algorithm_is_accepted() {
     let signature = encode_der_element(3, &[&[0], &vault.openssl("dgst -sha256 -sign rsa info")]);
     let algorithm = b"\x30\x0b\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b";
     vault.write("request", encode_der_element(0x30, &[&info, algorithm, &signature]));
-    assert_eq!(vault.json(&SIGN_COMMAND)["subject"], "CN=a");
+    assert_eq!(vault.json(&SIGN_CSR_ARGS)["subject"], "CN=a");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn error_names_the_rejected_algorithm() {
         ("binary", "curve"),
     ] {
         vault.openssl(&format!("req -new -subj /CN=leaf -out request -key {options}"));
-        let output = vault.expect_failure(1, &SIGN_COMMAND);
+        let output = vault.expect_failure(1, &SIGN_CSR_ARGS);
         assert!(output.contains(reason), "{options}: {output}");
         assert_eq!(vault.json(&["certificate", "show", "request"])["subject"], "CN=leaf");
     }
@@ -108,7 +108,7 @@ fn valid_encodings_are_read_and_defects_are_reported() {
     );
     let show = ["certificate", "show", "request"];
     let with_file = ["certificate", "sign", "ca", "web.csr", "--ca-certificate", "request"];
-    for (file, kind, sign) in [("web.csr", "req", &SIGN_COMMAND[..]), ("ca.pem", "x509", &with_file)] {
+    for (file, kind, sign) in [("web.csr", "req", &SIGN_CSR_ARGS[..]), ("ca.pem", "x509", &with_file)] {
         let (pem, der) =
             (decode_utf8(vault.read(file)), vault.openssl(&format!("{kind} -in {file} -outform der")));
         let lines: Vec<_> = pem.lines().collect();
@@ -129,10 +129,10 @@ fn valid_encodings_are_read_and_defects_are_reported() {
         }
     }
     vault.write("request", "");
-    assert!(vault.expect_failure(1, &SIGN_COMMAND).contains("is empty"));
+    assert!(vault.expect_failure(1, &SIGN_CSR_ARGS).contains("is empty"));
     vault.write("request", vault.read("ca.pem"));
     assert!(
-        vault.expect_failure(1, &SIGN_COMMAND).contains("contains a certificate, not a certificate request")
+        vault.expect_failure(1, &SIGN_CSR_ARGS).contains("contains a certificate, not a certificate request")
     );
 }
 
@@ -142,12 +142,12 @@ fn sign_prints_summary_and_overwrites_only_with_force() {
     vault.run_shell(
         "strongroom key create web; strongroom certificate request web --host a.example ::1 --out request",
     );
-    let piped = vault.run(&SIGN_COMMAND);
+    let piped = vault.run(&SIGN_CSR_ARGS);
     let (pem, summary) = (decode_utf8(piped.stdout), decode_utf8(piped.stderr));
     assert!(pem.starts_with("-----BEGIN") && pem.ends_with("-----END CERTIFICATE-----\n"), "{pem}");
     assert!(summary.contains("a.example, ::1"), "{summary}");
 
-    let to_file = [&SIGN_COMMAND[..], &["--out", "web.pem"]].concat();
+    let to_file = [&SIGN_CSR_ARGS[..], &["--out", "web.pem"]].concat();
     let output = vault.run_shell(&format!("umask 027; strongroom {}", to_file.join(" ")));
     let mode = || std::fs::metadata(vault.path("web.pem")).expect("the file").permissions().mode() & 0o777;
     assert_eq!(mode(), 0o640);

@@ -4,7 +4,7 @@ use super::tree::tree;
 
 /// What a command needs to run, which determines the global options that it uses.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
-pub enum Requirement {
+pub enum CommandRequirement {
     Nothing,
     Configuration,
     Slot,
@@ -15,7 +15,7 @@ pub enum Requirement {
 }
 
 #[derive(Clone)]
-pub enum Expectation {
+pub enum ExpectedOptionEffect {
     Effect,
     Refusal,
     OtherFailure,
@@ -29,7 +29,7 @@ pub enum Expectation {
 pub struct OptionTrial {
     /// The command-line text to add: the option under test, its values, and any options that it requires.
     pub words: String,
-    pub expectation: Expectation,
+    pub expectation: ExpectedOptionEffect,
 }
 
 impl OptionTrial {
@@ -59,7 +59,7 @@ pub struct Case {
     pub before: Option<String>,
     pub prefix: String,
     pub then: Option<String>,
-    pub needs: Requirement,
+    pub needs: CommandRequirement,
     pub has_no_json: bool,
     pub fails: bool,
     pub trials: Vec<OptionTrial>,
@@ -76,22 +76,22 @@ impl Case {
         let mut add =
             |words: &str, expectation| self.trials.push(OptionTrial { words: words.into(), expectation });
         match (keyword, rest) {
-            ("+", _) => add(rest, Expectation::Effect),
-            ("!", _) => add(rest, Expectation::Refusal),
-            ("~", _) => add(rest, Expectation::OtherFailure),
-            ("?", _) => add(rest, Expectation::Warning),
-            ("=", _) if !reason.is_empty() => add(rest, Expectation::Exception),
+            ("+", _) => add(rest, ExpectedOptionEffect::Effect),
+            ("!", _) => add(rest, ExpectedOptionEffect::Refusal),
+            ("~", _) => add(rest, ExpectedOptionEffect::OtherFailure),
+            ("?", _) => add(rest, ExpectedOptionEffect::Warning),
+            ("=", _) if !reason.is_empty() => add(rest, ExpectedOptionEffect::Exception),
             (">", _) => {
                 let (option, file) = rest.split_once(' ').expect("an option and a file");
-                add(option, Expectation::TestedIn(file.into()));
+                add(option, ExpectedOptionEffect::TestedIn(file.into()));
             }
             ("before", _) => self.before = Some(rest.into()),
             ("prefix", _) => self.prefix = rest.into(),
             ("then", _) => self.then = Some(rest.into()),
-            ("needs", "nothing") => self.needs = Requirement::Nothing,
-            ("needs", "configuration") => self.needs = Requirement::Configuration,
-            ("needs", "slot") => self.needs = Requirement::Slot,
-            ("needs", "more") => self.needs = Requirement::ExternalResource,
+            ("needs", "nothing") => self.needs = CommandRequirement::Nothing,
+            ("needs", "configuration") => self.needs = CommandRequirement::Configuration,
+            ("needs", "slot") => self.needs = CommandRequirement::Slot,
+            ("needs", "more") => self.needs = CommandRequirement::ExternalResource,
             ("fails", "") if !reason.is_empty() => self.fails = true,
             ("no-json", "") if !reason.is_empty() => self.has_no_json = true,
             _ => panic!("cases.txt: unknown row, or an exception without a reason: {row}"),

@@ -64,7 +64,7 @@ fn unusual_labels_round_trip_through_all_outputs() {
 }
 
 #[test]
-fn a_key_without_a_label_has_the_name_that_the_list_shows() {
+fn unlabelled_key_can_be_selected_by_its_listed_name() {
     let sandbox = fixture().copy();
     let made =
         sandbox.json("key generate-symmetric generic-secret --key-length-bytes 32 --label '' --id 6a617661");

@@ -20,7 +20,7 @@ pub fn fault_injection_env(
     step: usize,
 ) -> Vec<(String, String)> {
     let library = hosts.directory().join("steps.so");
-    let library = if library.exists() { library } else { steps::build(hosts.directory()) };
+    let library = if library.exists() { library } else { steps::build_fault_injection_library(hosts.directory()) };
     let directory = hosts.file(host).parent().expect("the parent directory").to_owned();
     let full = hosts.directory().join("full").to_str().expect("path").to_owned();
     let mut environment = steps::environment(&library, &directory, mode, step);
@@ -30,7 +30,7 @@ pub fn fault_injection_env(
 
 /// Injects a fault (SIGKILL or a full disk) at each file operation of an application that generates a key. The key must
 /// end up on every host or on none.
-pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
+pub fn check_writer_crash_at_each_file_operation(hosts: &mut TestCluster) {
     let write = |mode: &str, step: usize, label: &str| {
         let mut role = role::command("writers::role_struck");
         role.env("STRONGROOM_CONFIG", &hosts.config).stdin(Stdio::null());
@@ -68,7 +68,7 @@ pub fn writer_fails_at_each_step(hosts: &mut TestCluster) {
 
 /// Kills the replication agent twice: while its request to etcd is in flight, and while etcd's response is in flight.
 /// The key must reach all hosts both times. `members::kill_etcd_member_at_each_message` kills etcd members instead.
-pub fn agent_killed_during_request(hosts: &mut TestCluster) {
+pub fn check_agent_crash_during_etcd_request(hosts: &mut TestCluster) {
     let labels = ["request", "answer"];
     for (label, direction) in labels.into_iter().zip([Direction::Request, Direction::Response]) {
         let user = hosts.user(A);
@@ -114,7 +114,7 @@ fn write_in_background(
 }
 
 /// Kills host C's replication agent at each successive file operation while it receives and sends keys.
-pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
+pub fn check_agent_crash_at_each_file_operation(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     let mut step = 1;
     let mut before = Vec::new();
@@ -162,7 +162,7 @@ pub fn agent_killed_at_each_step(hosts: &mut TestCluster) {
 
 /// Fills host C's disk while keys arrive from other hosts. C's replication agent must log the error, and continue once
 /// there is space.
-pub fn agent_disk_full(hosts: &mut TestCluster) {
+pub fn check_agent_recovers_from_full_disk(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.environments[C] = fault_injection_env(hosts, C, "while", 0);
     hosts.start_agent(C);

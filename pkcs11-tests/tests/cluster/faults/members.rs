@@ -81,7 +81,7 @@ pub fn kill_etcd_member_at_each_message(hosts: &mut TestCluster) {
         let user = hosts.user(A);
         hosts.etcd.traffic.arm(hosts.etcd.pid(member), message as i64);
         let made = hosts.try_generate_pair(user, &label);
-        poll_until_some("it dies", || hosts.etcd.is_dead(member).then_some(()));
+        poll_until_some("it dies", || hosts.etcd.has_member_exited(member).then_some(()));
         hosts.etcd.traffic.disarm();
         match made {
             Ok(()) => confirmed.push(label),
@@ -108,7 +108,7 @@ pub fn check_full_etcd_disks(hosts: &mut TestCluster) {
         for members in [&[0][..], &[0, 1, 2]] {
             members.iter().for_each(|member| hosts.etcd.simulate_full_disk(*member));
             for member in members {
-                poll_until_some("it ends", || hosts.etcd.is_dead(*member).then_some(()));
+                poll_until_some("it ends", || hosts.etcd.has_member_exited(*member).then_some(()));
             }
             if members.len() < MEMBER_COUNT {
                 confirmed.wait_for_new_write(&[A, B]);

@@ -84,7 +84,7 @@ pub fn check_manual_etcd_changes(hosts: &mut TestCluster) {
     check_compaction_during_partition(hosts);
     check_replayed_and_reordered_values(hosts);
     check_deletion_during_partition(hosts);
-    whole_token_deleted_from_etcd(hosts);
+    check_deletion_of_whole_token_from_etcd(hosts);
     check_etcd_snapshot_restore(hosts);
 }
 
@@ -146,7 +146,7 @@ fn check_deletion_during_partition(hosts: &mut TestCluster) {
 
 /// Deletes all of the token's data from etcd while all hosts are partitioned. The hosts must then refuse to use the
 /// empty etcd, until an operator runs `cluster resync`.
-fn whole_token_deleted_from_etcd(hosts: &mut TestCluster) {
+fn check_deletion_of_whole_token_from_etcd(hosts: &mut TestCluster) {
     hosts.assert_all_converged();
     let prefix = hosts.etcd_prefix();
     partition_all(hosts);

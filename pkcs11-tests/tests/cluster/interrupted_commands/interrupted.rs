@@ -18,7 +18,7 @@ const PASSPHRASE: &str = "correct horse battery";
 /// The rounds end when every command except `join` finishes before the kill; `join` takes more operations, because it
 /// creates a file. `STEPS=all` tests every operation.
 pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
-    let library = steps::build(hosts.directory());
+    let library = steps::build_fault_injection_library(hosts.directory());
     let (mut step, stride) = first_step_and_stride(STEP_STRIDE);
     hosts.stop_agent(C);
     loop {

@@ -1,7 +1,7 @@
 //! Key derivation checks that run for every advertised mechanism: the same input gives the same key, a different input
 //! gives a different key, and invalid inputs are rejected.
 
-use super::MatrixFixture;
+use super::MechanismMatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_KDF;
 use pkcs11_tests::derivation::{ecdh, kdf, with_string_data};
@@ -36,7 +36,7 @@ const ECDH_KDFS: [CK_EC_KDF_TYPE; 23] = [
     CKD_BLAKE2B_512_KDF,
 ];
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     pub fn check_derivation(&self, kind: CK_MECHANISM_TYPE) {
         match kind {
             CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => self.check_ecdh(kind),

@@ -1,12 +1,12 @@
 //! Checks that run for every advertised key generation, key pair generation and encapsulation mechanism.
 
-use super::MatrixFixture;
+use super::MechanismMatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::CLOUDHSM_ML_DSA_PAIR;
 use pkcs11_tests::keys::{bytes, no, number, yes};
 use pkcs11_tests::params::mechanism;
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     pub fn check_encapsulation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session) = (&self.at.module, self.session);
         let open = [no(CKA_SENSITIVE), yes(CKA_EXTRACTABLE)];

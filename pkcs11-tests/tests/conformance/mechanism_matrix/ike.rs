@@ -1,6 +1,6 @@
 //! Checks the IKE key derivation mechanisms by recomputing each derived key with HMAC.
 
-use super::MatrixFixture;
+use super::MechanismMatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::ike::{ike, ike_prf, ike1_extended, ike1_prf, ike2_prf_plus};
 use pkcs11_tests::keys::{bytes, no, number, yes};
@@ -9,7 +9,7 @@ use pkcs11_tests::params::mechanism;
 const PRF: CK_MECHANISM_TYPE = CKM_SHA256_HMAC;
 const PRF_LENGTH: CK_ULONG = 32;
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     pub fn check_ike_derivation(&self, kind: CK_MECHANISM_TYPE) {
         let (module, session, base) = (&self.at.module, self.session, self.secret);
         let value = |with, length| module.derive_secret_value(session, with, base, length);

@@ -1,12 +1,12 @@
 //! Checks that run for every advertised signature mechanism: single-part and multi-part signing and verification.
 
-use super::MatrixFixture;
+use super::MechanismMatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{bytes, number};
 use pkcs11_tests::params::{ML_DSA_MU, mechanism};
 use pkcs11_tests::{call, vectors};
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     pub fn check_signing(&self, kind: CK_MECHANISM_TYPE) {
         let (pair, other) = self.keys_for_mechanism(kind);
         let data = sample_data_to_sign(kind);

@@ -1,6 +1,6 @@
 //! Checks the TLS 1.2 key derivation mechanisms: master secret, key block and exporter.
 
-use super::MatrixFixture;
+use super::MechanismMatrixFixture;
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
 use pkcs11_tests::params::{mechanism, with_invalid_parameter};
@@ -10,7 +10,7 @@ use std::ptr::{null_mut, read};
 
 const CLIENT_AND_SERVER_RANDOM: (&[u8; 32], &[u8; 32]) = (&[1; 32], &[2; 32]);
 
-impl MatrixFixture {
+impl MechanismMatrixFixture {
     /// Creates a readable generic secret, like those of a TLS handshake.
     fn create_readable_secret(&self, value: &[u8]) -> CK_OBJECT_HANDLE {
         let kind = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_GENERIC_SECRET)];

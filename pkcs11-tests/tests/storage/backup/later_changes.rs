@@ -28,16 +28,16 @@ const ALL_RESTORE_KINDS: [RestoreKind; 5] = [
 
 /// A token with the default user, operated through the CLI. In a command line, `@NAME` stands for a file in the token's
 /// directory.
-struct Host {
+struct RestoreFixture {
     folder: tempfile::TempDir,
     config: PathBuf,
     recipient: String,
 }
 
-impl Host {
-    fn new() -> Host {
+impl RestoreFixture {
+    fn new() -> RestoreFixture {
         let (directory, config) = cheap_config();
-        let mut host = Host { folder: directory, config, recipient: String::new() };
+        let mut host = RestoreFixture { folder: directory, config, recipient: String::new() };
         host.run("cluster activate");
         create_crypto_user(&host.config, "user", PIN);
         let generated = host.run("backup recovery-key generate --out @recovery");
@@ -115,7 +115,7 @@ impl Host {
 
     /// Creates and imports a self-signed certificate for `key`. If `key` is the pending version of a rotation, this
     /// activates it.
-    fn certify(&self, key: &str) {
+    fn import_self_signed_certificate(&self, key: &str) {
         self.run(&format!("certificate self-sign {key} --out @{key}.pem"));
         self.run(&format!("certificate import @{key}.pem"));
         std::fs::remove_file(self.folder.path().join(format!("{key}.pem"))).expect("the certificate");
@@ -124,16 +124,16 @@ impl Host {
 
 #[test]
 fn a_key_pair_returns_to_its_state_in_the_backup() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k");
-    host.certify("k");
+    host.import_self_signed_certificate("k");
     let (first, unrotated) = (host.version_id("k"), host.current_objects());
     host.back_up("unrotated");
     for kind in ALL_RESTORE_KINDS {
         host.run("key rotate k");
         let (pending, backup) = (host.current_objects(), format!("{kind:?}"));
         host.back_up(&backup);
-        host.certify("k.next");
+        host.import_self_signed_certificate("k.next");
         host.run(&host.prepare_restore(kind, &backup, &first));
         assert_eq!(host.current_objects(), pending, "{kind:?}");
 
@@ -152,7 +152,7 @@ fn a_key_pair_returns_to_its_state_in_the_backup() {
 
 #[test]
 fn restore_reverts_secret_key_and_lists_dropped_versions() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --type AES-256");
     host.run("crypto encrypt k --data first --out @first");
     let first = host.version_id("k");
@@ -182,7 +182,7 @@ fn restore_reverts_secret_key_and_lists_dropped_versions() {
 #[test]
 fn a_pending_version_that_is_restored_alone_stays_pending() {
     for kind in ["AES-256", "P-256"] {
-        let host = Host::new();
+        let host = RestoreFixture::new();
         host.run(&format!("key create k --type {kind}"));
         host.run("key rotate k");
         let (active, pending) = (host.version_id("k"), host.version_id("k.next"));
@@ -214,7 +214,7 @@ fn a_pending_version_that_is_restored_alone_stays_pending() {
 #[test]
 fn deleting_only_active_version_reports_promotion_of_pending_one() {
     for (kind, operation) in [("P-256", "sign"), ("AES-256", "encrypt")] {
-        let host = Host::new();
+        let host = RestoreFixture::new();
         host.run(&format!("key create k --type {kind} --id 0102"));
         host.run("key rotate k");
         let output = host.run("key delete k --only --yes");
@@ -225,7 +225,7 @@ fn deleting_only_active_version_reports_promotion_of_pending_one() {
 
 #[test]
 fn rotating_retired_secret_key_reports_new_id() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --type AES-256 --id 01");
     host.run("key rotate k");
     host.run("key rotate k --finish");
@@ -236,7 +236,7 @@ fn rotating_retired_secret_key_reports_new_id() {
 
 #[test]
 fn compromised_key_is_restored_as_suspended() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k");
     host.run("key rotate k");
     let stolen = [host.version_id("k"), host.version_id("k.next")];
@@ -262,7 +262,7 @@ fn compromised_key_is_restored_as_suspended() {
 
 #[test]
 fn compromised_version_is_remembered_across_restores() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --type AES-256");
     let first = host.version_id("k");
     host.back_up("first");
@@ -286,7 +286,7 @@ fn compromised_version_is_remembered_across_restores() {
 
 #[test]
 fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --type AES-256");
     let first = host.version_id("k");
     host.back_up("first");
@@ -305,7 +305,7 @@ fn a_retired_version_stays_retired_when_an_older_one_becomes_active() {
 
 #[test]
 fn routinely_rotated_kms_key_is_not_suspended_by_restore() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("kms create-store pay --region eu-central-1 --out @pay.json");
     host.run("kms add-key pay k");
     let key = host.run_for_json("key list")["keys"]
@@ -324,12 +324,12 @@ fn routinely_rotated_kms_key_is_not_suspended_by_restore() {
 #[test]
 fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
     for (kind, operation) in [("P-256", "sign"), ("AES-256", "encrypt")] {
-        let host = Host::new();
+        let host = RestoreFixture::new();
         host.run(&format!("key create k --type {kind}"));
         host.run("key rotate k --retire-now");
         host.run("key rotate k --retire-now");
         if kind == "P-256" {
-            host.certify("k");
+            host.import_self_signed_certificate("k");
         }
         host.run_expecting_failure("key rotate k.v2");
         host.run("key delete k --only --yes");
@@ -350,7 +350,7 @@ fn the_newest_retired_version_can_be_rotated_when_the_active_one_is_deleted() {
 
 #[test]
 fn rotating_version_retired_while_pending_keeps_key_label_and_id() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --id 0102");
     host.run("key rotate k");
     host.run("key rotate k --retire-now");
@@ -362,22 +362,22 @@ fn rotating_version_retired_while_pending_keeps_key_label_and_id() {
 
 #[test]
 fn certificate_loses_key_label_when_its_version_is_pending_again() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k");
-    host.certify("k");
+    host.import_self_signed_certificate("k");
     host.run("key rotate k");
     let pending = host.current_objects();
     host.back_up("pending");
-    host.certify("k.next");
+    host.import_self_signed_certificate("k.next");
     host.run("key rotate k");
-    host.certify("k.next");
+    host.import_self_signed_certificate("k.next");
     host.run(&host.prepare_restore(RestoreKind::User, "pending", ""));
     assert_eq!(host.current_objects(), pending);
 }
 
 #[test]
 fn locks_and_revoked_trust_survive_restore() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k --type RSA-2048");
     let keys = host.run_for_json("key list");
     let public = keys["keys"].as_array().expect("keys").iter().find(|key| key["class"] == "public");
@@ -409,7 +409,7 @@ fn locks_and_revoked_trust_survive_restore() {
 
 #[test]
 fn a_restore_that_would_leave_only_locked_officers_is_refused() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.back_up("before");
     std::fs::write(host.folder.path().join("password"), pkcs11_tests::SO_PIN).expect("a file");
     host.run("user create second --role CO --password-file @password");
@@ -422,7 +422,7 @@ fn a_restore_that_would_leave_only_locked_officers_is_refused() {
 
 #[test]
 fn audit_log_records_the_new_value_of_a_key_restriction() {
-    let host = Host::new();
+    let host = RestoreFixture::new();
     host.run("key create k");
     for (command, attribute, value) in [
         (

@@ -68,7 +68,7 @@ fn inject_faults(seal: &str, words: &[&str], modes: &[&str]) -> usize {
     let base = SealFixture::new(seal);
     std::fs::write(base.path("new-words"), "battery staple\n").expect("passphrase");
     let directory = tempfile::tempdir().expect("temporary directory");
-    let steps = steps::build(directory.path());
+    let steps = steps::build_fault_injection_library(directory.path());
     let whole = base.copy();
     let output = run_with_fault_injection(&whole, &steps, words, "count", 0);
     stdout_of_success(&output);

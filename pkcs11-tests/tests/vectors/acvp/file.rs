@@ -4,9 +4,9 @@
 use pkcs11_tests::vectors::{file, hex};
 use serde_json::Value;
 
-pub struct Test(Value);
+pub struct AcvpTestCase(Value);
 
-impl Test {
+impl AcvpTestCase {
     pub fn text(&self, name: &str) -> &str {
         self.0[name].as_str().unwrap_or_else(|| panic!("no {name} in {}", self.0))
     }
@@ -27,7 +27,7 @@ impl Test {
 }
 
 /// Reads the test cases of one kind, such as `sigGen`, from the file `name` in `vectors/acvp`.
-pub fn read(name: &str, kind: &str) -> Vec<Test> {
+pub fn read_test_cases(name: &str, kind: &str) -> Vec<AcvpTestCase> {
     let tests = file(&format!("acvp/{name}"))[kind].take();
-    serde_json::from_value::<Vec<Value>>(tests).expect("tests").into_iter().map(Test).collect()
+    serde_json::from_value::<Vec<Value>>(tests).expect("tests").into_iter().map(AcvpTestCase).collect()
 }

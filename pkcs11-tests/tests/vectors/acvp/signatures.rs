@@ -1,7 +1,7 @@
 //! ACVP vectors for ML-DSA and SLH-DSA: reproduces signatures from the private key, and verifies valid and invalid
 //! ones.
 
-use super::file::{Test, read};
+use super::file::{AcvpTestCase, read_test_cases};
 use crate::published::calls::{digest, sign, verify};
 use crate::published::hashes::NONE;
 use crate::wycheproof::sample::VectorCounts;
@@ -37,7 +37,7 @@ struct SignatureFamily {
     column: usize,
 }
 
-fn family(test: &Test) -> SignatureFamily {
+fn signature_family(test: &AcvpTestCase) -> SignatureFamily {
     let set = match test.text("parameterSet") {
         "ML-DSA-44" => CKP_ML_DSA_44,
         "ML-DSA-65" => CKP_ML_DSA_65,
@@ -65,8 +65,8 @@ fn family(test: &Test) -> SignatureFamily {
 
 /// Returns each mechanism that can run this ACVP test case, with the input that it takes (the message, its digest, or
 /// mu).
-fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
-    let (family, message, context) = (family(test), test.bytes("message"), test.bytes("context"));
+fn applicable_mechanisms(test: &AcvpTestCase) -> Vec<(CK_MECHANISM, Vec<u8>)> {
+    let (family, message, context) = (signature_family(test), test.bytes("message"), test.bytes("context"));
     let (hedge, length) = (CKH_DETERMINISTIC_REQUIRED, context.len() as CK_ULONG);
     let parameter = CK_SIGN_ADDITIONAL_CONTEXT {
         hedgeVariant: hedge,
@@ -98,12 +98,12 @@ fn applicable_mechanisms(test: &Test) -> Vec<(CK_MECHANISM, Vec<u8>)> {
 }
 
 fn build_key_template(
-    test: &Test,
+    test: &AcvpTestCase,
     class: CK_OBJECT_CLASS,
     value: &[u8],
     usage: CK_ATTRIBUTE_TYPE,
 ) -> [Attribute; 5] {
-    let family = family(test);
+    let family = signature_family(test);
     [
         number(CKA_CLASS, class),
         number(CKA_KEY_TYPE, family.key_type),
@@ -114,17 +114,17 @@ fn build_key_template(
 }
 
 pub fn run_ml_dsa_vectors(count: &mut VectorCounts) {
-    for test in &read("ml-dsa.json", "sigGen") {
+    for test in &read_test_cases("ml-dsa.json", "sigGen") {
         check_signing(test);
         check_verification(count, test, &test.bytes("pk"), TestResult::Valid);
     }
-    for test in &read("ml-dsa.json", "sigVer") {
-        check_verification(count, test, &test.bytes("pk"), result(test));
+    for test in &read_test_cases("ml-dsa.json", "sigVer") {
+        check_verification(count, test, &test.bytes("pk"), expected_result(test));
     }
 }
 
 pub fn run_slh_dsa_vectors(count: &mut VectorCounts) {
-    for test in &read("slh-dsa.json", "sigGen") {
+    for test in &read_test_cases("slh-dsa.json", "sigGen") {
         // Sign only with the fast (`f`) parameter sets, because the others take a minute in an unoptimised build.
         if test.is_true("deterministic") && test.text("parameterSet").ends_with('f') {
             check_signing(test);
@@ -132,23 +132,23 @@ pub fn run_slh_dsa_vectors(count: &mut VectorCounts) {
         let private = test.bytes("sk");
         check_verification(count, test, &private[private.len() / 2..], TestResult::Valid);
     }
-    for test in &read("slh-dsa.json", "sigVer") {
-        check_verification(count, test, &test.bytes("pk"), result(test));
+    for test in &read_test_cases("slh-dsa.json", "sigVer") {
+        check_verification(count, test, &test.bytes("pk"), expected_result(test));
     }
 }
 
-fn result(test: &Test) -> TestResult {
+fn expected_result(test: &AcvpTestCase) -> TestResult {
     if test.is_true("testPassed") { TestResult::Valid } else { TestResult::Invalid }
 }
 
-fn check_signing(test: &Test) {
+fn check_signing(test: &AcvpTestCase) {
     let private = build_key_template(test, CKO_PRIVATE_KEY, &test.bytes("sk"), CKA_SIGN);
     for (mechanism, data) in applicable_mechanisms(test) {
         assert_eq!(sign(&private, mechanism, &data), Ok(test.bytes("signature")), "{}", test.description());
     }
 }
 
-fn check_verification(count: &mut VectorCounts, test: &Test, public: &[u8], result: TestResult) {
+fn check_verification(count: &mut VectorCounts, test: &AcvpTestCase, public: &[u8], result: TestResult) {
     let public = build_key_template(test, CKO_PUBLIC_KEY, public, CKA_VERIFY);
     for (mechanism, data) in applicable_mechanisms(test) {
         let outcome = verify(&public, mechanism, &data, &test.bytes("signature"));

@@ -9,7 +9,7 @@ use pkcs11_tests::keys::{Attribute, bytes, number, yes};
 use pkcs11_tests::params::with;
 use pkcs11_tests::{Result, call, check, relaxed_fixture as fixture};
 
-fn hash(name: &str) -> &'static Hash {
+fn hash_by_name(name: &str) -> &'static Hash {
     hashes::find(name).unwrap_or_else(|| panic!("no hash {name}"))
 }
 
@@ -48,7 +48,7 @@ fn verify_rsa_vector(vector: &Vector, with: CK_MECHANISM) -> bool {
 }
 
 pub fn run_rsa_pkcs1_vector(vector: &Vector) -> bool {
-    let hash = hash(vector.text("SHAAlg"));
+    let hash = hash_by_name(vector.text("SHAAlg"));
     check_recovery(vector, hash.digest);
     verify_rsa_vector(vector, parameterless_mechanism(hash.pkcs1))
 }
@@ -83,7 +83,7 @@ fn check_recovery(vector: &Vector, kind: CK_MECHANISM_TYPE) {
 }
 
 pub fn run_rsa_pss_vector(vector: &Vector) -> bool {
-    let hash = hash(vector.text("SHAAlg"));
+    let hash = hash_by_name(vector.text("SHAAlg"));
     let salt = vector.bytes("SaltVal").len() as CK_ULONG;
     let parameter = CK_RSA_PKCS_PSS_PARAMS { hashAlg: hash.digest, mgf: hash.mgf, sLen: salt };
     verify_rsa_vector(vector, with(hash.pss, parameter))
@@ -107,7 +107,7 @@ fn parse_curve(sections: &str) -> (&'static [u8], usize) {
 
 /// Builds an uncompressed EC point from the vector's fields `x` and `y`. Returns `None` if a coordinate is longer than
 /// `length` bytes.
-fn point(vector: &Vector, x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
+fn uncompressed_point(vector: &Vector, x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
     Some([vec![4], vector.padded(x, length)?, vector.padded(y, length)?].concat())
 }
 
@@ -130,8 +130,8 @@ pub fn ec_public_template(params: &[u8], point: &[u8]) -> [Attribute; 5] {
 
 pub fn run_ecdsa_vector(vector: &Vector) -> bool {
     let (params, length) = parse_curve(&vector.sections);
-    let hash = hash(vector.sections.trim().split(',').nth(1).expect("a hash"));
-    let point = point(vector, "Qx", "Qy", length).expect("a point");
+    let hash = hash_by_name(vector.sections.trim().split(',').nth(1).expect("a hash"));
+    let point = uncompressed_point(vector, "Qx", "Qy", length).expect("a point");
     let (r, s) = (vector.padded("R", length).expect("r"), vector.padded("S", length).expect("s"));
     let (key, text, signature) = (ec_public_template(params, &point), vector.bytes("Msg"), [r, s].concat());
     check_outcome(
@@ -147,7 +147,7 @@ pub fn run_public_key_vector(vector: &Vector) -> bool {
     let (module, session) = (&fixture().module, fixture().open());
     // A coordinate may be too large for the curve's coordinate length. It is then passed unpadded, with its extra
     // bytes.
-    let point = point(vector, "Qx", "Qy", length)
+    let point = uncompressed_point(vector, "Qx", "Qy", length)
         .unwrap_or_else(|| [vec![4], vector.unsigned("Qx"), vector.unsigned("Qy")].concat());
     let made = module.create(session, &ec_public_template(params, &point)).map(drop);
     let expected = if vector.must_fail { Err(CKR_ATTRIBUTE_VALUE_INVALID) } else { Ok(()) };
@@ -171,7 +171,7 @@ pub fn ec_private_template(params: &[u8], d: &[u8]) -> [Attribute; 6] {
 pub fn run_key_pair_vector(vector: &Vector) -> bool {
     let (params, length) = parse_curve(&vector.sections);
     let (module, session) = (&fixture().module, fixture().open());
-    let point = point(vector, "Qx", "Qy", length).expect("a point");
+    let point = uncompressed_point(vector, "Qx", "Qy", length).expect("a point");
     let d = vector.padded("d", length).expect("d");
     let private = module
         .create(session, &ec_private_template(params, &d))
@@ -205,7 +205,7 @@ pub fn run_key_pair_vector(vector: &Vector) -> bool {
 pub fn run_ecdh_vector(vector: &Vector) -> bool {
     let (params, length) = parse_curve(&vector.sections);
     let reason = vector.text("Result");
-    let peer = point(vector, "QsCAVSx", "QsCAVSy", length);
+    let peer = uncompressed_point(vector, "QsCAVSx", "QsCAVSy", length);
     let private = ec_private_template(params, &vector.padded("dsIUT", length).expect("d"));
     let agree =
         |kind| derive(agreement(kind, CKD_NULL, b"", peer.as_deref().unwrap_or_default()), &private, length);

@@ -11,7 +11,7 @@ use pkcs11_tests::keys::Attribute;
 use pkcs11_tests::params::with;
 
 /// Returns the hash algorithm that a test vector is for, judging by the name of its file.
-fn hash(vector: &Vector) -> &'static Hash {
+fn hash_for_vector(vector: &Vector) -> &'static Hash {
     let name = vector.file().trim_end_matches("ShortMsg").trim_end_matches("LongMsg");
     hashes::find(name).unwrap_or_else(|| panic!("{name}"))
 }
@@ -26,7 +26,7 @@ fn truncation_bits(hash: &Hash) -> Option<CK_ULONG> {
 }
 
 pub fn digest(vector: &Vector) -> bool {
-    let (hash, expected) = (hash(vector), vector.bytes("MD"));
+    let (hash, expected) = (hash_for_vector(vector), vector.bytes("MD"));
     let mut message = vector.bytes("Msg");
     message.truncate(vector.number("Len") / 8);
     let mut mechanisms =
@@ -58,7 +58,7 @@ pub fn run_shake_vector(vector: &Vector) -> bool {
 }
 
 pub fn run_hmac_vector(vector: &Vector) -> bool {
-    let (hash, key) = (hash(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
+    let (hash, key) = (hash_for_vector(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
     let mechanisms =
         [(parameterless_mechanism(hash.hmac), usize::MAX), (with(hash.hmac_general, 5 as CK_ULONG), 5)];
     check_macs(vector, &key, mechanisms, &vector.bytes("Msg"), &vector.bytes("MAC"))
@@ -72,7 +72,7 @@ pub fn run_xcbc_vector(vector: &Vector) -> bool {
 }
 
 pub fn run_cmac_vector(vector: &Vector) -> bool {
-    let (key_type, value) = symmetric::key(vector);
+    let (key_type, value) = symmetric::key_type_and_value(vector);
     let (whole, cut) = match key_type {
         CKK_AES => (CKM_AES_CMAC, CKM_AES_CMAC_GENERAL),
         _ => (CKM_DES3_CMAC, CKM_DES3_CMAC_GENERAL),

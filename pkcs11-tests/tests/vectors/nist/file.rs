@@ -62,7 +62,7 @@ impl Vector {
 }
 
 /// Parses a NIST response file into its test vectors.
-pub fn read(path: &Path) -> Vec<Vector> {
+pub fn read_vector_file(path: &Path) -> Vec<Vector> {
     let text = std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let (mut vectors, mut sections, mut above) = (Vec::new(), String::new(), BTreeMap::new());
     let mut section_open = false;

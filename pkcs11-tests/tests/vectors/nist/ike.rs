@@ -5,7 +5,7 @@ use crate::published::calls::{record_pass, secret_key_template, with_key};
 use cryptoki_sys::*;
 use pkcs11_tests::ike::{ike_prf, ike1_prf, ike2_prf_plus};
 
-fn prf(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
+fn prf_and_output_length(vector: &Vector) -> (CK_MECHANISM_TYPE, usize) {
     let named = vector.sections.lines().find(|line| line.starts_with("SHA-"));
     match named.expect("a hash") {
         "SHA-1" => (CKM_SHA_1_HMAC, 20),
@@ -41,7 +41,7 @@ fn check_derived_key(
 
 /// Runs an IKEv1 key derivation vector, for either signature or pre-shared key authentication.
 pub fn run_ikev1_vector(vector: &Vector) -> bool {
-    let ((prf, _), shared) = (prf(vector), vector.has("pre-shared-key"));
+    let ((prf, _), shared) = (prf_and_output_length(vector), vector.has("pre-shared-key"));
     let (nonces, cookies) =
         (["Ni", "Nr"].map(|name| vector.bytes(name)), ["CKY_I", "CKY_R"].map(|name| vector.bytes(name)));
     let (nonces, cookies) = (nonces.each_ref().map(|one| &one[..]), cookies.each_ref().map(|one| &one[..]));
@@ -58,7 +58,7 @@ pub fn run_ikev1_vector(vector: &Vector) -> bool {
 }
 
 pub fn run_ikev2_vector(vector: &Vector) -> bool {
-    let ((prf, length), bytes) = (prf(vector), |name| vector.bytes(name));
+    let ((prf, length), bytes) = (prf_and_output_length(vector), |name| vector.bytes(name));
     let (initiator, responder) = (bytes("Ni"), bytes("Nr"));
     let nonces = [&initiator[..], &responder];
     check_derived_key(vector, &bytes("g^ir"), "SKEYSEED", |_| ike_prf(prf, true, None, nonces));

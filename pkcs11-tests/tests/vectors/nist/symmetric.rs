@@ -30,23 +30,23 @@ fn encrypt_or_decrypt_with_key(
     calls::encrypt_or_decrypt(encrypt, mechanism, &secret_key_template(key_type, value), input)
 }
 
-pub fn block(vector: &Vector) -> bool {
-    run_block(vector, if vector.has("IV") { CKM_AES_CBC } else { CKM_AES_ECB })
+pub fn run_ecb_or_cbc_vector(vector: &Vector) -> bool {
+    run_aes_mode_vector(vector, if vector.has("IV") { CKM_AES_CBC } else { CKM_AES_ECB })
 }
 
 pub fn run_cfb128_vector(vector: &Vector) -> bool {
-    run_block(vector, CKM_AES_CFB128)
+    run_aes_mode_vector(vector, CKM_AES_CFB128)
 }
 
 pub fn run_cfb8_vector(vector: &Vector) -> bool {
-    run_block(vector, CKM_AES_CFB8)
+    run_aes_mode_vector(vector, CKM_AES_CFB8)
 }
 
 pub fn run_ofb_vector(vector: &Vector) -> bool {
-    run_block(vector, CKM_AES_OFB)
+    run_aes_mode_vector(vector, CKM_AES_OFB)
 }
 
-fn run_block(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
+fn run_aes_mode_vector(vector: &Vector, kind: CK_MECHANISM_TYPE) -> bool {
     let (value, plain, sealed) = (vector.bytes("KEY"), vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
     let mut iv: [u8; 16] =
         if vector.has("IV") { vector.bytes("IV").try_into().expect("an IV") } else { [0; 16] };
@@ -193,7 +193,7 @@ pub fn run_key_wrap_vector(vector: &Vector) -> bool {
 }
 
 /// Returns a vector's key type and value. An AES key is in one field, and a triple DES key in three.
-pub fn key(vector: &Vector) -> (CK_KEY_TYPE, Vec<u8>) {
+pub fn key_type_and_value(vector: &Vector) -> (CK_KEY_TYPE, Vec<u8>) {
     if vector.has("KEY") {
         return (CKK_AES, vector.bytes("KEY"));
     }
@@ -201,7 +201,7 @@ pub fn key(vector: &Vector) -> (CK_KEY_TYPE, Vec<u8>) {
 }
 
 pub fn run_triple_des_vector(vector: &Vector) -> bool {
-    let (key_type, value) = key(vector);
+    let (key_type, value) = key_type_and_value(vector);
     let (plain, sealed) = (vector.bytes("PLAINTEXT"), vector.bytes("CIPHERTEXT"));
     let with = match vector.has("IV") {
         true => with(CKM_DES3_CBC, <[u8; 8]>::try_from(vector.bytes("IV")).expect("an IV")),

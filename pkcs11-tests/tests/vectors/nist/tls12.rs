@@ -40,7 +40,7 @@ pub fn run_extended_master_secret_vector(vector: &Vector) -> bool {
     true
 }
 
-pub fn keys(vector: &Vector) -> bool {
+pub fn run_key_derivation_vector(vector: &Vector) -> bool {
     let randoms = ["clientHello_random", "serverHello_random"].map(|name| read_random_field(vector, name));
     let kinds = [CKM_TLS12_MASTER_KEY_DERIVE, CKM_TLS12_MASTER_KEY_DERIVE_DH];
     check_master_secret(vector, kinds, &randoms[0], &randoms[1]);

@@ -242,7 +242,7 @@ impl Pkcs11 {
         // Always skip objects that already exist, because migrating from another token may take several runs of this
         // command.
         let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };
-        let import = if self.dry_run { plan::preview } else { plan::import_items };
+        let import = if self.dry_run { plan::preview_import } else { plan::import_items };
         import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {
             let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
             let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };

@@ -395,7 +395,7 @@ fn already_exists_error(label: &str) -> Failure {
 
 /// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key. A weak
 /// key is recognised by the logged cause, which names the `[slot.allow]` setting that would permit it.
-fn creation_failure(error: Error) -> ImportError {
+fn map_object_creation_error(error: Error) -> ImportError {
     let (option, logged) = (AllowSwitch::WeakRsaKeys.name(), reasons());
     let is_weak = logged.iter().any(|reason| reason.contains(option));
     logged.into_iter().for_each(queue_notice);
@@ -480,7 +480,7 @@ impl ImportPlanner<'_> {
         let dates = dates.or_else(|| self.renewals.first().map(|renewal| renewal.dates.clone()));
         let (created, notes) = (self.created.clone(), self.notes.clone());
         let mut imported = ImportResult { label, id, created, dates, notes, ..ImportResult::default() };
-        let activates_certificate = |renewal: &Renewal| renewal.activates_stored(self.session);
+        let activates_certificate = |renewal: &Renewal| renewal.activates_stored_certificate(self.session);
         let has_work = !self.new_objects.is_empty() || self.renewals.iter().any(activates_certificate);
         match (self.existing_key_labels.first(), self.existing_public_labels.first()) {
             (Some(existing), _) | (None, Some(existing)) if !has_work => {
@@ -508,7 +508,7 @@ impl ImportPlanner<'_> {
 /// Performs a dry run of [`import_items`], and returns the same result without storing anything. To have the token
 /// validate the objects, they are created as session objects and destroyed at once.
 #[cfg(unix)]
-pub(crate) fn preview(
+pub(crate) fn preview_import(
     session: &Session,
     options: &ImportOptions,
     items: &[KeyFileItem],
@@ -521,7 +521,7 @@ pub(crate) fn preview(
         for (_, value) in planner.new_objects.iter_mut().flatten().filter(|(kind, _)| *kind == CKA_TOKEN) {
             *value = Value::Bool(false);
         }
-        let objects = session.create(planner.new_objects, []).map_err(creation_failure)?;
+        let objects = session.create(planner.new_objects, []).map_err(map_object_creation_error)?;
         session.destroy(objects.unwrap_or_default())?;
     }
     Ok(imported)
@@ -545,7 +545,7 @@ pub(crate) fn import_items(
     }
     let ImportPlanner { new_objects, absent_templates, renewals, .. } = planner;
     if !new_objects.is_empty()
-        && session.create(new_objects, absent_templates).map_err(creation_failure)?.is_none()
+        && session.create(new_objects, absent_templates).map_err(map_object_creation_error)?.is_none()
     {
         // A concurrent import created some of the objects. Plan again, so that they count as existing.
         return import_items(session, options, items, fallback_label);

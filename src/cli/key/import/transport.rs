@@ -11,7 +11,7 @@ use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
 
 /// Finds the private transport key. Fails if it has expired.
-pub(crate) fn find_unexpired(session: &Session, name: &str) -> Result<Handle, Failure> {
+pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Result<Handle, Failure> {
     let key = find_unique_key(session, name, &[CKO_PRIVATE_KEY])?;
     let values = session.attributes(key, [CKA_END_DATE])?;
     match values.first() {

@@ -84,7 +84,7 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     let mut corrected = invitation.clone();
     corrected.code[..CHECKSUM_LENGTH].copy_from_slice(&address_checksum(&invitation.hosts));
     let line = invitation.to_string();
-    let after_checksum = line.len() - super::pasted::SECRET_BASE64_LENGTH + CHECKSUM_LENGTH * 8 / 6;
+    let after_checksum = line.len() - super::line_parser::SECRET_BASE64_LENGTH + CHECKSUM_LENGTH * 8 / 6;
     let borders = line.find('/').into_iter().flat_map(|slash| [slash, slash + 1]).chain([after_checksum]);
     let exchanged = borders.filter_map(|border| {
         let mut characters: Vec<char> = line.chars().collect();

@@ -36,7 +36,7 @@ fn ec_case(curve: Curve, rng: &mut InputGenerator) {
     let their_public = portable::ec::PublicKey::new(curve, &point).unwrap();
     assert_eq!((our_public.point(), their_public.point()), (point.clone(), point.clone()));
     let (prehash, mut first, mut second) =
-        ([rng.bytes(1), rng.up_to(80)].concat(), vec![0; 2 * length], vec![0; 2 * length]);
+        ([rng.bytes(1), rng.bytes_up_to(80)].concat(), vec![0; 2 * length], vec![0; 2 * length]);
     ours.sign(&prehash, &mut first).unwrap();
     theirs.sign(&prehash, &mut second).unwrap();
     for signature in [&first, &second] {
@@ -57,11 +57,11 @@ fn ec_case(curve: Curve, rng: &mut InputGenerator) {
 }
 
 pub(crate) fn ed25519(rng: &mut InputGenerator) {
-    let (seed, message) = (rng.bytes(32), rng.up_to(300));
+    let (seed, message) = (rng.bytes(32), rng.bytes_up_to(300));
     let ours = aws_lc::ed25519::PrivateKey::new(&seed).unwrap();
     let theirs = portable::ed25519::PrivateKey::new(&seed).unwrap();
     assert_eq!(ours.public(), theirs.public());
-    let scheme = if rng.next_below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.up_to(255)) };
+    let scheme = if rng.next_below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.bytes_up_to(255)) };
     let (mut first, mut second) = ([0; 64], [0; 64]);
     ours.sign_as(&scheme, &message, &mut first).unwrap();
     theirs.sign_as(&scheme, &message, &mut second).unwrap();
@@ -180,7 +180,7 @@ const HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha3_25
 
 pub(crate) fn rsa_signatures(rng: &mut InputGenerator) {
     with_rsa(rng, |rng, key| {
-        let (data, mut first, mut second) = (rng.up_to(100), vec![0; key.length], vec![0; key.length]);
+        let (data, mut first, mut second) = (rng.bytes_up_to(100), vec![0; key.length], vec![0; key.length]);
         key.ours.sign_pkcs1(&data, &mut first).unwrap();
         key.theirs.sign_pkcs1(&data, &mut second).unwrap();
         assert_eq!(first, second);
@@ -213,13 +213,13 @@ pub(crate) fn rsa_encryption(rng: &mut InputGenerator) {
         assert_eq!(first, second);
         assert_eq!(key.ours.decrypt_pkcs1(&first, &[]), key.theirs.decrypt_pkcs1(&first, &[]));
         assert_eq!(key.ours.decrypt_pkcs1(&first, &[16, 32]), key.theirs.decrypt_pkcs1(&first, &[16, 32]));
-        let text = rng.up_to(key.length - 11);
+        let text = rng.bytes_up_to(key.length - 11);
         key.our_public.encrypt_pkcs1(&text, &mut first).unwrap();
         key.their_public.encrypt_pkcs1(&text, &mut second).unwrap();
         assert_eq!(key.theirs.decrypt_pkcs1(&first, &[]).unwrap()[..], text);
         assert_eq!(key.ours.decrypt_pkcs1(&second, &[]).unwrap()[..], text);
         let (hash, mgf) = (rng.choose(&HASHES), rng.choose(&HASHES));
-        let (label, text) = (rng.up_to(20), rng.up_to(100));
+        let (label, text) = (rng.bytes_up_to(20), rng.bytes_up_to(100));
         key.our_public.encrypt_oaep(hash, mgf, &label, &text, &mut first).unwrap();
         key.their_public.encrypt_oaep(hash, mgf, &label, &text, &mut second).unwrap();
         for (input, good) in [(first.clone(), true), (second, true), (rng.flip_bit(&first), false)] {
@@ -245,7 +245,7 @@ pub(crate) fn power(rng: &mut InputGenerator) {
     };
     let mut base = rng.bytes(modulus.len());
     base[0] &= 0x7f;
-    let exponent = rng.up_to(dh::PRIVATE_BITS / 8);
+    let exponent = rng.bytes_up_to(dh::PRIVATE_BITS / 8);
     let powers =
         [aws_lc::power::power, portable::power::power].map(|power| power(&base, &exponent, &modulus));
     assert!(powers[0].is_ok() && powers[0] == powers[1], "{base:02x?} {exponent:02x?} {modulus:02x?}");

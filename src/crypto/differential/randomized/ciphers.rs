@@ -37,8 +37,8 @@ pub(crate) fn aes_modes(rng: &mut InputGenerator) {
 
 pub(crate) fn aes_gcm(rng: &mut InputGenerator) {
     let (key, tag) = (rng.aes_key(), rng.choose(&[4, 8, 12, 13, 14, 15, 16]));
-    let iv = if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.up_to(70)].concat() };
-    let (aad, plain) = (rng.up_to(100), rng.up_to(600));
+    let iv = if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.bytes_up_to(70)].concat() };
+    let (aad, plain) = (rng.bytes_up_to(100), rng.bytes_up_to(600));
     let ours = aws_lc::aes::GcmKey::new(&key).unwrap();
     let theirs = portable::aes::GcmKey::new(&key).unwrap();
     let (mut first, mut second) = (vec![0; plain.len() + tag], vec![0; plain.len() + tag]);
@@ -71,7 +71,7 @@ pub(crate) fn aes_gcm(rng: &mut InputGenerator) {
 
 pub(crate) fn aes_ccm(rng: &mut InputGenerator) {
     let (key, tag, length) = (rng.aes_key(), rng.choose(&[4, 6, 8, 10, 12, 14, 16]), 7 + rng.next_below(7));
-    let (nonce, aad, plain) = (rng.bytes(length), rng.up_to(100), rng.up_to(600));
+    let (nonce, aad, plain) = (rng.bytes(length), rng.bytes_up_to(100), rng.bytes_up_to(600));
     let (mut first, mut second) = (vec![0; plain.len() + tag], vec![0; plain.len() + tag]);
     aws_lc::aes::ccm::seal(&key, &nonce, &aad, tag, &plain, &mut first).unwrap();
     portable::aes::ccm::seal(&key, &nonce, &aad, tag, &plain, &mut second).unwrap();
@@ -88,7 +88,7 @@ pub(crate) fn aes_cmac(rng: &mut InputGenerator) {
     let mut ours = aws_lc::aes::Cmac::new(&key).unwrap();
     let mut theirs = portable::aes::Cmac::new(&key).unwrap();
     for _ in 0..rng.next_below(4) {
-        let part = rng.up_to(100);
+        let part = rng.bytes_up_to(100);
         ours.update(&part).unwrap();
         theirs.update(&part).unwrap();
     }
@@ -103,7 +103,7 @@ pub(crate) fn aes_key_wrap(rng: &mut InputGenerator) {
     let plain = rng.bytes(length);
     let wrapped = aws_lc::aes::key_wrap::wrap(&key, padded, &plain).unwrap().to_vec();
     assert_eq!(wrapped, *portable::aes::key_wrap::wrap(&key, padded, &plain).unwrap());
-    for input in [wrapped.clone(), rng.flip_bit(&wrapped), rng.up_to(100)] {
+    for input in [wrapped.clone(), rng.flip_bit(&wrapped), rng.bytes_up_to(100)] {
         let opened = aws_lc::aes::key_wrap::unwrap(&key, padded, &input);
         assert_eq!(opened, portable::aes::key_wrap::unwrap(&key, padded, &input), "{}", input.len());
         assert_eq!(opened.is_ok(), input == wrapped);
@@ -111,7 +111,7 @@ pub(crate) fn aes_key_wrap(rng: &mut InputGenerator) {
 }
 
 pub(crate) fn chacha20_poly1305(rng: &mut InputGenerator) {
-    let (key, nonce, aad, plain) = (rng.array(), rng.array(), rng.up_to(100), rng.up_to(600));
+    let (key, nonce, aad, plain) = (rng.array(), rng.array(), rng.bytes_up_to(100), rng.bytes_up_to(600));
     let (mut first, mut second) = (vec![0; plain.len() + 16], vec![0; plain.len() + 16]);
     aws_lc::chacha20_poly1305::seal(&key, &nonce, &aad, &plain, &mut first).unwrap();
     portable::chacha20_poly1305::seal(&key, &nonce, &aad, &plain, &mut second).unwrap();
@@ -145,7 +145,7 @@ pub(crate) fn sha(rng: &mut InputGenerator) {
     digest::<sha2::Sha512>(Hash::Sha512, rng);
     digest::<sha2::Sha512_224>(Hash::Sha512_224, rng);
     digest::<sha2::Sha512_256>(Hash::Sha512_256, rng);
-    let (data, mut out) = (rng.up_to(600), [0; 32]);
+    let (data, mut out) = (rng.bytes_up_to(600), [0; 32]);
     let mut of_any_length = sha512_t::Context::new(256).unwrap();
     of_any_length.update(&data);
     of_any_length.finish(&mut out);
@@ -153,12 +153,12 @@ pub(crate) fn sha(rng: &mut InputGenerator) {
 }
 
 fn digest<D: Digest + BlockSizeUser>(hash: Hash, rng: &mut InputGenerator) {
-    let key = rng.up_to(200);
+    let key = rng.bytes_up_to(200);
     let (mut ours, mut theirs) = (hash::Context::new(hash), D::new());
     let mut our_mac = hash::Hmac::new(hash, &key);
     let mut their_mac = <SimpleHmac<D> as KeyInit>::new_from_slice(&key).unwrap();
     for _ in 0..rng.next_below(4) {
-        let part = rng.up_to(300);
+        let part = rng.bytes_up_to(300);
         ours.update(&part);
         theirs.update(&part);
         our_mac.update(&part);

@@ -44,7 +44,7 @@ pub fn enable(each: usize, all: usize) {
 /// Charges this thread's future allocations to `owner`. Returns the previous owner.
 pub fn set_thread_owner(owner: QuotaOwner) -> QuotaOwner {
     let (before, pending) = THREAD_USAGE.replace((owner, 0));
-    add(before, pending);
+    add_to_usage_totals(before, pending);
     before
 }
 
@@ -72,7 +72,7 @@ pub fn add_to_total(bytes: isize) {
     USED[0].fetch_add(bytes, Relaxed);
 }
 
-fn add(owner: QuotaOwner, bytes: isize) {
+fn add_to_usage_totals(owner: QuotaOwner, bytes: isize) {
     if owner != UNMETERED {
         USED[usize::from(owner)].fetch_add(bytes, Relaxed);
         if owner != EXEMPT_FROM_TOTAL {
@@ -85,12 +85,12 @@ fn record_usage(owner: QuotaOwner, bytes: isize) {
     let (own, pending) = THREAD_USAGE.get();
     let sum = pending + bytes;
     if owner != own {
-        add(owner, bytes);
+        add_to_usage_totals(owner, bytes);
     } else if sum.abs() < FLUSH_THRESHOLD {
         THREAD_USAGE.set((own, sum));
     } else {
         THREAD_USAGE.set((own, 0));
-        add(own, sum);
+        add_to_usage_totals(own, sum);
     }
 }
 

@@ -199,7 +199,7 @@ fn falls_back_to_system_allocator_when_mmap_fails() {
 fn unused_segments_are_unmapped() {
     let resident = || {
         let text = std::fs::read_to_string("/proc/self/statm").unwrap();
-        text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * PAGE
+        text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * PAGE_SIZE
     };
     run_in_child(|| {
         let before = resident();

@@ -4,12 +4,12 @@
 //! numbers were used, and which versions were retired as compromised. Older releases preserve these CRDT entries but
 //! ignore them.
 
-use super::{RawId, Restrictions, StatementAuthor, StatementSubject, StricterValue, WILDCARD_ID};
+use super::{RawId, Restrictions, StatementAuthor, RestrictionTarget, StricterValue, WILDCARD_ID};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 
 /// The (attribute, user) pair under which rotation history is stored in the restrictions CRDT. The entry for all key
 /// versions holds a [`RotationHistory`]. An entry for one key version holds 1 if that version is explicitly retired.
-const HISTORY_SUBJECT: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
+const ROTATION_HISTORY_TARGET: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
 
 /// A key's active version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ struct RotationHistory {
 impl Restrictions {
     fn history(&self) -> RotationHistory {
         let mut all = RotationHistory::default();
-        let subject = StatementSubject::for_all_versions(HISTORY_SUBJECT.0, HISTORY_SUBJECT.1);
+        let subject = RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
         for statement in self.statements.iter().filter(|one| one.subject == subject) {
             let fields = [&mut all.compromised_below, &mut all.last_accounted_rotation, &mut all.highest];
             for (field, bytes) in fields.into_iter().zip(statement.value.as_chunks().0) {
@@ -60,7 +60,7 @@ impl Restrictions {
         history: RotationHistory,
     ) {
         self.set_active_record(writer, active.number, active.id, ended);
-        let subject = StatementSubject::for_all_versions(HISTORY_SUBJECT.0, HISTORY_SUBJECT.1);
+        let subject = RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
         self.statements.retain(|one| one.subject != subject);
         let value = [history.compromised_below, ended, history.highest.max(active.number)];
         self.add_statement(writer, subject, value.map(u64::to_be_bytes).as_flattened(), Vec::new());
@@ -78,7 +78,7 @@ impl Restrictions {
 
     /// Records that a restore from backup made the key version `active` the active one. `known` holds two restriction
     /// records whose rotation history must be kept: the token's from before the restore, and the backup's.
-    pub fn restore_active(
+    pub fn record_restored_active_version(
         &mut self,
         writer: StatementAuthor,
         active: ActiveVersion,
@@ -117,14 +117,14 @@ impl Restrictions {
     /// Returns whether a version is explicitly marked as retired. Such a version may have a higher number than the
     /// active version.
     pub fn is_marked_retired(&self, version: RawId) -> bool {
-        let subject = StatementSubject { kind: HISTORY_SUBJECT.0, user: HISTORY_SUBJECT.1, version };
+        let subject = RestrictionTarget { kind: ROTATION_HISTORY_TARGET.0, user: ROTATION_HISTORY_TARGET.1, version };
         let values = self.statements.iter().filter(|one| one.subject == subject).map(|one| &one.value[..]);
         values.reduce(|one, other| StricterValue::Greater.pick_stricter(one, other)) == Some(&[1])
     }
 
     pub fn mark_retired(&mut self, writer: StatementAuthor, version: RawId, retired: bool) {
         if self.is_marked_retired(version) != retired {
-            let subject = StatementSubject { kind: HISTORY_SUBJECT.0, user: HISTORY_SUBJECT.1, version };
+            let subject = RestrictionTarget { kind: ROTATION_HISTORY_TARGET.0, user: ROTATION_HISTORY_TARGET.1, version };
             self.statements.retain(|one| one.subject != subject);
             self.add_statement(writer, subject, &[u8::from(retired)], Vec::new());
         }

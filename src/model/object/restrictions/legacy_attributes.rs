@@ -6,7 +6,7 @@
 //! The token detects which release last wrote a key (`token/objects/restrictions.rs`).
 
 use super::{
-    RESTRICTION_RULES, RawId, RestrictionRule, Restrictions, StatementSubject, WILDCARD_ID, bytes,
+    RESTRICTION_RULES, RawId, RestrictionRule, Restrictions, RestrictionTarget, WILDCARD_ID, bytes,
     set_attribute_bytes,
 };
 use crate::object::{Object, Template, version};
@@ -18,14 +18,14 @@ use cryptoki_sys::CKA_END_DATE;
 pub(super) const WRITTEN_TO_VERSIONS_MARKER: RawId = [0xff; 16];
 
 /// Returns the rules for the reversible restrictions, which a key's owner can remove again (such as suspension).
-fn liftable_rules() -> impl Iterator<Item = &'static RestrictionRule> {
+fn reversible_restriction_rules() -> impl Iterator<Item = &'static RestrictionRule> {
     RESTRICTION_RULES.iter().filter(|rule| !rule.is_permanent)
 }
 
 /// Returns whether a key's attributes contain a reversible restriction: suspension, a start or end date, or auditing of
 /// use.
-pub fn has_liftable_restriction(object: &Object) -> bool {
-    liftable_rules().any(|rule| !matches!(bytes(object, rule.kind)[..], [] | [0]))
+pub fn has_reversible_restriction(object: &Object) -> bool {
+    reversible_restriction_rules().any(|rule| !matches!(bytes(object, rule.kind)[..], [] | [0]))
 }
 
 /// Applies the restriction attributes in `changes` to `object`, another version of the changed key. An irreversible
@@ -51,7 +51,7 @@ impl Restrictions {
         id: RawId,
     ) -> impl Iterator<Item = &'static RestrictionRule> {
         // A retired version always keeps its own end date.
-        let rules = liftable_rules().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
+        let rules = reversible_restriction_rules().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
         rules.filter(move |rule| {
             let own = bytes(object, rule.kind);
             self.value(rule, id)
@@ -68,11 +68,11 @@ impl Restrictions {
     ///
     /// An attribute is known to be newer in two cases: the version is the active one, to which every release writes
     /// each change, or all statements about it carry `WRITTEN_TO_VERSIONS_MARKER`.
-    pub fn apply_keeping_stricter(&self, object: &mut Object, id: RawId) {
+    pub fn apply_but_keep_stricter_attributes(&self, object: &mut Object, id: RawId) {
         let is_active = self.active_version_id().map_or(version::number(object) == 1, |active| active == id);
         let was_written = |rule: &&RestrictionRule| {
             let mut statements =
-                self.statements_for(StatementSubject { kind: rule.kind, user: WILDCARD_ID, version: id });
+                self.statements_for(RestrictionTarget { kind: rule.kind, user: WILDCARD_ID, version: id });
             is_active && !version::is_retired(object)
                 || statements.all(|one| one.except.contains(&WRITTEN_TO_VERSIONS_MARKER))
         };
@@ -85,7 +85,7 @@ impl Restrictions {
     /// Returns whether any reversible restriction (such as suspension) has changed since the `earlier` copy of this
     /// record.
     pub fn changed_since(&self, earlier: &Restrictions) -> bool {
-        let is_liftable = |kind| liftable_rules().any(|rule| rule.kind == kind);
+        let is_liftable = |kind| reversible_restriction_rules().any(|rule| rule.kind == kind);
         self.statements.iter().any(|one| is_liftable(one.subject.kind) && !earlier.statements.contains(one))
     }
 }

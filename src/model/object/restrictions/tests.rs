@@ -41,7 +41,7 @@ fn merge_and_assert_commutative(one: &Restrictions, other: &Restrictions) -> Res
 }
 
 #[test]
-fn unseen_restriction_cannot_be_lifted() {
+fn concurrent_suspension_wins_over_resume() {
     let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
     host_a.record_changes(author(1), &suspension_template(true), None);
     host_b.record_changes(author(2), &suspension_template(true), None);
@@ -80,7 +80,7 @@ fn restrictions_apply_to_one_version_or_all() {
     assert!(
         !is_suspended(&restrictions, 1) && is_suspended(&restrictions, 2) && is_suspended(&restrictions, 3)
     );
-    restrictions.inherit_exceptions(author(1), VERSION_IDS[0], VERSION_IDS[2]);
+    restrictions.inherit_version_exemptions(author(1), VERSION_IDS[0], VERSION_IDS[2]);
     assert!(
         !is_suspended(&restrictions, 1) && is_suspended(&restrictions, 2) && !is_suspended(&restrictions, 3)
     );

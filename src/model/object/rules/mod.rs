@@ -50,7 +50,7 @@ pub(crate) const REQUIRED_ON_GENERATE: u32 = 2;
 pub(crate) const SET_BY_MECHANISM: u32 = 4;
 /// The token computes the attribute, so no template may contain it (footnotes 2, 4 and 6 of the PKCS#11 attribute
 /// tables).
-pub(crate) const COMPUTED: u32 = 8;
+pub(crate) const COMPUTED_BY_TOKEN: u32 = 8;
 /// C_SetAttributeValue may change the attribute (footnote 8 of the PKCS#11 attribute tables).
 pub(crate) const MODIFIABLE: u32 = 16;
 /// C_CopyObject may change the attribute.
@@ -59,16 +59,16 @@ pub(crate) const MODIFIABLE_ON_COPY: u32 = 32;
 /// tables).
 pub(crate) const SECRET_MATERIAL: u32 = 64;
 /// The attribute cannot be changed back once it is true (footnote 11 of the PKCS#11 attribute tables).
-pub(crate) const STAYS_TRUE: u32 = 128;
+pub(crate) const READ_ONLY_ONCE_TRUE: u32 = 128;
 /// The attribute cannot be changed back once it is false (footnote 12 of the PKCS#11 attribute tables).
-pub(crate) const STAYS_FALSE: u32 = 256;
+pub(crate) const READ_ONLY_ONCE_FALSE: u32 = 256;
 /// Only an officer may set or clear the attribute (footnote 10 of the PKCS#11 attribute tables). PKCS#11 lets anyone
 /// clear CKA_TRUSTED, but Strongroom does not: a user could then enable decryption on a trusted wrapping key and
 /// decrypt the keys that it wrapped.
 pub(crate) const OFFICER_ONLY: u32 = 512;
 /// C_SetAttributeValue and C_CopyObject may set the attribute to an empty value, but to no other (CKA_CHECK_VALUE,
 /// §4.10.2).
-pub(crate) const ERASABLE: u32 = 1024;
+pub(crate) const MAY_BE_SET_TO_EMPTY: u32 = 1024;
 /// The attribute is a key usage, such as CKA_SIGN. If the key has CKA_TRUSTED, only an officer may enable it.
 pub(crate) const IS_KEY_USAGE: u32 = 2048;
 
@@ -104,11 +104,11 @@ const fn flag(kind: AttributeType, default: bool, flags: u32) -> AttributeRule {
     rule(kind, Default::Flag(default), flags)
 }
 
-const fn rule_following_flag(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
+const fn rule_defaulting_to_attribute(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
     rule(kind, Default::Follows(other), flags)
 }
 
-const fn rule_true_unless(
+const fn rule_defaulting_to_true_unless(
     kind: AttributeType,
     others: &'static [AttributeType],
     flags: u32,
@@ -153,13 +153,13 @@ impl AttributeRules {
 
     /// Returns two bit masks (see [`attribute::bit`]): the CK_BBOOL attributes that have a fixed default, and those
     /// whose default is true.
-    pub(crate) fn fixed_flags(&self) -> (u32, u32) {
+    pub(crate) fn boolean_default_masks(&self) -> (u32, u32) {
         self.0.flags
     }
 
     /// Returns the rules that must be evaluated for each new object: required attributes, numeric defaults, and
     /// defaults that depend on other attributes.
-    pub(crate) fn other_defaults(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
+    pub(crate) fn rules_evaluated_per_object(&self) -> impl Iterator<Item = &'static AttributeRule> + use<> {
         self.0.evaluated_rows.iter()
     }
 

@@ -1,7 +1,7 @@
 //! Builds the attribute rule table of each object class and key type at compile time, by merging the rule lists in
 //! `rows.rs`.
 
-use super::{AttributeRule, COMPUTED, Default, REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, bytes};
+use super::{AttributeRule, COMPUTED_BY_TOKEN, Default, REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, bytes};
 use crate::object::AttributeType;
 
 /// The rules of a class and key type, sorted by attribute and without duplicates, plus precomputed defaults for new
@@ -80,7 +80,7 @@ pub(crate) const fn merge<const COUNT: usize>(parts: &[&[AttributeRule]]) -> [At
 const fn needs_evaluation(rule: &AttributeRule) -> bool {
     let plain = match rule.default {
         Default::Flag(_) | Default::Absent => true,
-        Default::Number(_) => rule.has(COMPUTED),
+        Default::Number(_) => rule.has(COMPUTED_BY_TOKEN),
         Default::Follows(_) | Default::Unless(_) => false,
     };
     !plain || rule.has(REQUIRED_ON_CREATE) || rule.has(REQUIRED_ON_GENERATE)

@@ -192,7 +192,7 @@ fn caller_cannot_set_computed_attributes() {
         for rule in AttributeRules::new(class, key_type).unwrap().iter() {
             let context = format!("{class} {key_type:?} {}", attribute_label(rule.kind));
             let extra = (rule.kind, sample_value_for(rule.kind));
-            if rule.has(rules::COMPUTED) {
+            if rule.has(rules::COMPUTED_BY_TOKEN) {
                 computed += 1;
                 let mut more = template.clone();
                 more.push(extra.clone());

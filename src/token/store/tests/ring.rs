@@ -41,10 +41,10 @@ fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
     }
     put_private_object(&store, 6, &key);
     let (old, before) = (store.ring().clone(), load_row(&store, 1));
-    assert_eq!((old.current_epoch(), store.stale_records()), (1, Ok(0)));
+    assert_eq!((old.current_epoch(), store.records_needing_reencryption()), (1, Ok(0)));
     assert_ne!(old.root, old.epochs[&1]);
     add_epoch(&store, 2);
-    assert_eq!(store.stale_records(), Ok(5));
+    assert_eq!(store.records_needing_reencryption(), Ok(5));
     // A second `Store` on the same file writes with the new key generation (epoch) at once, and can still read records
     // of the old one.
     put_text_record(&other, 7, 1, "new").unwrap();
@@ -55,7 +55,7 @@ fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
     // the rest.
     store.write(|change| change.reencrypt_batch(ReencryptCursor::default(), 2)).unwrap();
     let again = Store::open(&config).unwrap();
-    assert_eq!((again.stale_records(), reencrypt_all(&again), again.stale_records()), (Ok(3), 2, Ok(0)));
+    assert_eq!((again.records_needing_reencryption(), reencrypt_all(&again), again.records_needing_reencryption()), (Ok(3), 2, Ok(0)));
     assert_eq!(again.write(|change| change.drop_old_epochs()), Ok(vec![1]));
     again.refresh().unwrap();
     for store in [&store, &other, &again, &Store::open(&config).unwrap()] {

@@ -271,7 +271,7 @@ fn next_seal_rotation_cleans_up_interrupted_rotation() {
         Err(Error::FunctionCanceled)
     });
     assert_eq!(broken, Err(Error::FunctionCanceled));
-    assert!(rotation.may_be_installed(&config.seal));
+    assert!(rotation.may_have_installed_new_key(&config.seal));
     assert_eq!(seal_states(&store, &config.seal), [(3, LeftOver), (4, InUse)]);
     assert_eq!(try_open(&config, &config.seal), Ok(()));
     assert_eq!(rotate_seal_key(&store, &config.seal), Ok((5, vec![3, 4])));
@@ -290,7 +290,7 @@ fn concurrent_seal_changes_are_safe() {
     rotate_seal_key(&store, &config.seal).unwrap();
     let finished = store.write(|change| late.finish(change, &config.seal, Some(number)));
     assert_eq!(finished, Err(Error::FunctionFailed));
-    assert!(!late.may_be_installed(&config.seal));
+    assert!(!late.may_have_installed_new_key(&config.seal));
     let later = store.write(|change| late.add_new_key_slot(change));
     assert_eq!(
         later,

@@ -123,7 +123,7 @@ pub(crate) fn generation() -> u32 {
 
 /// Checks whether the application has closed any of SQLite's file descriptors, and if so, closes and invalidates all of
 /// them.
-pub(crate) fn check_all() {
+pub(crate) fn revoke_all_if_any_closed() {
     write_descriptor_table().revoke_all_if_any_was_closed();
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
     let lost = table.open.iter().any(is_lost);
     drop(table);
     if lost {
-        check_all();
+        revoke_all_if_any_closed();
     }
     !lost
 }
@@ -238,7 +238,7 @@ fn call_with_generation_if_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) 
         return result;
     }
     drop(table);
-    check_all();
+    revoke_all_if_any_closed();
     fail_with_errno(libc::EBADF)
 }
 

@@ -238,7 +238,7 @@ pub(crate) fn find_unlinked_wal(file: FileId) -> Option<(PathBuf, PathBuf)> {
     }
     // Check whether the application has closed one of SQLite's descriptors. If so, this process lost its file locks,
     // another process deleted the WAL legitimately, and there is nothing to recover.
-    descriptors::check_all();
+    descriptors::revoke_all_if_any_closed();
     if entry.generation != descriptors::generation() {
         return None;
     }

@@ -79,11 +79,11 @@ impl LocalFailures {
         for (source, tag) in &self.0 {
             row.extend(source.0.iter().chain(tag));
         }
-        change.set_local(&failures_row_name(user.header.id), &row)
+        change.set_local_value(&failures_row_name(user.header.id), &row)
     }
 
     pub(crate) fn clear(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-        change.set_local(&failures_row_name(user), &[])
+        change.set_local_value(&failures_row_name(user), &[])
     }
 
     /// Returns the number of failed logins from one source. Returns `max_failures` instead if the total across all

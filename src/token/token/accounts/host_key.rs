@@ -26,7 +26,7 @@ impl Token {
             if change.member_id().is_some() {
                 return Err(Error::ActionProhibited.because("a cluster member's host key cannot be renewed"));
             }
-            let (old, new) = (host::load_or_generate(change)?, host::generate_identity(change)?);
+            let (old, new) = (host::load_or_generate_identity(change)?, host::generate_identity(change)?);
             for mut client in Client::all(change)? {
                 if client.invited_until.is_some() {
                     change.remove(RecordKind::Object, client.id)?;

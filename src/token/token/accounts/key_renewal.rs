@@ -54,7 +54,7 @@ pub(crate) fn renew_keys_on_password_change(
     let renews = is_temporary || end_logins;
     let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
     let is_escrowed = match (policy, user.role) {
-        (ResetPolicy::Keeps, _) if renews => escrow_keys(change, user, login, &keys)?,
+        (ResetPolicy::Keeps, _) if renews => escrow_new_user_keys(change, user, login, &keys)?,
         // This user has no escrowed keys: the account was restored from a backup, and that backup's reset key (the
         // escrow key for password resets) no longer exists. Escrow the keys now.
         (ResetPolicy::Keeps, Role::User) if user.escrowed_keys.is_empty() => {
@@ -98,7 +98,7 @@ pub(crate) fn renew_keys_on_password_change(
 
 /// Escrows the user's new keys, so that officers can reset the password without data loss (reset policy `keeps`).
 /// Returns false if the user is an officer whose copy of the reset key (the escrow key) cannot be decrypted.
-fn escrow_keys(
+fn escrow_new_user_keys(
     change: &mut WriteTransaction<'_>,
     user: &mut User,
     login: &Login,

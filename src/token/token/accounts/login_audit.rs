@@ -4,7 +4,7 @@
 //! fill the disk with entries.
 
 use crate::audit::{AuditEntry, AuditPrincipal, AuditProcess, AuditTip, Event, PendingAuditEntry};
-use crate::store::{Store, with_short_timeout};
+use crate::store::{Store, with_short_busy_timeout};
 use crate::token::Token;
 use crate::token::accounts::failures::FailureSource;
 use crate::token::accounts::passwords::is_transient_write_error;
@@ -155,7 +155,7 @@ impl Token {
                 AuthenticationMethod::ResumableLogin => audit_entry.detail("via", "kept-login"),
             }
         };
-        if !is_due || !with_short_timeout(|| self.try_write_audit_entry(store, audit_entry()))? {
+        if !is_due || !with_short_busy_timeout(|| self.try_write_audit_entry(store, audit_entry()))? {
             self.pending_login_counts.write().record_event(user.header.id, user.audit_principal(), true);
         } else if let Some(kind) = kind {
             let (now, logins) = (seconds_since_boot(), &mut self.verifiers.write().recent.logins);

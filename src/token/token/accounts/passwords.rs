@@ -429,7 +429,7 @@ impl Token {
         store: &Store,
         mut f: impl FnMut(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        if store.renew_reserve() {
+        if store.refill_disk_reserve() {
             match without_disk_full_logging(|| self.write(store, WriteDurability::OnDisk, &mut f)) {
                 // SQLite may report a full disk or an exceeded quota as any of these errors, so retry with the reserved
                 // space.

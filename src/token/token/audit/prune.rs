@@ -1,6 +1,6 @@
 //! Pruning of old audit entries, which is allowed only once they have been exported.
 
-use crate::audit::chain::check_export;
+use crate::audit::chain::verify_exported_audit_log;
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::store::{Store, WriteTransaction};
 use crate::token::audit::read::load_audit_public_key;
@@ -36,7 +36,7 @@ impl Token {
         let store = self.store()?;
         let key = load_audit_public_key(&store)?
             .ok_or_else(|| build_prune_error("this host has not received the token's metadata record yet"))?;
-        let found = check_export(export, key);
+        let found = verify_exported_audit_log(export, key);
         let found =
             found.map_err(|error| build_prune_error(format_args!("the export cannot be read: {error}")))?;
         if let Some(fault) = found.faults.first() {

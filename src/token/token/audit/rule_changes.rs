@@ -60,7 +60,7 @@ impl Token {
             if before == now.as_bytes() {
                 return Ok(());
             }
-            change.set_local(
+            change.set_local_value(
                 AUDITED_RULES_ROW_NAME,
                 &user_keys::wrap(&secret, &token.0, &Secret::from(now.as_bytes()))?,
             )?;

@@ -270,7 +270,7 @@ impl<'a> ActiveVersions<'a> {
         let all: BTreeSet<Id> =
             rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
         let (scopes, mut changed) = (list_index_scopes(change)?, Vec::new());
-        self.mark_outdated_attributes(change, &scopes, &is_restored)?;
+        self.flag_objects_with_outdated_attributes(change, &scopes, &is_restored)?;
         for series in all {
             let after = load_version_states(change, &scopes, series)?;
             let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
@@ -298,7 +298,7 @@ impl<'a> ActiveVersions<'a> {
 
     /// Flags restored objects whose owner changed the key's restrictions (such as a suspension) after the backup was
     /// made. The flag tells later readers that the object's attributes are older than the key's restrictions record.
-    fn mark_outdated_attributes(
+    fn flag_objects_with_outdated_attributes(
         &self,
         change: &mut WriteTransaction<'_>,
         scopes: &[Id],
@@ -363,7 +363,7 @@ impl RotationStateComparison<'_> {
                 && active.is_some_and(|one| one.number == 1);
             match active {
                 Some(active) if !is_implied && key_restrictions.active() != Some(active) => {
-                    key_restrictions.restore_active(
+                    key_restrictions.record_restored_active_version(
                         author,
                         active,
                         [&before.restrictions, &backup.restrictions],

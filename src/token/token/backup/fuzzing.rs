@@ -25,14 +25,14 @@ use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
 
 /// First byte of a fuzz input whose remainder is a whole backup file.
-const FILE: u8 = 0;
+const INPUT_KIND_FILE: u8 = 0;
 /// First byte of a fuzz input whose remainder is a backup's plaintext rows. The fuzz target encrypts them and adds a
 /// matching header.
-const ROWS: u8 = 1;
+const INPUT_KIND_ROWS: u8 = 1;
 /// First byte of a fuzz input whose remainder is a record's header and the plaintext of its body.
-const RECORD: u8 = 2;
+const INPUT_KIND_RECORD: u8 = 2;
 /// First byte of a fuzz input whose remainder is plaintext audit entries, one on each line.
-const AUDIT_LOG: u8 = 3;
+const INPUT_KIND_AUDIT_LOG: u8 = 3;
 
 /// A fixed recovery key, so that the corpus stays valid. No passphrase is tried, so Argon2id never runs.
 static RECOVERY_KEY: LazyLock<(Recipient, BackupSecret)> = LazyLock::new(|| {
@@ -43,23 +43,23 @@ static RECOVERY_KEY: LazyLock<(Recipient, BackupSecret)> = LazyLock::new(|| {
 /// Runs the backup parsers on one fuzz input. The file at `path` is used as scratch space and is overwritten.
 pub fn run(path: &Path, input: &[u8]) {
     match input.split_first() {
-        Some((&FILE, file)) => {
+        Some((&INPUT_KIND_FILE, file)) => {
             fs::write(path, file).unwrap();
             let is_intact = BackupFile::open(path).is_ok_and(|file| {
                 let _ = file.header.created_at();
                 file.header.recipients.iter().for_each(|slot| drop(slot.display_name()));
                 file.is_intact()
             });
-            assert!(!is_valid(path) || is_intact, "a backup with a wrong checksum was accepted");
+            assert!(!is_valid_backup(path) || is_intact, "a backup with a wrong checksum was accepted");
         }
-        Some((&ROWS, rows)) => {
+        Some((&INPUT_KIND_ROWS, rows)) => {
             write_backup(path, rows);
-            is_valid(path);
+            is_valid_backup(path);
         }
-        Some((&RECORD, record)) => {
+        Some((&INPUT_KIND_RECORD, record)) => {
             decode_record(record);
         }
-        Some((&AUDIT_LOG, log)) => {
+        Some((&INPUT_KIND_AUDIT_LOG, log)) => {
             let mut chain = ChainVerifier::for_complete_log(String::new(), Some([9; 32]));
             log.split(|byte| *byte == b'\n').for_each(|line| drop(chain.verify_line(line)));
             chain.finish(None);
@@ -72,15 +72,15 @@ pub fn run(path: &Path, input: &[u8]) {
 pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
     let (destination, recipients) = (BackupDestination::File(path.to_owned()), [RECOVERY_KEY.0.clone()]);
     token.back_up(officer, &destination, &recipients, SystemTime::now(), &mut |_, _| {}).unwrap();
-    let mut seeds = vec![[vec![FILE], fs::read(path).unwrap()].concat()];
+    let mut seeds = vec![[vec![INPUT_KIND_FILE], fs::read(path).unwrap()].concat()];
     let open = || BackupFile::open(path).unwrap().unlock(&RECOVERY_KEY.1).unwrap().1;
-    let (mut stream, mut verifier, mut log) = (open(), None, vec![AUDIT_LOG]);
+    let (mut stream, mut verifier, mut log) = (open(), None, vec![INPUT_KIND_AUDIT_LOG]);
     while let Some(row) = rows::read_row(&mut stream).unwrap() {
         match (row, &mut verifier) {
             (ExportedRow::TokenIdentity(identity), _) => verifier = ExportVerifier::new(&identity).ok(),
             (ExportedRow::Record(RecordRow { record, .. }), Some(verifier)) => {
                 let body = verifier.decrypt_body(&record).ok();
-                seeds.extend(body.map(|body| [&[RECORD][..], &record.header.to_bytes(), &body].concat()));
+                seeds.extend(body.map(|body| [&[INPUT_KIND_RECORD][..], &record.header.to_bytes(), &body].concat()));
             }
             (ExportedRow::Line(sequence, body), Some(verifier)) => {
                 log.extend([verifier.verified_audit_line(sequence, &body).unwrap(), vec![b'\n']].concat());
@@ -88,17 +88,17 @@ pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
             (_, None) => {}
         }
     }
-    let (mut stream, mut plaintext, mut byte) = (open(), vec![ROWS], [0]);
+    let (mut stream, mut plaintext, mut byte) = (open(), vec![INPUT_KIND_ROWS], [0]);
     while stream.read(&mut byte).is_ok() {
         plaintext.extend(byte);
     }
     write_backup(path, &plaintext[1..]);
-    assert!(is_valid(path), "the encrypted rows are not a valid backup");
+    assert!(is_valid_backup(path), "the encrypted rows are not a valid backup");
     seeds.extend([plaintext, log]);
     seeds
 }
 
-fn is_valid(path: &Path) -> bool {
+fn is_valid_backup(path: &Path) -> bool {
     let mut check_round_trip = |_: &contents::BackupReadState, row: &ExportedRow| {
         if let ExportedRow::Record(row) = row {
             assert_eq!(RecordRow::decode(&row.encode()).as_ref(), Some(row));

@@ -5,7 +5,7 @@ use super::contents::{self, BackupContents};
 use super::recipients::BackupSecret;
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_audit_entry,
-    check_cluster_mode, drop_pending_requests, restore_all_records,
+    check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
 };
 use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
@@ -228,7 +228,7 @@ impl Token {
                 Some(part) => {
                     let (put, second_pass) = restore_selection(change, (path, secrets), part, progress)?;
                     second_pass.check_unchanged(&contents)?;
-                    drop_pending_requests(change)?;
+                    drop_pending_password_reset_requests(change)?;
                     put
                 }
             };

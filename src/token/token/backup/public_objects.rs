@@ -57,7 +57,7 @@ impl KeyPairVersion {
 
     /// Returns whether the public key or certificate `object` belongs to this private key. Assumes that a key rotation
     /// renamed either both of them or neither.
-    fn matches(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
+    fn matches_public_object(&self, change: &WriteTransaction<'_>, object: &Object) -> Result<bool> {
         let value = version::pair_identifying_attribute(object.key_type());
         let is_indexed = object.class() == CKO_PUBLIC_KEY && value != CKA_PUBLIC_KEY_INFO;
         self.has_same_attribute_value(change, object, if is_indexed { value } else { CKA_ID })
@@ -86,10 +86,10 @@ impl KeyPairVersion {
             Some(reference_object) => {
                 Ok(!info.is_empty() && reference_object.bytes(CKA_PUBLIC_KEY_INFO) == info)
             }
-            None if !is_active => self.matches(change, object),
+            None if !is_active => self.matches_public_object(change, object),
             None => {
                 let renamed = self.strip_version_suffix(object);
-                Ok(renamed != *object && self.matches(change, &renamed)?)
+                Ok(renamed != *object && self.matches_public_object(change, &renamed)?)
             }
         }
     }
@@ -271,7 +271,7 @@ pub(super) fn update_for_restored_keys(
             }
             let object = Object::decode(&read_state.check.decrypt_body(&row.record)?)?;
             for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
-                if !version::is_retired(&object) && one.matches(change, &object)? {
+                if !version::is_retired(&object) && one.matches_public_object(change, &object)? {
                     one.in_backup.insert(header.id, object.clone());
                 }
             }
@@ -293,7 +293,7 @@ pub(super) fn add_labels_to_notices(
     for key in keys {
         let Some(ChangedKeyPair { active, .. }) = ChangedKeyPair::load(change, key)? else { continue };
         for (_, object) in &objects {
-            if active.matches(change, object)?
+            if active.matches_public_object(change, object)?
                 && active.has_same_attribute_value(change, object, CKA_LABEL)?
             {
                 notices.keys[key.notice_index].label =

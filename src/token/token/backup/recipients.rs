@@ -73,7 +73,7 @@ impl RecoveryKey {
 
 /// Generates a recovery key pair. Returns the public key, and the private key as text for a key file.
 pub fn generate_recovery_key() -> Result<(RecoveryKey, Secret)> {
-    let (private, public) = hpke::key_pair()?;
+    let (private, public) = hpke::generate_key_pair()?;
     Ok((RecoveryKey(public), Secret::from(encode_key(PRIVATE_KEY_PREFIX, &private).into_bytes())))
 }
 

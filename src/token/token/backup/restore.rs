@@ -360,7 +360,7 @@ pub(super) fn check_cluster_mode(
 
 /// Drops the password reset requests that were pending at the time of the backup. They may have been withdrawn since,
 /// or come from a deleted officer.
-pub(super) fn drop_pending_requests(change: &mut WriteTransaction<'_>) -> Result<()> {
+pub(super) fn drop_pending_password_reset_requests(change: &mut WriteTransaction<'_>) -> Result<()> {
     for header in change.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
         if let Some(user) = change.user(header.id)? {
             User { request: None, ..user }.save(change)?;
@@ -404,7 +404,7 @@ pub(super) fn restore_all_records(
     if !change.matches_exported_state(&contents.identity)? {
         return Err(Error::DeviceError.because("the restored data does not match the backup"));
     }
-    drop_pending_requests(change)?;
+    drop_pending_password_reset_requests(change)?;
     let counts = &contents.counts;
     let (users, objects) = (counts.officers + counts.users, counts.objects());
     Ok(RestoreOutcome { users, objects, ..RestoreOutcome::default() })

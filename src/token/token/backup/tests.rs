@@ -138,7 +138,7 @@ pub(crate) fn count_by_label(token: &Token, login: &Arc<Login>, label: &str) -> 
 
 pub(crate) fn find_object_id(token: &Token, login: &Arc<Login>, label: &str) -> Id {
     let handle = token.find(read_write_access(login), &label_template(label)).unwrap()[0];
-    token.resolve(read_write_access(login), handle).unwrap().0.unwrap().header.id
+    token.resolve_handle(read_write_access(login), handle).unwrap().0.unwrap().header.id
 }
 
 pub(crate) fn assert_intact(token: &Token) {
@@ -147,7 +147,7 @@ pub(crate) fn assert_intact(token: &Token) {
 }
 
 #[test]
-fn full_restore_on_new_host_uses_new_seal() {
+fn full_restore_on_new_host_generates_new_seal_key() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));

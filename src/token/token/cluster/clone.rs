@@ -24,7 +24,7 @@ pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Resu
 
 /// Makes this host the first member of a new cluster, in a token file that has left its previous cluster.
 pub(in crate::token) fn create_cloned_cluster(change: &mut WriteTransaction<'_>, name: &str) -> Result<()> {
-    let host = host::load_or_generate(change)?;
+    let host = host::load_or_generate_identity(change)?;
     add_first_member(change, host, name)?;
     change.append_audit_entry(PendingAuditEntry::of(Event::ClusterCloned).object(host.id))
 }

@@ -159,7 +159,7 @@ impl Token {
                 return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
             }
             change.remove(RecordKind::Member, id)?;
-            change.set_local(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
+            change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
             change.audit(access.login, PendingAuditEntry::of(Event::MemberRemoved).object(id))
         });
         removed.map(drop)
@@ -255,7 +255,7 @@ impl Token {
     /// one.
     pub fn epoch_and_stale_record_count(&self) -> Result<(u32, u64)> {
         let store = self.store()?;
-        Ok((store.ring().current_epoch(), store.stale_records()?))
+        Ok((store.ring().current_epoch(), store.records_needing_reencryption()?))
     }
 }
 

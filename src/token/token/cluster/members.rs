@@ -248,7 +248,7 @@ impl Token {
             if change.member_id().is_some() {
                 return Err(Error::ActionProhibited.because("this token is already a member of a cluster"));
             }
-            let host = host::load_or_generate(change)?;
+            let host = host::load_or_generate_identity(change)?;
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
             remove_former_cluster_records(change)?;
             add_first_member(change, host, name)?;
@@ -375,6 +375,6 @@ pub(in crate::token) fn add_first_member(
 }
 
 /// Maps each member's id to the Ed25519 public key that verifies its signatures.
-pub fn signing_keys(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
+pub fn signing_keys_by_member(members: Vec<Member>) -> BTreeMap<Id, [u8; 32]> {
     members.into_iter().map(|member| (member.id, member.signing_key)).collect()
 }

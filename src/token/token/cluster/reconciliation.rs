@@ -274,6 +274,6 @@ impl RepairCheckpoint {
     }
 
     fn save(&self, change: &mut WriteTransaction<'_>, upto: u64) -> Result<()> {
-        change.set_local(&self.row, &[&upto.to_le_bytes()[..], &self.keys].concat())
+        change.set_local_value(&self.row, &[&upto.to_le_bytes()[..], &self.keys].concat())
     }
 }

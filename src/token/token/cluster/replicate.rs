@@ -16,7 +16,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
 use crate::token::cluster::history::{find_distrusted_keys, find_rotated_keys};
 use crate::token::objects::restrictions;
-use crate::token::objects::rotation::undecrypted::series_of;
+use crate::token::objects::rotation::undecrypted::find_first_version_id;
 use crate::token::policy::{self, Operation};
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::login::{check_login_valid, open_data_key};
@@ -107,7 +107,7 @@ impl Token {
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = row.record.header.owner;
         let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
-        let first = match series_of(&store, &row)? {
+        let first = match find_first_version_id(&store, &row)? {
             Some(first) => first,
             None => find_rotated_keys(&store)?.into_iter().find(is_first).unwrap_or(id),
         };

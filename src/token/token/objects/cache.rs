@@ -171,7 +171,7 @@ impl Token {
     /// is gone or the caller may not see it. The result cannot be passed to a mechanism: use [`Token::key_for_use`] for
     /// that.
     pub fn object(&self, access: Access<'_>, handle: Handle) -> Result<impl Deref<Target = Key> + use<>> {
-        self.resolve(access, handle).map(|(_, key)| key)
+        self.resolve_handle(access, handle).map(|(_, key)| key)
     }
 
     /// Assigns handles to all visible records, in order to resolve a handle issued by another process: a previous
@@ -191,7 +191,7 @@ impl Token {
     }
 
     /// Resolves a handle to its record and its object. The record is `None` for an in-memory object.
-    pub(in crate::token) fn resolve(
+    pub(in crate::token) fn resolve_handle(
         &self,
         access: Access<'_>,
         handle: Handle,
@@ -219,7 +219,7 @@ impl Token {
         }
     }
 
-    /// Like [`Token::resolve`], but also checks that the caller may perform `operation`. Fails with the errors of
+    /// Like [`Token::resolve_handle`], but also checks that the caller may perform `operation`. Fails with the errors of
     /// `policy::check_object_permission`, including `SessionReadOnly`.
     pub(in crate::token) fn resolve_and_authorize(
         &self,
@@ -227,7 +227,7 @@ impl Token {
         operation: Operation,
         handle: Handle,
     ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
-        let (found, key) = self.resolve(access, handle)?;
+        let (found, key) = self.resolve_handle(access, handle)?;
         policy::check_object_permission(access, operation, &key, found.as_ref())?;
         Ok((found, key))
     }
@@ -334,7 +334,7 @@ impl Token {
             }
             _ => {}
         }
-        let (found, key) = self.resolve(access, handle).map_err(|error| match error {
+        let (found, key) = self.resolve_handle(access, handle).map_err(|error| match error {
             // If the login has ended, report that instead of `KeyHandleInvalid`, which would suggest that the key does
             // not exist.
             Error::ObjectHandleInvalid => {

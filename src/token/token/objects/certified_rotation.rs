@@ -115,7 +115,7 @@ impl Token {
     /// already exists, returns that one, or for a secret key fails with `ActionProhibited`. Other errors are as for
     /// [`Token::rotate`].
     pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
-        self.new_version(access, key, Activation::Pending)
+        self.create_key_version(access, key, Activation::Pending)
     }
 
     /// Activates a key's pending version, which takes over the old version's labels and is shared with the same users.
@@ -164,7 +164,7 @@ impl Token {
                     }
                     object.set(CKA_LABEL, Value::Bytes(label));
                 }
-                version::inherit_id(&mut object, key.object());
+                version::copy_cka_id_from_replaced_key(&mut object, key.object());
                 if one.header.id != new.key.header.id {
                     rewrite_object(change, login, one, &object, &[])?;
                     continue;
@@ -216,7 +216,7 @@ impl Token {
             return Ok(());
         };
         for key in self.find(access, &vec![(CKA_TOKEN, Value::Bool(true)), term])? {
-            let (_, key) = self.resolve(access, key)?;
+            let (_, key) = self.resolve_handle(access, key)?;
             let own = key.object().bytes(CKA_ID);
             if key.key_type().is_some() && !own.is_empty() {
                 certificate.set(CKA_ID, Value::Bytes(own.to_vec()));
@@ -252,7 +252,7 @@ impl Token {
                 }
                 continue;
             }
-            let key = self.resolve(access, key)?.1;
+            let key = self.resolve_handle(access, key)?.1;
             if self.has_active_predecessor(access, &key)? {
                 log::warn!(
                     "{} is still pending: its owner can activate it with `strongroom key rotate KEY --finish`",
@@ -266,7 +266,7 @@ impl Token {
     /// Returns whether the token has a certificate for a private key. Any user can import such a certificate, so the
     /// result must not be used to decide whether to activate a pending version.
     pub fn has_certificate(&self, access: Access<'_>, key: Handle) -> Result<bool> {
-        let (_, key) = self.resolve(access, key)?;
+        let (_, key) = self.resolve_handle(access, key)?;
         let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));
         let certificate = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), id];
         let by_id = !key.object().bytes(CKA_ID).is_empty() && !self.find(access, &certificate)?.is_empty();

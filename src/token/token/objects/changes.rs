@@ -24,7 +24,7 @@ use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
 };
 use strongroom_model::object::restrictions::{
-    apply_restriction_changes, has_liftable_restriction, is_restriction,
+    apply_restriction_changes, has_reversible_restriction, is_restriction,
 };
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
@@ -138,7 +138,7 @@ fn write_next_revision(
 }
 
 fn is_retired_version(object: &Object) -> bool {
-    version::is_versioned(object) && version::is_retired(object)
+    version::is_rotatable_key(object) && version::is_retired(object)
 }
 
 /// Returns the object's attributes exactly as stored, without applying the key-wide restrictions (such as a suspension)
@@ -177,7 +177,7 @@ fn write_related_object(
     request: &ChangeRequest<'_>,
 ) -> Result<()> {
     let mut object = other.key.object().clone();
-    if version::is_versioned(&object) {
+    if version::is_rotatable_key(&object) {
         let stored_object = load_stored_object(change, login, other)?;
         apply_restriction_changes(&request.restrictions(), &mut object);
         let is_pending = !version::is_retired(&object);
@@ -187,7 +187,7 @@ fn write_related_object(
         // Avoid rewriting a pending version in a cluster, because another host may be activating it at the same time.
         // If this write won the conflict, the activation would be lost and no version would have the key's label.
         let may_conflict =
-            is_pending && change.member_id().is_some() && !has_liftable_restriction(&stored_object);
+            is_pending && change.member_id().is_some() && !has_reversible_restriction(&stored_object);
         if request.sharing_changes.is_empty() && (object == stored_object || may_conflict) {
             return Ok(());
         }
@@ -200,7 +200,7 @@ impl Token {
     /// atomically.
     pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
         let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
-        let (_, key) = self.resolve(access, handle)?;
+        let (_, key) = self.resolve_handle(access, handle)?;
         sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
         self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
     }
@@ -222,7 +222,7 @@ impl Token {
         let request = ChangeRequest { sharing_changes, suspended, changes };
         let mut applies_to_all = None;
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let (found, key) = self.resolve(access, handle)?;
+            let (found, key) = self.resolve_handle(access, handle)?;
             let (object, audit_entries) =
                 self.authorize_and_build_change(access, (found.as_ref(), &key), &request)?;
             let Some(found) = found else {
@@ -235,7 +235,7 @@ impl Token {
             let applies_to_all = match applies_to_all {
                 Some(applies_to_all) => applies_to_all,
                 None if !request.affects_all_versions() => false,
-                None => *applies_to_all.insert(self.change_affects_all_versions(access, &found)?),
+                None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
             match self.write_changes(access, found, (object, audit_entries), (&request, applies_to_all)) {
                 Err(Error::FunctionFailed) => {}
@@ -322,7 +322,7 @@ impl Token {
             // attributes and in a separate restrictions record. An older Strongroom version updates only the
             // attributes, so the two may disagree.
             let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
-            if !only_suspends || object != *found.key.object() || version::is_versioned(&object) {
+            if !only_suspends || object != *found.key.object() || version::is_rotatable_key(&object) {
                 let mut object = object;
                 if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
                     && is_retired_version(&object)

@@ -188,7 +188,7 @@ impl Token {
         handle: Handle,
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
-        let (found, key) = self.resolve(access, handle)?;
+        let (found, key) = self.resolve_handle(access, handle)?;
         Ok(kinds.iter().map(|kind| self.read_attribute(access, (found.as_ref(), &key), *kind)).collect())
     }
 
@@ -236,7 +236,7 @@ impl Token {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let mut records = Vec::new();
             for handle in handles {
-                let (found, key) = self.resolve(access, *handle)?;
+                let (found, key) = self.resolve_handle(access, *handle)?;
                 if !key.object().flag(CKA_DESTROYABLE) {
                     return Err(Error::ActionProhibited);
                 }
@@ -275,7 +275,7 @@ impl Token {
     /// Returns whether the caller created the object, as opposed to receiving it from another user.
     pub fn is_created_by_caller(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
-        let Some(found) = self.resolve(access, handle)?.0 else { return Ok(true) };
+        let Some(found) = self.resolve_handle(access, handle)?.0 else { return Ok(true) };
         let wrapped = self.store()?.load_key(found.header.id, login.user)?;
         Ok(found.header.owner == login.user
             && wrapped.is_some_and(|wrapped| user_keys::is_self_wrapped(&wrapped)))

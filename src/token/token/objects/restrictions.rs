@@ -23,7 +23,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
-use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_liftable_restriction};
+use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
 use strongroom_model::object::{Object, version};
 
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
@@ -73,13 +73,13 @@ pub(crate) fn reconciled_marker_term() -> IndexTerm {
 
 /// Returns whether a key that is about to be written should get [`reconciled_marker_term`]. A key with no restrictions in its
 /// attributes does not need it.
-pub(crate) fn is_reconciled(
+pub(crate) fn should_mark_key_as_reconciled(
     change: &WriteTransaction<'_>,
     header: &RecordHeader,
     object: &Object,
 ) -> Result<bool> {
     let Some(series) =
-        has_liftable_restriction(object).then(|| first_version_id(object, header.id)).flatten()
+        has_reversible_restriction(object).then(|| first_version_id(object, header.id)).flatten()
     else {
         return Ok(false);
     };
@@ -98,7 +98,7 @@ pub(crate) fn is_restrictions_record(id: Id) -> bool {
 /// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
 /// token file.
 fn first_version_id(object: &Object, id: Id) -> Option<Id> {
-    version::is_versioned(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
+    version::is_rotatable_key(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 
 /// The restrictions of a key, and the id of its first version.
@@ -165,7 +165,7 @@ pub(crate) fn update(
     let unchanged = entry.clone();
     update_for_object(
         &mut entry.restrictions,
-        StatementAuthor { host: host::load_or_generate(change)?.id.0, now },
+        StatementAuthor { host: host::load_or_generate_identity(change)?.id.0, now },
     );
     if entry == unchanged { Ok(()) } else { entry.save(change, before) }
 }
@@ -324,7 +324,7 @@ impl Token {
         if entry.has_stricter_attribute(&object, id.0)
             && !store.has_term(id, header.owner, &reconciled_marker_term())?
         {
-            entry.apply_keeping_stricter(&mut object, id.0);
+            entry.apply_but_keep_stricter_attributes(&mut object, id.0);
         } else {
             entry.apply(&mut object, id.0);
         }

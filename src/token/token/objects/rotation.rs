@@ -27,7 +27,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
 use strongroom_model::config::AllowedSwitches;
-use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params, import, weakness};
+use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params, import, rsa_weakness};
 use strongroom_model::object::attribute::{
     CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
@@ -139,7 +139,7 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
     let mut new = build_generated_object(builder, material.into(), mechanism)?;
     let mut id = [0; 20];
     random::fill(&mut id)?;
-    version::make_successor(old, &mut new, &id);
+    version::mark_as_next_version(old, &mut new, &id);
     Ok(new)
 }
 
@@ -160,7 +160,7 @@ fn generate_next_key_pair(
             [key, version::public_key_template(private)].concat()
         }
     };
-    if weakness::find_weakness(private).is_some() {
+    if rsa_weakness::find_rsa_key_weakness(private).is_some() {
         // The successor of a weak RSA key gets the default exponent, 65537.
         template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
         template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
@@ -176,8 +176,8 @@ fn generate_next_key_pair(
         value => value,
     };
     let id = Hash::Sha1.digest(new_public.bytes(value));
-    version::make_successor(public.unwrap_or(private), &mut new_public, &id);
-    version::make_successor(private, &mut new_private, &id);
+    version::mark_as_next_version(public.unwrap_or(private), &mut new_public, &id);
+    version::mark_as_next_version(private, &mut new_private, &id);
     // Both keys of a pair have the same version number. If the old version had no public key object, the new public key
     // is not linked to any earlier version.
     new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
@@ -197,23 +197,23 @@ impl Token {
     /// * `AttributeReadOnly`: the usages left to the retired version would conflict with its earlier ones
     ///   ([`attacks::check_attribute_change`]).
     pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
-        self.new_version(access, key, Activation::Immediate { compromised: true })
+        self.create_key_version(access, key, Activation::Immediate { compromised: true })
     }
 
     /// As [`Token::rotate`], for a key that is not suspected to be compromised.
     pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
-        self.new_version(access, key, Activation::Immediate { compromised: false })
+        self.create_key_version(access, key, Activation::Immediate { compromised: false })
     }
 
     /// Creates a new version, and retries if another process changes the key at the same time.
-    pub(in crate::token) fn new_version(
+    pub(in crate::token) fn create_key_version(
         &self,
         access: Access<'_>,
         key: Handle,
         activation: Activation,
     ) -> Result<RotatedKey> {
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            match self.try_new_version(access, key, activation) {
+            match self.try_create_key_version(access, key, activation) {
                 Err(Error::FunctionFailed) => {}
                 result => return result,
             }
@@ -221,7 +221,7 @@ impl Token {
         Err(Error::FunctionFailed)
     }
 
-    fn try_new_version(
+    fn try_create_key_version(
         &self,
         access: Access<'_>,
         handle: Handle,
@@ -277,7 +277,7 @@ impl Token {
             // Also retire pending versions, and replaced versions that may still sign for a short grace period. Anyone
             // who could use the current version could use those too.
             let is_usable = |other: &DecryptedObject| {
-                !version::is_retired(other.key.object()) || version::is_in_grace_period(other.key.object())
+                !version::is_retired(other.key.object()) || version::is_retired_key_in_grace_period(other.key.object())
             };
             for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
                 replaced.extend(self.unretired_public_keys(access, &other.key)?);
@@ -290,7 +290,7 @@ impl Token {
                 // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
                 // `version::retire_immediately`.
                 Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
-                Activation::Immediate { .. } => version::inherit_id(&mut rotation.new, key.object()),
+                Activation::Immediate { .. } => version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object()),
                 Activation::Pending => {
                     replaced.clear();
                     let mut label = rotation.new.bytes(CKA_LABEL).to_vec();
@@ -398,7 +398,7 @@ pub(super) fn record_succession(
             Some(Activation::Pending) => {}
             None => key_restrictions.finish_rotation(author, active),
         }
-        key_restrictions.inherit_exceptions(author, old.header.id.0, id.0);
+        key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
         key_restrictions.adopt_version_attributes(author, new, id.0);
     })
 }
@@ -466,7 +466,7 @@ impl ObjectRotation {
             let object = old.key.object();
             let next = match activation {
                 Activation::Immediate { .. } => version::retire_immediately(object),
-                Activation::Pending => version::with_series(object),
+                Activation::Pending => version::with_version_series_id(object),
             };
             rewrite_object(change, login, old, &next, &[])?;
         }

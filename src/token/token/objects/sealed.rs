@@ -112,7 +112,7 @@ impl Token {
         let (original, mut object) = (Handle::from_le_bytes(*original), Object::decode(attributes)?);
         object.set_unique_id(*id);
         if original != CK_INVALID_HANDLE {
-            let (_, key) = self.resolve(access, original)?;
+            let (_, key) = self.resolve_handle(access, original)?;
             for kind in secret_attribute_types(key.object()) {
                 key.object().get(kind).into_iter().for_each(|value| object.set(kind, value.clone()));
             }

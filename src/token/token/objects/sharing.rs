@@ -245,7 +245,7 @@ fn write_record(
     check_login_valid(change, login)?;
     let mut terms = search::index_terms_for_object(object);
     terms.extend(
-        restrictions::is_reconciled(change, &header, object)?.then(restrictions::reconciled_marker_term),
+        restrictions::should_mark_key_as_reconciled(change, &header, object)?.then(restrictions::reconciled_marker_term),
     );
     let id = header.id;
     header.set_strictness(compute_protection_level(object));

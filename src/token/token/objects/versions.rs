@@ -41,7 +41,7 @@ impl Token {
         // a backup may lack that attribute, so search by CKA_UNIQUE_ID as well.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
-                let found = self.resolve(access, handle)?.0;
+                let found = self.resolve_handle(access, handle)?.0;
                 let known = |found: &DecryptedObject| {
                     find_key_versions.iter().any(|one| one.header.id == found.header.id)
                 };
@@ -67,7 +67,7 @@ impl Token {
 
     /// Returns handles to all existing versions of a key, oldest first.
     pub fn key_version_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
-        let (found, known) = self.resolve(access, key)?;
+        let (found, known) = self.resolve_handle(access, key)?;
         match found {
             Some(_) => Ok(self
                 .find_key_versions(access, known.object())?
@@ -80,12 +80,12 @@ impl Token {
 
     /// Returns whether a change to the key version `found` must also be applied to the key's other versions. That is
     /// the case if it is the active version, unless the session limits changes to one version.
-    pub(super) fn change_affects_all_versions(
+    pub(super) fn should_apply_change_to_all_versions(
         &self,
         access: Access<'_>,
         found: &DecryptedObject,
     ) -> Result<bool> {
-        if !version::is_versioned(found.key.object()) || self.index.read().is_single_version(access.session) {
+        if !version::is_rotatable_key(found.key.object()) || self.index.read().is_single_version(access.session) {
             return Ok(false);
         }
         let family = self.find_own_key_versions(access, found.key.object())?;
@@ -99,7 +99,7 @@ impl Token {
         access: Access<'_>,
         found: &DecryptedObject,
     ) -> Result<Vec<DecryptedObject>> {
-        if !version::is_versioned(found.key.object()) {
+        if !version::is_rotatable_key(found.key.object()) {
             return Ok(Vec::new());
         }
         let mut others = self.find_own_key_versions(access, found.key.object())?;
@@ -109,9 +109,9 @@ impl Token {
 
     /// Returns the versions affected by a change to this one, oldest first.
     pub fn affected_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
-        let (found, _) = self.resolve(access, key)?;
+        let (found, _) = self.resolve_handle(access, key)?;
         let Some(found) = found else { return Ok(vec![key]) };
-        if !self.change_affects_all_versions(access, &found)? {
+        if !self.should_apply_change_to_all_versions(access, &found)? {
             return Ok(vec![key]);
         }
         let family = self.find_own_key_versions(access, found.key.object())?;
@@ -135,14 +135,14 @@ impl Token {
 
     /// Returns the pending version that will replace this key, if any.
     pub(crate) fn find_pending_successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
-        let (_, key) = self.resolve(access, key)?;
+        let (_, key) = self.resolve_handle(access, key)?;
         let next = self.pending_versions_of(access, key.object())?.pop();
         Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
     }
 
     /// Returns the key that this pending version will replace, if any.
     pub fn find_predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
-        let (_, key) = self.resolve(access, key)?;
+        let (_, key) = self.resolve_handle(access, key)?;
         if version::is_retired(key.object()) {
             return Ok(None);
         }
@@ -193,7 +193,7 @@ impl Token {
 
     /// Returns handles to the caller's public key objects for a private key.
     pub(crate) fn public_key_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
-        let (_, key) = self.resolve(access, key)?;
+        let (_, key) = self.resolve_handle(access, key)?;
         if key.class() != CKO_PRIVATE_KEY {
             return Ok(Vec::new());
         }
@@ -205,7 +205,7 @@ impl Token {
     fn find_own_objects(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
-            let (found, key) = self.resolve(access, handle)?;
+            let (found, key) = self.resolve_handle(access, handle)?;
             own.extend(found.filter(|found| {
                 policy::check_object_permission(access, Operation::Rotate, &key, Some(found)).is_ok()
             }));
@@ -221,7 +221,7 @@ impl Token {
     ) -> Result<Vec<DecryptedObject>> {
         let Some(wanted) = certificate_search_template(private) else { return Ok(Vec::new()) };
         let found = self.find(access, &wanted)?;
-        let opened = found.into_iter().map(|handle| self.resolve(access, handle));
+        let opened = found.into_iter().map(|handle| self.resolve_handle(access, handle));
         opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
     }
 

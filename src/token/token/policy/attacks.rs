@@ -23,7 +23,7 @@ use rule::is_enforced;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::approval::{self, ApprovalFailure};
-use strongroom_model::mechanism::{Key, Mechanism, weakness};
+use strongroom_model::mechanism::{Key, Mechanism, rsa_weakness};
 use strongroom_model::object::template::merge_templates;
 use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
 
@@ -136,7 +136,7 @@ pub(crate) fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Res
     }
     // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);
-    match weakness::find_weakness(object).filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
+    match rsa_weakness::find_rsa_key_weakness(object).filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
     {
         Some(reason) => {
             reject_with_switch_hint(AllowSwitch::WeakRsaKeys, Error::AttributeValueInvalid, reason)

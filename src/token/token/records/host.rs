@@ -65,12 +65,12 @@ pub(in crate::token) fn store_identity(
     seed: &Secret,
 ) -> Result<HostIdentity> {
     let sealed = user_keys::wrap(&change.derived_secret(WRAPPING_KEY_LABEL), &change.token_id().0, seed)?;
-    change.set_local(HOST_IDENTITY_ROW_NAME, &sealed)?;
+    change.set_local_value(HOST_IDENTITY_ROW_NAME, &sealed)?;
     HostIdentity::from_seed(seed)
 }
 
 /// Returns this host's identity from the token file, generating one if there is none.
-pub(in crate::token) fn load_or_generate(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
+pub(in crate::token) fn load_or_generate_identity(change: &mut WriteTransaction<'_>) -> Result<HostIdentity> {
     match load_identity_seed(change)? {
         Some(seed) => HostIdentity::from_seed(&seed),
         None => generate_identity(change),

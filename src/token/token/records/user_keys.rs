@@ -125,7 +125,7 @@ pub(crate) struct UserKeys {
 
 impl UserKeys {
     pub(crate) fn random() -> Result<UserKeys> {
-        let (private, public) = hpke::key_pair()?;
+        let (private, public) = hpke::generate_key_pair()?;
         Ok(UserKeys { wrapping_key: Secret::random(32)?, private, public })
     }
 

@@ -47,7 +47,7 @@ fn reencrypt_and_drop_old_epochs(token: &Token) -> Vec<u32> {
 }
 
 #[test]
-fn removed_member_cannot_decrypt_later_epochs() {
+fn removed_member_cannot_decrypt_after_cluster_key_rotation() {
     let fixture = TokenFixture::new();
     let one = found_test_cluster(&fixture);
     let ((_two_folder, two), (_out_folder, out)) = (join_new_host(&one, "two"), join_new_host(&one, "out"));

@@ -186,7 +186,7 @@ fn failures_are_counted_later_if_the_file_is_busy() {
     let token = Token::new(SlotConfig { max_failures: 2, ..fixture.config.clone() });
     let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
     let try_login = |password: &[u8]| {
-        crate::store::with_short_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
+        crate::store::with_short_busy_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
     };
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
     assert_eq!(try_login(b"guess 0"), Some(Error::FunctionFailed));

@@ -80,7 +80,7 @@ fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
 fn create_key(token: &Token, name: &str, label: &str) -> (Handle, Id) {
     let login = log_in_user(token, name);
     let handle = insert_object(token, read_write_access(&login), make_aes_key(label, true)).unwrap();
-    (handle, token.resolve(read_write_access(&login), handle).unwrap().0.unwrap().header.id)
+    (handle, token.resolve_handle(read_write_access(&login), handle).unwrap().0.unwrap().header.id)
 }
 
 fn read_key_value(token: &Token, login: &Arc<Login>, label: &str) -> Option<Vec<u8>> {
@@ -274,7 +274,7 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
         let alice = log_in_user(&clones.original, "alice");
         let handle =
             clones.original.find(read_write_access(&alice), &label_template("by an officer")).unwrap()[0];
-        let id = clones.original.resolve(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
+        let id = clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
         assert_eq!((clones.copy_object_as_officer(id), opens("by an officer")), (taken, [keeps; 2]));
@@ -294,7 +294,7 @@ fn officer_finds_all_versions_from_any_version_id() {
     let second = clones.original.rotate(read_write_access(&alice), first).unwrap().key;
     let third = clones.original.rotate(read_write_access(&alice), second).unwrap().key;
     let ids = [first, second, third].map(|handle| {
-        clones.original.resolve(read_write_access(&alice), handle).unwrap().0.unwrap().header.id
+        clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id
     });
     assert_eq!(ids[0], id);
     let versions = |id| {
@@ -328,7 +328,7 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
         wrapping.set(kind, Value::Bool(value));
     }
     let handle = insert_object(&clones.original, read_write_access(&alice), wrapping).unwrap();
-    let id = clones.original.resolve(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
+    let id = clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
     clones.original.set_key_trust(read_write_access(&log_in_officer(&clones.original)), id, true).unwrap();
     assert_eq!(clones.copy_key("alice", "wrapping"), Ok(ImportOutcome::Imported));
     let trusted = |token: &Token| {
@@ -352,7 +352,7 @@ fn copy_does_not_restore_trust_revoked_at_the_clone() {
 }
 
 #[test]
-fn copied_user_is_escrowed_under_the_clones_reset_key() {
+fn copied_user_is_escrowed_under_destination_escrow_key() {
     let clones = TokenAndClone::new();
     // Delete an officer on the destination token. That rotates its escrow key for password resets, so the two tokens
     // now have different escrow keys.
@@ -404,7 +404,7 @@ fn copied_user_is_escrowed_under_the_clones_reset_key() {
 }
 
 #[test]
-fn copied_officer_is_not_a_shareholder_at_the_clone() {
+fn copied_officer_does_not_join_destination_reset_quorum() {
     let policy = strongroom_model::config::ResetPolicy::Quorum { threshold: 2 };
     let clones = TokenAndClone::of(TokenFixture::with_policy(policy, &["first", "second"]));
     let source_officer = log_in_officer(&clones.original);

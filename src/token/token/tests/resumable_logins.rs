@@ -23,12 +23,12 @@ fn resumed_login_can_access_the_users_objects() {
     let (before, after) = (fixture.open_token(), fixture.open_token());
     let user = login(&before, Role::User, "user");
     let key = insert_object(&before, read_write_access(&user), make_aes_key("mine", true)).unwrap();
-    let id = before.resolve(read_write_access(&user), key).unwrap().1.id().to_string();
+    let id = before.resolve_handle(read_write_access(&user), key).unwrap().1.id().to_string();
     let (secret, file) = save_login(&before, "user");
     drop(before);
     let again = after.resume_login(&secret, None).unwrap();
     let found = after.find(read_write_access(&again), &label_template("mine")).unwrap();
-    assert_eq!(after.resolve(read_write_access(&again), found[0]).unwrap().1.id().to_string(), id);
+    assert_eq!(after.resolve_handle(read_write_access(&again), found[0]).unwrap().1.id().to_string(), id);
     // The saved login file contains neither the client's secret nor the user's keys in plaintext.
     let content = std::fs::read(&file).unwrap();
     let has = |secret: &[u8]| content.windows(secret.len()).any(|bytes| bytes == secret);

@@ -346,7 +346,7 @@ fn data_key_is_replaced_at_next_change_after_grantee_is_deleted() {
     let handle = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     token.share(read_write_access(&alice), handle, &["bob", "user"]).unwrap();
     let store = token.store().unwrap();
-    let id = token.resolve(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
+    let id = token.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
     let kept = bob.keys.open_data_key(id, bob.user, &store.load_key(id, bob.user).unwrap().unwrap()).unwrap();
     let opens = || {
         let record = store.load(crate::store::RecordKind::Object, id).unwrap().unwrap();
@@ -362,7 +362,7 @@ fn data_key_is_replaced_at_next_change_after_grantee_is_deleted() {
         [handle],
         "the others keep it"
     );
-    let version = token.resolve(read_write_access(&alice), handle).unwrap().0.unwrap().header.version;
+    let version = token.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.version;
     assert!(
         !store.write(|change| change.has_term(id, alice.user, &grantee_removed_term())).unwrap(),
         "{version}"

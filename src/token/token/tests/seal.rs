@@ -102,7 +102,7 @@ fn failed_seal_rotation_is_rolled_back() {
 /// A seal key rotation fails after installing the new key file, which then cannot be read. The rollback must keep the
 /// new key's slot, because the old key is gone and nothing else can unlock the token.
 #[test]
-fn installed_but_unreadable_key_keeps_its_seal() {
+fn rollback_keeps_key_slot_of_installed_but_unreadable_seal_key() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();

@@ -120,7 +120,7 @@ fn unshare_and_transfer_replace_the_data_key() {
     let hers = insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
     token.share(read_write_access(&alice), hers, &["bob", "user"]).unwrap();
     let store = token.store().unwrap();
-    let id = token.resolve(read_write_access(&alice), hers).unwrap().0.unwrap().header.id;
+    let id = token.resolve_handle(read_write_access(&alice), hers).unwrap().0.unwrap().header.id;
     let kept = bob.keys.open_data_key(id, bob.user, &store.load_key(id, bob.user).unwrap().unwrap()).unwrap();
     let hers_kept =
         alice.keys.open_data_key(id, alice.user, &store.load_key(id, alice.user).unwrap().unwrap()).unwrap();
@@ -233,7 +233,7 @@ fn invalid_sharing_requests_are_rejected() {
         insert_object(&token, read_write_access(&alice), object).err(),
         Some(Error::TemplateInconsistent)
     );
-    let stored = token.resolve(read_write_access(&alice), made).unwrap().1;
+    let stored = token.resolve_handle(read_write_access(&alice), made).unwrap().1;
     assert!(
         rules::read(stored.object(), CKA_STRONGROOM_SHARED_WITH)
             .unwrap()
@@ -299,7 +299,7 @@ fn concurrently_transferred_key_is_not_destroyed() {
     let (alice, again, bob) =
         (log_in_user(&here, "alice"), log_in_user(&there, "alice"), log_in_user(&there, "bob"));
     let hers = insert_object(&here, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
-    let seen = here.resolve(read_write_access(&alice), hers).unwrap().0.unwrap().header;
+    let seen = here.resolve_handle(read_write_access(&alice), hers).unwrap().0.unwrap().header;
     let other_handle = there.find(read_write_access(&again), &label_template("hers")).unwrap()[0];
     there.transfer(read_write_access(&again), other_handle, "bob").unwrap();
     assert_eq!(here.destroy_records(read_write_access(&alice), &[seen]), Err(Error::FunctionFailed));

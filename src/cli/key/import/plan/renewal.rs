@@ -186,7 +186,7 @@ impl Renewal {
 
     /// Returns whether the certificate is already stored, and re-importing it either finishes a key rotation or removes
     /// its not-yet-valid label suffix.
-    pub(crate) fn activates_stored(&self, session: &Session) -> bool {
+    pub(crate) fn activates_stored_certificate(&self, session: &Session) -> bool {
         let finishes_rotation =
             self.stored_copy.is_some() && self.status == CertificateStatus::Valid && self.rotation.is_some();
         finishes_rotation || self.has_become_valid(session)
@@ -201,7 +201,7 @@ impl Renewal {
     ) -> Result<Option<FinishedRotation>, Failure> {
         let mut label = self.label.clone();
         if let Some(stored_copy) = self.stored_copy {
-            if !self.activates_stored(session) {
+            if !self.activates_stored_certificate(session) {
                 return Ok(None);
             }
             // If a key rotation is pending, finish it; this also removes the not-yet-valid suffix from the

@@ -71,7 +71,7 @@ fn exported_entries_can_be_pruned() {
     // remaining entry.
     let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
-        let end = crate::audit::chain::check_export(export, key).unwrap().tip;
+        let end = crate::audit::chain::verify_exported_audit_log(export, key).unwrap().tip;
         token.verify_audit_log(Some(end)).unwrap().contains_remembered
     };
     assert_eq!((holds(&first), holds(&foreign)), (Some(true), Some(false)));

@@ -349,7 +349,7 @@ fn rotate_epoch(token: &Token) {
 }
 
 #[test]
-fn records_restored_from_earlier_epoch_survive_next_epoch() {
+fn restored_records_survive_later_cluster_key_rotation() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     create_cluster(&token);

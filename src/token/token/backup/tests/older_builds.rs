@@ -44,7 +44,7 @@ impl KeyOwner {
 
     /// Returns the key's header, data key and attributes as stored in its record.
     fn load_stored_key(&self, key: Handle) -> (RecordHeader, Secret, Object) {
-        let id = self.token.resolve(read_write_access(&self.login), key).unwrap().0.unwrap().header.id;
+        let id = self.token.resolve_handle(read_write_access(&self.login), key).unwrap().0.unwrap().header.id;
         let store = self.token.store().unwrap();
         let record = store.load(RecordKind::Object, id).unwrap().unwrap();
         let wrapped = store.load_key(id, self.login.user).unwrap().unwrap();
@@ -64,7 +64,7 @@ impl KeyOwner {
 }
 
 #[test]
-fn stricter_attribute_from_older_build_applies_until_lifted() {
+fn key_restriction_set_by_older_build_applies_until_removed() {
     let fixture = BackupFixture::new();
     let owner = KeyOwner::of(&fixture);
     for (kind, strict, lax) in restriction_test_values() {

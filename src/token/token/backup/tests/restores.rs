@@ -496,7 +496,7 @@ fn restore_does_not_undo_ownership_transfer() {
         (1, 0)
     );
     let handle = token.find(read_write_access(&bob), &label_template("open")).unwrap()[0];
-    let record = token.resolve(read_write_access(&bob), handle).unwrap().0.unwrap();
+    let record = token.resolve_handle(read_write_access(&bob), handle).unwrap().0.unwrap();
     assert_eq!(record.key.object().bytes(CKA_STRONGROOM_OWNER), bob.user.0);
     assert_intact(&token);
 }

@@ -1,7 +1,7 @@
 //! Finds certificates that programs would pair with the wrong key. Programs match a certificate to its key by CKA_ID or
 //! by label, and rarely compare the public keys. The search needs no login.
 
-use super::undecrypted::{PrivateKeyRecord, series_of};
+use super::undecrypted::{PrivateKeyRecord, find_first_version_id};
 use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
 use crate::token::objects::restrictions::active_version;
@@ -30,7 +30,7 @@ impl Token {
         let mut scopes = vec![Id::NONE];
         scopes.extend(store.list(RecordKind::User)?.iter().map(|user| user.id));
         let mut mismatched = Vec::new();
-        for decrypted in self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
+        for decrypted in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
             let certificate = decrypted.key.object();
             if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
                 continue;
@@ -55,7 +55,7 @@ impl Token {
     }
 
     /// Returns the visible token objects of a class, optionally filtered by one attribute.
-    pub(in crate::token) fn open_matching(
+    pub(in crate::token) fn find_and_decrypt_token_objects(
         &self,
         access: Access<'_>,
         class: u64,
@@ -63,7 +63,7 @@ impl Token {
     ) -> Result<Vec<DecryptedObject>> {
         let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
         template.extend(attribute.cloned());
-        let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve(access, handle));
+        let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve_handle(access, handle));
         resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
     }
 
@@ -82,11 +82,11 @@ impl Token {
         ]);
         let mut keys = Vec::new();
         for id in store.find_ids(RecordKind::Object, scopes, &terms)? {
-            keys.extend(self.private_key(store, ANONYMOUS_ACCESS, id)?);
+            keys.extend(self.load_private_key_record(store, ANONYMOUS_ACCESS, id)?);
         }
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
-            let public_keys = self.open_matching(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
+            let public_keys = self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
             let is_certified = |key: &DecryptedObject| is_same_key(certificate, key.key.object());
             return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
         }
@@ -106,7 +106,7 @@ impl Token {
         let is_issued =
             |other: &Object| other.bytes(CKA_ISSUER) == subject && other.bytes(CKA_SUBJECT) != subject;
         let certificates_with_same_name =
-            self.open_matching(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
+            self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, Some(name))?;
         Ok(certificates_with_same_name.iter().any(|other| is_issued(other.key.object())))
     }
 }
@@ -120,7 +120,7 @@ fn is_same_key(certificate: &Object, public_key: &Object) -> bool {
 /// Returns whether one of `others` is the active version of `key`. This check is needed because a version that was
 /// retired only in the restrictions record is still in the blind index under its former label and `CKA_ID`.
 fn is_replaced_by_one_of(store: &Store, key: &PrivateKeyRecord, others: &[PrivateKeyRecord]) -> Result<bool> {
-    let series = series_of(store, &key.row)?.unwrap_or(key.id());
+    let series = find_first_version_id(store, &key.row)?.unwrap_or(key.id());
     let active = active_version(store, series)?;
     Ok(others.iter().any(|other| Some(other.id()) == active && is_version_of(store, &other.row, series)))
 }

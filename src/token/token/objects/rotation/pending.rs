@@ -37,7 +37,7 @@ enum LoggedVersionState {
 impl Token {
     /// Returns whether a key version is pending. This works even if the caller cannot see the active version.
     pub fn is_pending(&self, access: Access<'_>, key: Handle) -> Result<bool> {
-        let (found, key) = self.resolve(access, key)?;
+        let (found, key) = self.resolve_handle(access, key)?;
         let Some(found) = found.filter(|_| !version::is_retired(key.object())) else { return Ok(false) };
         let Some(series) = Id::parse(&version::series(key.object())) else { return Ok(false) };
         let store = self.store()?;

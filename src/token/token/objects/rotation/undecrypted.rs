@@ -36,7 +36,7 @@ pub(in crate::token) fn version_headers(store: &Store, owner: Id, series: Id) ->
 
 /// Returns the id of the first version of a record's key. Returns `None` if the key was never rotated, or if its first
 /// version is gone and no restrictions record names it.
-pub(in crate::token) fn series_of(store: &Store, row: &RecordRow) -> Result<Option<Id>> {
+pub(in crate::token) fn find_first_version_id(store: &Store, row: &RecordRow) -> Result<Option<Id>> {
     let owner = row.record.header.owner;
     let candidates = store.find_ids(RecordKind::Object, &[owner], &[])?.into_iter();
     let is_first = |first: &Id| store.row_has_term(row, owner, &series_term(*first));
@@ -51,7 +51,7 @@ pub(in crate::token) struct PrivateKeyRecord {
 
 impl Token {
     /// Loads a private key's record. Returns `None` if there is no private key with this id.
-    pub(in crate::token) fn private_key(
+    pub(in crate::token) fn load_private_key_record(
         &self,
         store: &Store,
         access: Access<'_>,
@@ -82,7 +82,7 @@ impl PrivateKeyRecord {
     pub(crate) fn series(&self, store: &Store) -> Result<Id> {
         let series = match &self.opened {
             Some(opened) => Id::parse(&version::series(opened.key.object())),
-            None => series_of(store, &self.row)?,
+            None => find_first_version_id(store, &self.row)?,
         };
         Ok(series.unwrap_or(self.id()))
     }

@@ -28,7 +28,7 @@ const USAGE_COUNTERPARTS: [(u64, u64); 3] =
 
 /// Builds a template for a new key version from a retired one. Removes the `.vN` suffix from its label and `CKA_ID`,
 /// and clears the end date that retirement set.
-fn build_prototype(retired: &Object) -> Object {
+fn build_template_from_retired_key(retired: &Object) -> Object {
     let mut key = retired.clone();
     let suffix = format!(".v{}", version::number(retired));
     for kind in version::NAME_ATTRIBUTES {
@@ -54,9 +54,9 @@ fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
 fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
     let Some(label) = strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
-    let mut earlier = family.iter().rev().map(|object| build_prototype(object.key.object()));
+    let mut earlier = family.iter().rev().map(|object| build_template_from_retired_key(object.key.object()));
     if let Some(active) = earlier.find(|object| strip_pending_suffix(object.bytes(CKA_LABEL)).is_none()) {
-        version::inherit_id(key, &active);
+        version::copy_cka_id_from_replaced_key(key, &active);
     }
 }
 
@@ -104,7 +104,7 @@ impl Token {
             self.load_key_restrictions(&store, newest.key.object(), old_id)?.unwrap_or_default();
         self.check_no_active_version(access, &newest, &key_restrictions)?;
         let number = 1 + key_restrictions.highest_version_number().max(version::number(newest.key.object()));
-        let mut key = build_prototype(newest.key.object());
+        let mut key = build_template_from_retired_key(newest.key.object());
         let family = self.find_key_versions(access, newest.key.object())?;
         adopt_key_names(&mut key, &family);
         key_restrictions.apply_end_date(&mut key, old_id.0);
@@ -119,13 +119,13 @@ impl Token {
             )
         } else {
             let public_keys = self.find_public_keys(access, &newest.key)?;
-            let mut public = public_keys.first().map(|object| build_prototype(object.key.object()));
+            let mut public = public_keys.first().map(|object| build_template_from_retired_key(object.key.object()));
             public.iter_mut().for_each(|public| adopt_key_names(public, &family));
             infer_usages(&mut key, public.as_mut());
-            let orphans = self.orphaned_objects(access, &key, public.as_ref())?;
+            let orphans = self.find_orphaned_public_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) =
                 generate_next_key_pair(self.relaxed_rules(), (public.as_ref(), &key), login)?;
-            [&mut public, &mut private].into_iter().for_each(|object| version::inherit_id(object, &key));
+            [&mut public, &mut private].into_iter().for_each(|object| version::copy_cka_id_from_replaced_key(object, &key));
             (vec![ObjectRotation::new(Some(newest), private)?, ObjectRotation::new(None, public)?], orphans)
         };
         for rotation in &mut rotations {
@@ -184,7 +184,7 @@ impl Token {
 
     /// Returns the public keys and certificates that belonged to deleted versions of a key, and still have its label or
     /// `CKA_ID`. `key` and `public` are the templates for the new version.
-    fn orphaned_objects(
+    fn find_orphaned_public_objects(
         &self,
         access: Access<'_>,
         key: &Object,
@@ -196,7 +196,7 @@ impl Token {
             let handles = if id.is_empty() { Vec::new() } else { self.find(access, &template)? };
             handles
                 .into_iter()
-                .filter_map(|object| self.resolve(access, object).map(|(found, _)| found).transpose())
+                .filter_map(|object| self.resolve_handle(access, object).map(|(found, _)| found).transpose())
                 .collect()
         };
         let mut orphans =

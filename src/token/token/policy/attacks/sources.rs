@@ -173,7 +173,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Returns whether all input keys of the derivation are readable without a login.
-    pub(crate) fn are_public(&self) -> bool {
+    pub(crate) fn are_all_readable_without_login(&self) -> bool {
         self.all().all(|key| !key.is_private() && !key.object().is_sensitive_or_unextractable())
     }
 
@@ -210,7 +210,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     ) -> Result<(ObjectBuilder, Option<usize>)> {
         let mut template =
             with_default_key_type(self.apply_inherited_protection(allowed, template)?, params)?;
-        if self.are_public() && !template.contains(&(CKA_TOKEN, Value::Bool(true))) {
+        if self.are_all_readable_without_login() && !template.contains(&(CKA_TOKEN, Value::Bool(true))) {
             template = inherit_flags(template, &self.base, &[CKA_PRIVATE]);
         }
         let draft = ObjectBuilder::new(self.origin(), Some(CKO_SECRET_KEY), None, template, caller_role)?;

@@ -179,7 +179,7 @@ fn clone_has_all_records_and_separate_membership() {
 }
 
 #[test]
-fn backup_origin_is_own_only_for_current_cluster_members() {
+fn backup_counts_as_own_only_if_made_by_current_cluster_member() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let before = fixture.back_up(&token);

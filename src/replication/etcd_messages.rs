@@ -165,11 +165,11 @@ pub(crate) struct WatchRequest {
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum WatchRequestUnion {
     #[prost(message, tag = "1")]
-    Create(WatchCreate),
+    Create(WatchCreateRequest),
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct WatchCreate {
+pub(crate) struct WatchCreateRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]

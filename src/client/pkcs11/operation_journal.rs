@@ -11,7 +11,7 @@ use crate::pkcs11::function::OperationSet;
 const MAX_JOURNAL_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Default)]
-pub(crate) struct Journal {
+pub(crate) struct OperationJournal {
     entries: Vec<JournalEntry>,
     /// The operations whose requests were not all recorded, and which therefore cannot be rebuilt after a failover.
     truncated: OperationSet,
@@ -32,14 +32,14 @@ pub(crate) struct JournalEntry {
 
 /// Returns a checksum of a response, to compare it with the response to a replayed request. A mismatch means that the
 /// replay did not rebuild the same operation, for example because the token chose a different IV.
-pub(crate) fn fingerprint(body: &[u8]) -> u64 {
+pub(crate) fn response_checksum(body: &[u8]) -> u64 {
     let (words, rest) = body.as_chunks::<8>();
     let words = words.iter().map(|word| u64::from_le_bytes(*word));
     let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
     all.fold(body.len() as u64, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31))
 }
 
-impl Journal {
+impl OperationJournal {
     pub(crate) fn truncated(&self) -> OperationSet {
         self.truncated
     }
@@ -62,7 +62,7 @@ impl Journal {
     /// output.
     pub(crate) fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
         if self.has_capacity(operation, message.len()) {
-            self.push(operation, message, response.map(fingerprint), true);
+            self.push(operation, message, response.map(response_checksum), true);
         } else {
             self.truncate(operation);
         }
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn long_message_does_not_affect_other_operations_or_later_messages() {
-        let mut journal = Journal::default();
+        let mut journal = OperationJournal::default();
         journal.record(CKF_SIGN, b"init", None);
         journal.record(CKF_MESSAGE_SIGN, b"init", None);
         journal.record(CKF_MESSAGE_SIGN, b"begin", None);

@@ -32,7 +32,7 @@ unsafe extern "C" {
 
 /// Runs the DNS lookup `lookup` with this thread's resolver set to one attempt per name server and a timeout of one
 /// second.
-pub(crate) fn with_short_timeout(lookup: &mut dyn FnMut()) {
+pub(crate) fn with_short_dns_timeout(lookup: &mut dyn FnMut()) {
     load_resolv_conf();
     let state = __res_state();
     // SAFETY: `state` points to this thread's resolver state, which begins with these fields and lives as long as the

@@ -74,8 +74,8 @@ impl JoinedWords {
         let mut list = String::new();
         for (index, start) in starts.iter().enumerate() {
             let word = &self.joined[*start..starts.get(index + 1).copied().unwrap_or(end)];
-            if list.rsplit(',').next().is_some_and(is_address)
-                && word.split(',').next().is_some_and(is_address)
+            if list.rsplit(',').next().is_some_and(is_host_and_port)
+                && word.split(',').next().is_some_and(is_host_and_port)
             {
                 list.push(',');
             }
@@ -86,7 +86,7 @@ impl JoinedWords {
 
     /// Returns every possible reading of an invitation that ends in `tail` (its `/SLOT/SECRET` suffix), shortest first.
     /// The readings differ in where the address list starts. Each is paired with the text that precedes it.
-    fn parse_candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
+    fn parse_invitation_candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
         let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
         let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
         let reading = |first: usize| {
@@ -102,7 +102,7 @@ impl JoinedWords {
 
 /// Returns whether `text` has the form `HOST:PORT`. A time of day such as `12:30` and a command-line option do not
 /// count.
-fn is_address(text: &str) -> bool {
+fn is_host_and_port(text: &str) -> bool {
     Address::tls(text).is_some()
         && !text.starts_with('-')
         && !text.chars().all(|c| c.is_ascii_digit() || c == ':')
@@ -119,7 +119,7 @@ pub struct EnrolmentLine {
 
 /// Chooses the most plausible of several readings of one pasted invitation. Returns `None` if there is no reading, or
 /// if part of the address list is malformed.
-fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
+fn choose_invitation_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<EnrolmentLine> {
     let checked = candidates.iter().map(|(_, invitation)| (invitation, checksum::verify(invitation)));
     let mut exact =
         checked.filter(|(_, verdict)| matches!(verdict, ChecksumVerdict::Intact | ChecksumVerdict::Mistyped));
@@ -127,7 +127,7 @@ fn choose_candidate(mut candidates: Vec<(&str, Invitation)>) -> Option<Enrolment
         return Some(EnrolmentLine { invitation: invitation.clone(), verdict, has_uncertain_start: false });
     }
     let first_host = |invitation: &Invitation| invitation.hosts[0].to_string();
-    candidates.retain(|(before, invitation)| before.is_empty() || is_address(&first_host(invitation)));
+    candidates.retain(|(before, invitation)| before.is_empty() || is_host_and_port(&first_host(invitation)));
     let count = candidates.iter().map(|(_, invitation)| invitation.hosts.len()).max()?;
     candidates.retain(|(_, invitation)| invitation.hosts.len() == count);
     let is_numeric = |invitation: &Invitation| first_host(invitation).parse::<SocketAddr>().is_ok();
@@ -157,7 +157,7 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         .match_indices('/')
         .filter_map(|(start, _)| Some((start, words.slot_and_secret_at(start)?)));
     let mut lines: Vec<EnrolmentLine> =
-        tails.filter_map(|(start, tail)| choose_candidate(words.parse_candidates(start, tail))).collect();
+        tails.filter_map(|(start, tail)| choose_invitation_candidate(words.parse_invitation_candidates(start, tail))).collect();
     let Some(last) = lines.pop() else {
         if parse_host_keys(text).is_ok() {
             return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")

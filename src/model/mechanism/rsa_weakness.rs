@@ -9,7 +9,7 @@ use cryptoki_sys::*;
 const ROCA_PRIMES: [u32; 17] = [11, 13, 17, 19, 37, 53, 61, 71, 73, 79, 97, 103, 107, 109, 127, 151, 157];
 
 /// Describes the weakness of an RSA key. Returns `None` if none is found, or if the object is not an RSA key.
-pub fn find_weakness(object: &Object) -> Option<&'static str> {
+pub fn find_rsa_key_weakness(object: &Object) -> Option<&'static str> {
     if object.key_type() != Some(CKK_RSA) {
         return None;
     }
@@ -84,7 +84,7 @@ mod tests {
         object.set(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY));
         object.set(CKA_KEY_TYPE, Value::Ulong(CKK_RSA));
         change(&mut object);
-        find_weakness(&object)
+        find_rsa_key_weakness(&object)
     }
 
     #[test]

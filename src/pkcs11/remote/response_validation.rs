@@ -3,7 +3,7 @@
 //! The service may be compromised, so a response may write only to the outputs that the function declared, and no
 //! length may claim more than was written.
 
-use super::record::{OutputList, RecordedRegion, RegionRole};
+use super::memory_recording::{OutputList, RecordedRegion, RegionRole};
 use cryptoki_sys::*;
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 use strongroom_base::error::{Error, Result};
@@ -34,7 +34,7 @@ pub(crate) fn copy_response_to_caller(
             response.code != CKR_OK || writes_whole_range(response, region.address, region.length as u64)
         }
         RegionRole::Count(items) => {
-            !has_valid_outputs(function, response.code) || is_count_valid(response, region.address, items)
+            !return_code_implies_outputs(function, response.code) || is_output_count_valid(response, region.address, items)
         }
         _ => true,
     };
@@ -52,7 +52,7 @@ fn writes_whole_range(response: &Response<'_>, start: u64, length: u64) -> bool 
 }
 
 /// Returns whether the caller will read the call's outputs after this return code, so that they must be validated.
-fn has_valid_outputs(function: Function, code: CK_RV) -> bool {
+fn return_code_implies_outputs(function: Function, code: CK_RV) -> bool {
     // With these errors, C_GetAttributeValue still returns the attributes that it could read (§5.7.5).
     let partly = [CKR_ATTRIBUTE_SENSITIVE, CKR_ATTRIBUTE_TYPE_INVALID, CKR_BUFFER_TOO_SMALL];
     code == CKR_OK || function == Function::C_GetAttributeValue && partly.contains(&code)
@@ -60,7 +60,7 @@ fn has_valid_outputs(function: Function, code: CK_RV) -> bool {
 
 /// Returns whether the item count that the response wrote at `address` fits the caller's buffer, and the response also
 /// contains that many items.
-fn is_count_valid(response: &Response<'_>, address: u64, items: OutputList) -> bool {
+fn is_output_count_valid(response: &Response<'_>, address: u64, items: OutputList) -> bool {
     // SAFETY: this is the caller's pointer to a count, which the function also accesses.
     let count = unsafe { with_exposed_provenance::<CK_ULONG>(address as usize).read_unaligned() };
     if count == CK_UNAVAILABLE_INFORMATION && response.code != CKR_OK {

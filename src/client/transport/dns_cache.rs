@@ -40,7 +40,7 @@ pub(crate) enum LookupUrgency {
 
 impl LookupUrgency {
     /// Returns the minimum pause before the next DNS lookup of a name. `cost` is how long the previous lookup took.
-    fn interval(self, cost: Duration) -> Duration {
+    fn min_lookup_interval(self, cost: Duration) -> Duration {
         match self {
             LookupUrgency::Urgent => (cost * 30).clamp(Duration::from_secs(1), Duration::from_secs(30)),
             LookupUrgency::Optional => (cost * 600).clamp(Duration::from_secs(10), Duration::from_secs(600)),
@@ -66,7 +66,7 @@ pub(crate) struct DnsCacheEntry {
 impl DnsCacheEntry {
     fn is_lookup_due(&self, urgency: LookupUrgency) -> bool {
         self.host.parse::<SocketAddr>().is_err()
-            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= urgency.interval(cost))
+            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= urgency.min_lookup_interval(cost))
     }
 
     /// Stores the result of a DNS lookup, and returns whether it contains new addresses. New addresses are tried first,
@@ -110,7 +110,7 @@ fn with_cache_entry<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T
     f(&mut cache[index])
 }
 
-fn look_up(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
+fn query_system_resolver(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> {
     let mut found = Ok(Vec::new());
     let mut lookup = || found = host.to_socket_addrs().map(Iterator::collect);
     match SHORT_TIMEOUT_WRAPPER.get().filter(|_| is_short) {
@@ -129,7 +129,7 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
         let is_new = |name: &mut DnsCacheEntry| !std::mem::replace(&mut name.is_prefetched, true);
         if with_cache_entry(host, |name| is_new(name) && name.addresses.is_empty()) && !is_dns_down {
             let start = Instant::now();
-            let found = look_up(host, true);
+            let found = query_system_resolver(host, true);
             is_dns_down = found.is_err() && start.elapsed() >= SLOW_LOOKUP_THRESHOLD;
             // Record only a successful lookup. After a failure, the first call may then look the name up again, with
             // the system's longer timeout.
@@ -151,7 +151,7 @@ pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
 /// Returns the cached addresses, or looks the name up if there are none. A failed lookup is not repeated immediately.
 pub(crate) fn addresses(host: &str, urgency: LookupUrgency) -> Result<Vec<SocketAddr>> {
     if with_cache_entry(host, |name| name.addresses.is_empty() && name.is_lookup_due(LookupUrgency::Urgent)) {
-        resolve(host, urgency == LookupUrgency::Optional);
+        look_up_and_update_cache(host, urgency == LookupUrgency::Optional);
     }
     with_cache_entry(host, |name| match name.addresses.is_empty() {
         true => Err(Error::new(
@@ -179,12 +179,12 @@ pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
         }
         is_due
     };
-    with_cache_entry(host, claim) && resolve(host, true)
+    with_cache_entry(host, claim) && look_up_and_update_cache(host, true)
 }
 
-fn resolve(host: &str, is_short: bool) -> bool {
+fn look_up_and_update_cache(host: &str, is_short: bool) -> bool {
     let start = Instant::now();
-    let found = look_up(host, is_short);
+    let found = query_system_resolver(host, is_short);
     with_cache_entry(host, |name| {
         name.last_lookup = Some((Instant::now(), start.elapsed()));
         name.update(found)

@@ -65,7 +65,7 @@ impl RecordedRegion {
 
     /// Returns whether the region must be sent to the service. In-out and count regions need not be, because they lie
     /// within other regions that are sent.
-    pub(crate) fn is_sent(&self) -> bool {
+    pub(crate) fn must_be_sent_to_service(&self) -> bool {
         !matches!(self.role, RegionRole::InOut | RegionRole::Count(_))
     }
 }
@@ -91,7 +91,7 @@ pub(crate) fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion
     (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }
 
-pub(crate) fn record_access(address: u64, length: usize, access: MemoryAccess) {
+pub(crate) fn record_memory_access(address: u64, length: usize, access: MemoryAccess) {
     let role = match access {
         MemoryAccess::Read => RegionRole::Read,
         MemoryAccess::Write => RegionRole::FullOutput,
@@ -102,7 +102,7 @@ pub(crate) fn record_access(address: u64, length: usize, access: MemoryAccess) {
 }
 
 /// Records where the function writes the length of an output list.
-pub(crate) fn record_count(address: u64, items: OutputList) {
+pub(crate) fn record_output_count_location(address: u64, items: OutputList) {
     add_region(RecordedRegion { address, length: size_of::<CK_ULONG>(), role: RegionRole::Count(items) });
 }
 
